@@ -18,7 +18,7 @@ const CHANGES: u32 = 21;
 const NODE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 1);
 const OTHER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 
-/// A network, and where it begins.
+/// A network and its base address.
 struct Overlay {
     id: NetworkId,
     first: u32,
@@ -76,7 +76,7 @@ fn add_service(intent: &mut NodeIntent, networks: &[Overlay; 2], service: u32) -
     Ok(())
 }
 
-/// As long as a swarm's.
+/// An ID with the length of a swarm service ID.
 fn service_id(number: u32) -> Result<ServiceId, skep_net::Error> {
     ServiceId::new(format!("{number:x<25}"))
 }
@@ -109,26 +109,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         if let Some(failure) = net.apply_node(&intent)?.failures.into_iter().next() {
             return Err(failure.error.into());
         }
-        let more = cost(&net, &mut intent, |intent, change| {
+        let added = cost(&net, &mut intent, |intent, change| {
             for network in &networks {
                 intent.endpoints.insert(endpoint(network, services / 2, 60_000 + change)?);
             }
             Ok(())
         })?;
-        let less = cost(&net, &mut intent, |intent, change| {
+        let removed = cost(&net, &mut intent, |intent, change| {
             for network in &networks {
                 intent.endpoints.remove(&(network.id.clone(), network.address(60_000 + change)));
             }
             Ok(())
         })?;
         let service = cost(&net, &mut intent, |intent, change| add_service(intent, &networks, services + change))?;
-        println!("{services:>9} {more:>22} {less:>22} {service:>22}");
+        println!("{services:>9} {added:>22} {removed:>22} {service:>22}");
         net.teardown_node()?;
     }
     Ok(())
 }
 
-/// What it takes to apply the intent after each of some changes, in words.
+/// Formats the cost of applying the intent after each of several changes.
 fn cost(
     net: &Net,
     intent: &mut NodeIntent,
@@ -137,9 +137,9 @@ fn cost(
     let mut costs = Vec::new();
     for number in 0..CHANGES {
         change(intent, number)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let report = net.apply_node(intent)?;
-        costs.push((begun.elapsed(), report.messages));
+        costs.push((started.elapsed(), report.messages));
     }
     costs.sort_unstable();
     let (time, messages) = costs[costs.len() / 2];

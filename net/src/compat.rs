@@ -50,8 +50,8 @@ pub fn is_device(link: &str) -> bool {
 impl BoundPort {
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `is_ipv4_only`")]
-    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
-        self.is_ipv4_only(asked)
+    pub fn is_for_ipv4_alone(&self, requested: &[PortMapping]) -> bool {
+        self.is_ipv4_only(requested)
     }
 }
 
@@ -80,8 +80,8 @@ impl HeldPorts {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `reserve_ports`")]
-    pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
-        self.reserve_ports(wanted)
+    pub fn take(&mut self, desired: &[HostPort]) -> Vec<HostPort> {
+        self.reserve_ports(desired)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The crate's error type, with one variant per failed operation.
 //!
-//! Returned by every public function; messages name the thing and, where there is one, the remedy.
+//! Returned by every public function; messages name the object and, if there is one, the remedy.
 
 use std::io;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ pub enum Error {
     /// A name or id holds a character that is not allowed, or is empty or too long.
     #[error("invalid {kind} {value:?}: only [a-zA-Z0-9][a-zA-Z0-9_.-]* up to 128 characters is allowed")]
     InvalidName {
-        /// What is named ("network name", "sandbox id").
+        /// The kind of name ("network name", "sandbox id").
         kind: &'static str,
         /// The offending text.
         value: String,
@@ -33,13 +33,13 @@ pub enum Error {
     /// A network of that name exists.
     #[error("network with name {name} already exists")]
     NetworkNameTaken {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// No network has this name, id or id prefix.
     #[error("network {name} not found")]
     NetworkNotFound {
-        /// What was looked for.
+        /// The name, ID or prefix that was looked up.
         name: String,
     },
     /// More than one network id starts with the given prefix.
@@ -50,7 +50,7 @@ pub enum Error {
         /// How many ids start with it.
         count: usize,
     },
-    /// A predefined network (bridge, host, none) can be neither made nor removed.
+    /// A predefined network (bridge, host, none) can be neither created nor removed.
     #[error("{name} is a pre-defined network and cannot be {verb}: operation is not permitted on predefined networks")]
     NetworkPredefined {
         /// Its name.
@@ -69,7 +69,7 @@ pub enum Error {
     /// The subnet overlaps another network of ours or a route of the host.
     #[error("subnet {subnet} overlaps with {other}: choose another with --subnet")]
     SubnetOverlaps {
-        /// The subnet asked for.
+        /// The requested subnet.
         subnet: IpNet,
         /// What it overlaps: a network's name and subnet, or a host route.
         other: String,
@@ -101,20 +101,20 @@ pub enum Error {
         /// Its subnet.
         subnet: IpNet,
     },
-    /// The address asked for is taken, or is not one of the network's.
+    /// The requested address is in use, or outside the network.
     #[error("address {address} cannot be used on network {network}: {reason}")]
     AddressUnavailable {
-        /// The address asked for.
+        /// The requested address.
         address: IpAddr,
         /// The network's name.
         network: String,
         /// Why the address is unavailable.
         reason: String,
     },
-    /// The MAC address asked for is another container's.
+    /// Another container has the requested MAC address.
     #[error("MAC address {mac} cannot be used on network {network}: container {container} has it; choose another")]
     MacTaken {
-        /// The address asked for.
+        /// The requested address.
         mac: crate::model::ids::MacAddress,
         /// The network's name.
         network: String,
@@ -126,7 +126,7 @@ pub enum Error {
     InvalidIntent {
         /// Sandbox, network or service the error is about.
         subject: String,
-        /// What is wrong.
+        /// Why the intent is invalid.
         reason: String,
     },
     /// An encrypted overlay on a kernel without IPsec.
@@ -149,21 +149,21 @@ pub enum Error {
     /// Another container, or the routing mesh, publishes the port.
     #[error("Bind for {host_ip}:{port} failed: port is already allocated (by {owner}): publish another one")]
     PortAllocated {
-        /// Address asked for; 0.0.0.0 for all.
+        /// The requested address; 0.0.0.0 for all.
         host_ip: IpAddr,
-        /// Port asked for.
+        /// The requested port.
         port: u16,
         /// The current owner of the port.
         owner: String,
     },
-    /// A program outside of skep listens on the port.
+    /// A process outside of skep listens on the port.
     #[error(
         "cannot publish {host_ip}:{port}/{protocol}: address already in use: stop the program listening there, or choose another port"
     )]
     PortForeign {
-        /// Address asked for; 0.0.0.0 for all.
+        /// The requested address; 0.0.0.0 for all.
         host_ip: IpAddr,
-        /// Port asked for.
+        /// The requested port.
         port: u16,
         /// Protocol of the port.
         protocol: PortProtocol,
@@ -177,7 +177,7 @@ pub enum Error {
          higher one, or run skep as root"
     )]
     PortPrivileged {
-        /// Port asked for.
+        /// The requested port.
         port: u16,
         /// The `bind` error.
         #[source]
@@ -198,7 +198,7 @@ pub enum Error {
     /// The rootless networking helper failed.
     #[error("{program} failed to connect containers to the network: {reason}")]
     Uplink {
-        /// Its name.
+        /// The helper's name.
         program: &'static str,
         /// The helper's error message.
         reason: String,
@@ -206,7 +206,7 @@ pub enum Error {
     /// The host has no such address.
     #[error("cannot publish on {host_ip}: this host has no such address")]
     HostAddressMissing {
-        /// Address asked for.
+        /// The requested address.
         host_ip: IpAddr,
         /// The `bind` error.
         #[source]
@@ -226,7 +226,7 @@ pub enum Error {
     Busy {
         /// The lock holder, such as "process 12".
         holder: String,
-        /// How long it was waited for.
+        /// The time waited, in seconds.
         seconds: u64,
     },
     /// The sandbox is unknown.
@@ -282,16 +282,16 @@ pub enum Error {
     Firewall {
         /// The namespace.
         place: String,
-        /// Which message of the batch was refused.
+        /// Which message of the batch was rejected.
         detail: String,
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// A link, address, route or neighbour operation was refused.
+    /// The kernel rejected a link, address, route or neighbour operation.
     #[error("cannot {operation} in {place}")]
     Kernel {
-        /// What was tried.
+        /// The attempted operation.
         operation: String,
         /// The namespace.
         place: String,
@@ -319,12 +319,12 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// A network namespace could not be made, entered or removed.
+    /// A network namespace could not be created, entered or removed.
     #[error("cannot {operation} network namespace {path}", path = path.display())]
     Namespace {
         /// "create", "enter", "remove".
         operation: &'static str,
-        /// Its file.
+        /// The namespace's file.
         path: PathBuf,
         /// The kernel's error.
         #[source]
@@ -415,7 +415,7 @@ impl Error {
             | Self::PortsExhausted { .. }
             | Self::Busy { .. }
             | Self::OverlayNotHere { .. } => ErrorKind::Unavailable,
-            // The setting does not exist, or does not take the value: both are the user's.
+            // An unknown sysctl and an invalid value are both user errors.
             Self::Sysctl { source, .. }
                 if matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) =>
             {
@@ -461,7 +461,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_say_whose_fault_it_is() {
+    fn network_errors_map_to_expected_error_kinds() {
         let name = || "web".to_owned();
         let refused = |kind: io::ErrorKind| Error::Sysctl {
             name: "net/ipv4/x".to_owned(),

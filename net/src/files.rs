@@ -183,11 +183,11 @@ impl NetPaths {
     pub(crate) fn acquire_lock_queued(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
         let queue = self.queue_lock_file(queue);
         // The queue only orders waiters: if it is stuck, the lock's own error names the holder.
-        let place =
+        let queue_lock =
             FileLock::exclusive_within(&queue, LOCK_TIMEOUT / 2, lock_stall_detector(&queue)).unwrap_or_default();
-        let held = self.acquire_lock()?;
+        let network_lock = self.acquire_lock()?;
         mark_lock_acquired(&queue);
-        Ok((held, place))
+        Ok((network_lock, queue_lock))
     }
 
     /// When a member of the queue last acquired the lock.
@@ -218,13 +218,13 @@ impl NetPaths {
         }
     }
 
-    fn acquire_lock_within(&self, patience: Duration) -> Result<FileLock> {
+    fn acquire_lock_within(&self, timeout: Duration) -> Result<FileLock> {
         let path = self.network_lock_file();
         let _waiting = FileLock::shared(&self.lock_waiters_file())?;
-        let Some(lock) = FileLock::exclusive_within(&path, patience, lock_stall_detector(&path))? else {
+        let Some(lock) = FileLock::exclusive_within(&path, timeout, lock_stall_detector(&path))? else {
             let holder = FileLock::holder(&path);
             let holder = holder.map_or_else(|| "another process".to_owned(), |process| format!("process {process}"));
-            return Err(Error::Busy { holder, seconds: patience.as_secs() });
+            return Err(Error::Busy { holder, seconds: timeout.as_secs() });
         };
         mark_lock_acquired(&path);
         Ok(lock)
@@ -239,10 +239,10 @@ fn mark_lock_acquired(lock: &Path) {
 /// Returns a check for whether the lock has had no new holder since the last check. A long wait for many successive
 /// holders does not count as stuck.
 fn lock_stall_detector(lock: &Path) -> impl FnMut() -> bool {
-    let mut known = last_acquired_at(lock);
+    let mut previous = last_acquired_at(lock);
     move || {
         let last = last_acquired_at(lock);
-        std::mem::replace(&mut known, last) == last
+        std::mem::replace(&mut previous, last) == last
     }
 }
 
@@ -306,45 +306,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_holds_everybody_up_is_named() {
+    fn network_lock_timeout_names_holding_process() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let held = paths.acquire_lock().unwrap();
+        let lock = paths.acquire_lock().unwrap();
         let failure = paths.acquire_lock_within(Duration::from_millis(1)).unwrap_err();
-        let begin = format!("process {} has been changing", std::process::id());
-        assert!(failure.is_retryable() && failure.to_string().starts_with(&begin), "{failure}");
-        drop(held);
+        let prefix = format!("process {} has been changing", std::process::id());
+        assert!(failure.is_retryable() && failure.to_string().starts_with(&prefix), "{failure}");
+        drop(lock);
         assert!(paths.acquire_lock_within(Duration::from_secs(60)).is_ok());
     }
 
     #[test]
-    fn who_gives_way_is_not_before_those_who_wait() {
+    fn yielding_network_lock_lets_waiters_go_first() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let (held, had_turn) = (paths.acquire_lock().unwrap(), AtomicBool::new(false));
+        let (first_lock, waiter_ran) = (paths.acquire_lock().unwrap(), AtomicBool::new(false));
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let _lock = paths.acquire_lock().unwrap();
-                had_turn.store(true, Ordering::SeqCst);
+                waiter_ran.store(true, Ordering::SeqCst);
             });
             while FileLock::try_exclusive(&paths.lock_waiters_file()).unwrap().is_some() {
                 std::thread::yield_now();
             }
-            drop(held);
+            drop(first_lock);
             paths.yield_to_waiters_within(Duration::from_secs(60));
             let _lock = paths.acquire_lock().unwrap();
-            assert!(had_turn.load(Ordering::SeqCst));
+            assert!(waiter_ran.load(Ordering::SeqCst));
         });
     }
 
     #[test]
-    fn those_who_wait_in_a_queue_are_in_nobodys_way() {
+    fn queued_waiters_do_not_contend_for_network_lock() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let (held, place) = paths.acquire_lock_queued(Queue::Leaving).unwrap();
+        let (network_lock, queue_lock) = paths.acquire_lock_queued(Queue::Leaving).unwrap();
         let queue = format!(":{} ", fs::metadata(paths.queue_lock_file(Queue::Leaving)).unwrap().ino());
         std::thread::scope(|scope| {
             let next = scope.spawn(|| drop(paths.acquire_lock_queued(Queue::Leaving).unwrap()));
@@ -352,15 +352,15 @@ mod tests {
             while !fs::read_to_string("/proc/locks").unwrap().lines().any(waits) && !next.is_finished() {
                 std::thread::yield_now();
             }
-            drop(held);
+            drop(network_lock);
             let _locks = paths.acquire_lock_queued(Queue::Joining).unwrap();
             assert!(!next.is_finished());
-            drop(place);
+            drop(queue_lock);
         });
     }
 
     #[test]
-    fn whoever_takes_the_lock_is_seen_to() {
+    fn acquiring_network_lock_updates_its_timestamp() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();

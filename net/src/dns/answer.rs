@@ -69,13 +69,13 @@ pub(super) fn is_nxdomain(answer: &[u8]) -> bool {
     answer.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
 }
 
-/// Decides on `request`. `turn` rotates shuffled answers: consecutive values spread clients evenly.
-pub(super) fn handle_query(request: &[u8], zones: &Zones, turn: usize, transport: Transport) -> Outcome {
+/// Decides how to handle `request`. `rotation` rotates shuffled answers: consecutive values spread clients evenly.
+pub(super) fn handle_query(request: &[u8], zones: &Zones, rotation: usize, transport: Transport) -> Outcome {
     let Ok(message) = Message::from_vec(request) else { return format_error_response(request) };
     if message.metadata.message_type != MessageType::Query {
         return Outcome::Drop;
     }
-    // The only version there is (RFC 6891, section 6.1.3).
+    // Only EDNS version 0 exists (RFC 6891, section 6.1.3).
     if message.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
         return build_reply(&message, ResponseCode::BADVERS, Vec::new(), transport);
     }
@@ -88,10 +88,10 @@ pub(super) fn handle_query(request: &[u8], zones: &Zones, turn: usize, transport
     if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
         return build_reply(&message, ResponseCode::Refused, Vec::new(), transport);
     }
-    match local_records(query, zones, turn) {
+    match local_records(query, zones, rotation) {
         Some(records) if records.is_empty() && may_have_public_records(query, zones) => {
             match build_reply(&message, ResponseCode::NoError, records, transport) {
-                Outcome::Reply(own) => Outcome::Forward(message, Some(own)),
+                Outcome::Reply(fallback) => Outcome::Forward(message, Some(fallback)),
                 other => other,
             }
         }
@@ -106,12 +106,12 @@ pub(super) fn handle_query(request: &[u8], zones: &Zones, turn: usize, transport
 /// Whether a public domain shadowed by a local name may have records of this type, such as MX. Types that resolve to an
 /// address are answered only locally, or clients could reach another host than the container.
 fn may_have_public_records(query: &Query, zones: &Zones) -> bool {
-    let leads_to_address = matches!(
+    let is_address_query = matches!(
         query.query_type(),
         RecordType::A | RecordType::AAAA | RecordType::ANY | RecordType::CNAME | RecordType::HTTPS | RecordType::SVCB
     );
     let name = query.name().to_ascii();
-    !leads_to_address && zones.shadows_public_domain(name.strip_suffix('.').unwrap_or(&name))
+    !is_address_query && zones.shadows_public_domain(name.strip_suffix('.').unwrap_or(&name))
 }
 
 /// Whether only the container networks can have an answer, so that the query is not forwarded.
@@ -138,37 +138,37 @@ pub(super) fn error_response(request: &Message, code: ResponseCode, transport: T
 }
 
 /// The records of a local name; empty if it has none of that type; `None` for other names.
-fn local_records(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record>> {
+fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Record>> {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = parse_reverse_lookup_name(name) {
         let target = zones.reverse_lookup(address)?;
         let target = Name::from_ascii(&target).ok()?;
-        let is_asked = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
-        return Some(if is_asked { vec![build_record(query, RData::PTR(PTR(target)))] } else { Vec::new() });
+        let matches_type = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
+        return Some(if matches_type { vec![build_record(query, RData::PTR(PTR(target)))] } else { Vec::new() });
     }
     if let Some((port, host)) = parse_srv_name(name)
         && let Some(answer) = zones.lookup_name(host)
     {
         let target = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
-        let is_asked = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
-        let mut targets: Vec<String> = answer.addresses.iter().filter(|_| is_asked).map(target).collect();
-        // A host with addresses of both families is there once.
+        let matches_type = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
+        let mut targets: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target).collect();
+        // List a dual-stack host only once.
         targets.sort();
         targets.dedup();
         let targets = targets.into_iter().filter_map(|target| Name::from_ascii(target).ok());
         return Some(targets.map(|target| build_record(query, RData::SRV(SRV::new(0, 1, port, target)))).collect());
     }
     let answer = zones.lookup_name(name)?;
-    let is_asked = |address: &&IpAddr| match query.query_type() {
+    let matches_type = |address: &&IpAddr| match query.query_type() {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
         other => other == RecordType::ANY,
     };
-    let mut addresses: Vec<IpAddr> = answer.addresses.iter().filter(is_asked).copied().collect();
+    let mut addresses: Vec<IpAddr> = answer.addresses.iter().filter(matches_type).copied().collect();
     if answer.shuffled && !addresses.is_empty() {
         let length = addresses.len();
-        addresses.rotate_left(turn % length);
+        addresses.rotate_left(rotation % length);
     }
     let data = |address| match address {
         IpAddr::V4(address) => RData::A(A(address)),
@@ -185,7 +185,7 @@ fn build_record(query: &Query, data: RData) -> Record {
 fn parse_srv_name(name: &str) -> Option<(u16, &str)> {
     let (port, rest) = name.strip_prefix('_')?.split_once('.')?;
     let (protocol, host) = rest.split_once('.')?;
-    let is_known = ["_tcp", "_udp", "_sctp"].iter().any(|known| protocol.eq_ignore_ascii_case(known));
+    let is_known = ["_tcp", "_udp", "_sctp"].iter().any(|supported| protocol.eq_ignore_ascii_case(supported));
     Some((port.parse().ok().filter(|_| is_known)?, host))
 }
 
@@ -308,8 +308,8 @@ mod tests {
         message.to_vec().unwrap()
     }
 
-    fn ask(zones: &Zones, name: &str, kind: RecordType, turn: usize, transport: Transport) -> Message {
-        match handle_query(&question(name, kind), zones, turn, transport) {
+    fn ask(zones: &Zones, name: &str, kind: RecordType, rotation: usize, transport: Transport) -> Message {
+        match handle_query(&question(name, kind), zones, rotation, transport) {
             Outcome::Reply(bytes) => Message::from_vec(&bytes).unwrap(),
             other => panic!("{name}: {other:?}"),
         }
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn names_types_and_reverse() {
+    fn dns_answers_forward_and_reverse_queries_from_record_files() {
         let (_directory, zones) = zones(3);
         let web = ask(&zones, "WEB.", RecordType::A, 0, Transport::Udp);
         assert_eq!(addresses(&web), [Ipv4Addr::new(10, 0, 1, 2)]);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_we_could_know_is_asked_of_nobody() {
+    fn unknown_internal_dns_name_gets_nxdomain_without_forwarding() {
         let (directory, _) = zones(1);
         let other = directory.path().join("other.json");
         records::store(&other, &RecordFile::new("shop_default")).unwrap();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_hides_only_the_addresses_of_a_domain() {
+    fn dns_alias_shadows_only_address_records_of_public_domain() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n.json");
         let mut file = RecordFile::new("app");
@@ -400,9 +400,9 @@ mod tests {
             [("Example.org.", RecordType::MX), ("example.org.", RecordType::TXT), ("example.com.", RecordType::TXT)]
         {
             let outcome = handle_query(&question(name, kind), &zones, 0, Transport::Udp);
-            let Outcome::Forward(_, Some(own)) = outcome else { panic!("{name}: {outcome:?}") };
-            let own = Message::from_vec(&own).unwrap();
-            assert_eq!((own.metadata.response_code, own.answers.len()), (ResponseCode::NoError, 0), "{name}");
+            let Outcome::Forward(_, Some(fallback)) = outcome else { panic!("{name}: {outcome:?}") };
+            let fallback = Message::from_vec(&fallback).unwrap();
+            assert_eq!((fallback.metadata.response_code, fallback.answers.len()), (ResponseCode::NoError, 0), "{name}");
         }
         for kind in [RecordType::AAAA, RecordType::HTTPS, RecordType::CNAME] {
             assert!(ask(&zones, "example.org.", kind, 0, Transport::Udp).answers.is_empty());
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn each_family_is_asked_for_by_itself() {
+    fn dual_stack_dns_name_returns_only_queried_address_family() {
         let (_directory, zones) = zones(1);
         let six = ask(&zones, "six.", RecordType::AAAA, 0, Transport::Udp);
         assert!(matches!(&six.answers[..], [only] if only.data == RData::AAAA(AAAA("fd00::3".parse().unwrap()))));
@@ -426,18 +426,19 @@ mod tests {
     }
 
     #[test]
-    fn shuffled_answers_begin_with_another_address_each_turn() {
+    fn shuffled_dns_answers_rotate_first_address() {
         let (_directory, zones) = zones(3);
-        let first: Vec<_> =
-            (0..3).map(|turn| addresses(&ask(&zones, "tasks.web.", RecordType::A, turn, Transport::Udp))[0]).collect();
+        let first: Vec<_> = (0..3)
+            .map(|rotation| addresses(&ask(&zones, "tasks.web.", RecordType::A, rotation, Transport::Udp))[0])
+            .collect();
         assert_eq!(first.iter().collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
 
     #[test]
-    fn a_long_answer_is_truncated_over_udp_only() {
+    fn long_dns_answer_is_truncated_over_udp_only() {
         let (_directory, zones) = zones(200);
         let udp = ask(&zones, "tasks.web.", RecordType::A, 0, Transport::Udp);
-        // 512 octets less header and question, and 16 for each address.
+        // 512 octets minus header and question, at 16 octets per address.
         assert!(udp.metadata.truncation);
         assert_eq!(udp.answers.len(), 30);
         let tcp = ask(&zones, "tasks.web.", RecordType::A, 0, Transport::Tcp);
@@ -445,9 +446,9 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_edns_is_answered_in_it() {
+    fn edns_query_gets_edns_response_or_badvers() {
         let (_directory, zones) = zones(200);
-        let ask = |name: &str, version: u8| {
+        let edns_query = |name: &str, version: u8| {
             let mut message = Message::from_vec(&question(name, RecordType::A)).unwrap();
             let mut edns = Edns::new();
             edns.set_max_payload(1232).set_version(version);
@@ -457,13 +458,13 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        let web = ask("web.", 0);
+        let web = edns_query("web.", 0);
         assert_eq!(addresses(&web), [Ipv4Addr::new(10, 0, 1, 2)]);
         assert_eq!(web.edns.map(|edns| (edns.version(), edns.max_payload())), Some((0, UDP_PAYLOAD_MAX)));
-        let long = ask("tasks.web.", 0);
+        let long = edns_query("tasks.web.", 0);
         assert!(long.metadata.truncation && long.edns.is_some());
-        let later = ask("web.", 1);
-        // One number for two codes: BADSIG is for signatures.
+        let later = edns_query("web.", 1);
+        // Compare numerically: BADVERS shares its code with BADSIG.
         assert_eq!((u16::from(later.metadata.response_code), later.answers.len()), (ResponseCode::BADVERS.into(), 0));
         assert_eq!(later.edns.map(|edns| edns.version()), Some(0));
         let plain = super::tests::ask(&zones, "web.", RecordType::A, 0, Transport::Udp);
@@ -471,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_room_gets_all_tasks_in_one_datagram() {
+    fn large_edns_payload_size_avoids_udp_truncation() {
         let (_directory, zones) = zones(200);
         let mut message = Message::from_vec(&question("tasks.web.", RecordType::A)).unwrap();
         let mut edns = Edns::new();
@@ -485,12 +486,12 @@ mod tests {
     }
 
     #[test]
-    fn hostile_messages_are_refused_or_dropped() {
+    fn hostile_dns_messages_get_formerr_or_are_dropped() {
         let (_directory, zones) = zones(1);
-        // A name that points at itself.
+        // A compression pointer that points at itself.
         let mut looped = question("web.", RecordType::A);
         looped.splice(12..17, [0xc0, 12]);
-        // 65,535 questions announced, one there.
+        // The header announces 65,535 questions, but only one follows.
         let mut many = question("web.", RecordType::A);
         many[4..6].copy_from_slice(&[0xff, 0xff]);
         for bytes in [looped, many] {
@@ -503,11 +504,11 @@ mod tests {
         assert!(matches!(handle_query(&[1, 2, 3], &zones, 0, Transport::Udp), Outcome::Drop));
     }
 
-    /// Whatever comes, the answer is to that message, and no longer than it may be.
+    /// For any input, the reply has the query's ID and respects the transport's size limit.
     #[test]
-    fn hostile_questions_have_short_answers_or_none() {
+    fn hostile_dns_queries_get_bounded_reply_or_none() {
         let (_directory, zones) = zones(200);
-        let asked = [
+        let cases = [
             ("web.", RecordType::A),
             ("six.app.", RecordType::AAAA),
             ("tasks.web.", RecordType::A),
@@ -515,18 +516,18 @@ mod tests {
             ("2.1.0.10.in-addr.arpa.", RecordType::PTR),
             ("example.org.", RecordType::A),
         ];
-        let mut sound = asked.map(|(name, kind)| question(name, kind)).to_vec();
-        let mut several = Message::from_vec(&sound[2]).unwrap();
-        several.add_queries(asked.map(|(name, kind)| Query::query(Name::from_ascii(name).unwrap(), kind)));
+        let mut valid = cases.map(|(name, kind)| question(name, kind)).to_vec();
+        let mut several = Message::from_vec(&valid[2]).unwrap();
+        several.add_queries(cases.map(|(name, kind)| Query::query(Name::from_ascii(name).unwrap(), kind)));
         several.set_edns(Edns::new());
-        sound.push(several.to_vec().unwrap());
-        skep_test_support::fuzz_bytes::each(&sound, |request| {
-            for (transport, most) in [(Transport::Udp, UDP_PAYLOAD_MAX), (Transport::Tcp, u16::MAX)] {
+        valid.push(several.to_vec().unwrap());
+        skep_test_support::fuzz_bytes::each(&valid, |request| {
+            for (transport, max_length) in [(Transport::Udp, UDP_PAYLOAD_MAX), (Transport::Tcp, u16::MAX)] {
                 if let Outcome::Reply(reply) = handle_query(request, &zones, 3, transport) {
-                    assert!(reply.len() <= usize::from(most) && reply[..2] == request[..2], "{reply:?}");
+                    assert!(reply.len() <= usize::from(max_length) && reply[..2] == request[..2], "{reply:?}");
                 }
             }
-            // What another server says is looked at, too.
+            // Also fuzz the parsers for upstream responses.
             let _ = (super::raw_question(request), is_server_failure(request));
         });
     }

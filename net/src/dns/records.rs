@@ -80,10 +80,10 @@ impl RecordFile {
         names: impl IntoIterator<Item = impl AsRef<str>>,
         address: impl Into<IpAddr>,
     ) {
-        let (address, mut own) = (address.into(), None);
+        let (address, mut primary_name) = (address.into(), None);
         for name in names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()) {
             self.add_address(&name, address);
-            if *own.get_or_insert_with(|| name.clone()) != name {
+            if *primary_name.get_or_insert_with(|| name.clone()) != name {
                 self.records.entry(name).or_default().alias_of.insert(address);
             }
         }
@@ -95,28 +95,28 @@ impl RecordFile {
     }
 
     /// Replaces the records of `before` with those of `after`, and returns the changed answers. Addresses that other
-    /// owners added to a name remain, as does a name without addresses for which `stays` is true.
+    /// owners added to a name remain, as does a name without addresses for which `should_keep` is true.
     pub(crate) fn replace_records(
         &mut self,
         before: &Self,
         after: &Self,
-        stays: impl Fn(&str) -> bool,
+        should_keep: impl Fn(&str) -> bool,
     ) -> Vec<DeltaEntry<String, Answer>> {
         let names: BTreeSet<&String> = before.records.keys().chain(after.records.keys()).collect();
         let mut changes = Vec::new();
         for name in names {
-            let (gone, come) = (before.records.get(name), after.records.get(name));
-            if gone == come {
+            let (removed, added) = (before.records.get(name), after.records.get(name));
+            if removed == added {
                 continue;
             }
             let Answer { mut addresses, mut alias_of, .. } = self.records.get(name).cloned().unwrap_or_default();
-            alias_of.retain(|address| gone.is_none_or(|gone| !gone.alias_of.contains(address)));
-            alias_of.extend(come.iter().flat_map(|come| &come.alias_of));
-            addresses.retain(|address| gone.is_none_or(|gone| gone.addresses.binary_search(address).is_err()));
-            addresses.extend(come.iter().flat_map(|come| &come.addresses));
+            alias_of.retain(|address| removed.is_none_or(|removed| !removed.alias_of.contains(address)));
+            alias_of.extend(added.iter().flat_map(|added| &added.alias_of));
+            addresses.retain(|address| removed.is_none_or(|removed| removed.addresses.binary_search(address).is_err()));
+            addresses.extend(added.iter().flat_map(|added| &added.addresses));
             addresses.sort_unstable();
             addresses.dedup();
-            let is_known = come.is_some() || !addresses.is_empty() || stays(name);
+            let is_known = added.is_some() || !addresses.is_empty() || should_keep(name);
             changes.push((
                 name.clone(),
                 is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses, alias_of }),
@@ -127,8 +127,8 @@ impl RecordFile {
     }
 
     /// Applies a delta.
-    pub(super) fn apply_delta(&mut self, amendments: Vec<DeltaEntry<String, Answer>>) {
-        for (name, answer) in amendments {
+    pub(super) fn apply_delta(&mut self, delta: Vec<DeltaEntry<String, Answer>>) {
+        for (name, answer) in delta {
             match answer {
                 Some(answer) => self.records.insert(name, answer),
                 None => self.records.remove(&name),
@@ -153,7 +153,7 @@ pub fn load(path: &Path) -> Result<Option<RecordFile>> {
     Ok(Some(file))
 }
 
-/// Replaces a record file, unless it holds the same already.
+/// Replaces a record file, unless its content is unchanged.
 ///
 /// # Errors
 /// When it cannot be written.
@@ -169,15 +169,15 @@ mod tests {
     use super::*;
     use skep_test_support::formats;
 
-    /// Shims of the release that has started their containers read them, and go on after it is replaced.
+    /// Record files are read by shims, which keep running the release that started their container after an upgrade.
     #[test]
-    fn shims_of_another_release_find_the_names() {
+    fn dns_record_file_format_is_stable_across_releases() {
         let text = include_str!("../../tests/formats/names.json");
         formats::is_written(&formats::read::<RecordFile>(text), text);
     }
 
     #[test]
-    fn names_are_found_in_any_case_and_survive_the_disk() {
+    fn dns_records_are_case_insensitive_and_round_trip_through_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("dns/n.json");
         let mut file = RecordFile::new("app");

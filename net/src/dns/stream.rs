@@ -8,7 +8,7 @@ const MESSAGE_MAX: usize = u16::MAX as usize + 2;
 /// Bytes of pending output above which the peer counts as backlogged.
 pub(super) const OUTGOING_MAX: usize = 128 << 10;
 
-/// A client's connection, or ours to a name server.
+/// A connection from a client, or to an upstream name server.
 #[derive(Debug)]
 pub(super) struct Stream {
     socket: TcpStream,
@@ -89,7 +89,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether a whole message has been read and not been taken.
+    /// Whether a complete message is buffered.
     pub(super) fn has_complete_message(&self) -> bool {
         self.message_length().is_some()
     }

@@ -29,7 +29,7 @@ pub enum Upstream {
 }
 
 impl Upstream {
-    /// The servers to ask now, in order.
+    /// The current upstream servers, in order.
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
         match self {
             Self::None => Vec::new(),
@@ -48,7 +48,7 @@ impl Upstream {
 pub(super) struct UpstreamHealth(BTreeMap<(SocketAddr, Vec<u8>), (u32, Instant)>);
 
 impl UpstreamHealth {
-    /// A server has not answered a request in time.
+    /// Records that `server` did not answer `request` in time.
     pub(super) fn record_timeout(&mut self, server: SocketAddr, request: &[u8], now: Instant) {
         if self.0.len() > TRACKED_MAX {
             self.0.clear();
@@ -89,7 +89,7 @@ fn read_name_servers(path: &Path) -> Vec<SocketAddr> {
     std::fs::read_to_string(path).map(|text| parse_name_servers(&text)).unwrap_or_default()
 }
 
-/// The name servers of a resolv.conf(5). 127.0.0.11 may be among them, where this machine is a container itself.
+/// The name servers of a resolv.conf(5). They may include 127.0.0.11 if this host is itself a container.
 fn parse_name_servers(text: &str) -> Vec<SocketAddr> {
     let servers = ResolvConf::parse(text).servers.into_iter();
     servers.filter_map(|server| server.socket_address()).take(SERVERS_MAX).collect()
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolv_conf_lines() {
+    fn resolv_conf_yields_first_three_valid_name_servers() {
         let text = "# c\nnameserver 10.0.0.1\nnameserver\nnameserver x\nnameserver fe80::1%lo\nnameserver 127.0.0.11\n\
                     options ndots:0\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
         let servers: Vec<String> = parse_name_servers(text).iter().map(ToString::to_string).collect();
@@ -109,21 +109,21 @@ mod tests {
     }
 
     #[test]
-    fn a_server_gets_last_what_it_is_silent_about_until_it_answers() {
-        let [own, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
-        let [lame, known] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
-        let (mut silence, now) = (UpstreamHealth::default(), Instant::now());
-        let first = |silence: &mut UpstreamHealth, request: &[u8], at| {
-            silence.order_servers_by_health(vec![own, other], request, at)[0]
+    fn dns_upstream_is_tried_last_for_queries_it_times_out_on() {
+        let [primary, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
+        let [lame, resolvable] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
+        let (mut health, now) = (UpstreamHealth::default(), Instant::now());
+        let first = |health: &mut UpstreamHealth, request: &[u8], at| {
+            health.order_servers_by_health(vec![primary, other], request, at)[0]
         };
         for _ in 0..MISSES_MAX {
-            assert_eq!(first(&mut silence, &lame, now), own);
-            silence.record_timeout(own, &lame, now);
+            assert_eq!(first(&mut health, &lame, now), primary);
+            health.record_timeout(primary, &lame, now);
         }
-        assert_eq!(first(&mut silence, &known, now), own);
+        assert_eq!(first(&mut health, &resolvable, now), primary);
         let later = now + PROBE_INTERVAL;
-        assert_eq!([now, later, later].map(|at| first(&mut silence, &lame, at)), [other, own, other]);
-        silence.record_response(own, &lame);
-        assert_eq!(first(&mut silence, &lame, later), own);
+        assert_eq!([now, later, later].map(|at| first(&mut health, &lame, at)), [other, primary, other]);
+        health.record_response(primary, &lame);
+        assert_eq!(first(&mut health, &lame, later), primary);
     }
 }

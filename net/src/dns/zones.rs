@@ -22,28 +22,28 @@ struct CachedFile {
     path: PathBuf,
     stamp: Option<FileStamp>,
     /// The stamp of the delta file.
-    amended: Option<FileStamp>,
+    delta_stamp: Option<FileStamp>,
     records: Option<RecordFile>,
 }
 
 impl CachedFile {
     /// Reloads the file if it changed. For a large file, usually only its deltas are read.
     fn reload_if_changed(&mut self) -> Result<()> {
-        let amended = FileStamp::from_path(&delta_file::delta_path(&self.path));
+        let delta_stamp = FileStamp::from_path(&delta_file::delta_path(&self.path));
         let stamp = FileStamp::from_path(&self.path);
         if stamp != self.stamp {
             self.records = records::load(&self.path)?;
-        } else if let Some(records) = self.records.as_mut().filter(|_| amended != self.amended) {
+        } else if let Some(records) = self.records.as_mut().filter(|_| delta_stamp != self.delta_stamp) {
             records.apply_delta(delta_file::read_delta_entries(&self.path, stamp)?);
         }
-        (self.stamp, self.amended) = (stamp, amended);
+        (self.stamp, self.delta_stamp) = (stamp, delta_stamp);
         Ok(())
     }
 }
 
 impl Zones {
     pub(super) fn new(paths: Vec<PathBuf>, links: BTreeMap<String, String>) -> Self {
-        let files = paths.into_iter().map(|path| CachedFile { path, stamp: None, amended: None, records: None });
+        let files = paths.into_iter().map(|path| CachedFile { path, stamp: None, delta_stamp: None, records: None });
         Self { files: files.collect(), links }
     }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_hides_no_domain_of_the_world() {
+    fn network_name_does_not_shadow_public_dns_domain() {
         let directory = tempfile::tempdir().unwrap();
         let names = ["app_1", "app.v2", "com", "example.com"];
         let paths = names.map(|name| directory.path().join(name));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_is_seen_and_networks_qualify_names() {
+    fn dns_zones_reload_replaced_file_and_resolve_network_suffix() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n.json");
         let mut zones = Zones::new(vec![path.clone()], BTreeMap::from([("db".to_owned(), "web".to_owned())]));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_names_only_those_that_change_are_written_and_read() {
+    fn dns_record_changes_are_written_and_read_as_delta() {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut all) = (directory.path().join("n.json"), RecordFile::new("app"));
         (0..1000).for_each(|number| all.add_address(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
@@ -193,7 +193,7 @@ mod tests {
             assert_eq!((zones.lookup_name("new"), FileStamp::from_path(&path)), (after.get("new"), written));
             assert_eq!(records::load(&path).unwrap().as_ref(), Some(&all));
         }
-        // What it says by itself is so again.
+        // Rewriting the full file supersedes the delta.
         all.replace_records(&one, &none, |_| false);
         delta_file::DeltaWriter::<String, Answer>::write_full_file(&path, &all).unwrap();
         zones.reload_if_changed();

@@ -50,7 +50,7 @@ pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
     Ok(())
 }
 
-/// Switches forwarding off, if it is on because of us.
+/// Switches forwarding off, if skep enabled it.
 pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     let marker = paths.ip_forwarding_marker(family);
     let Ok(of_owner) = fs::read_to_string(&marker) else { return };
@@ -58,7 +58,7 @@ pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     let of_new = present.map(|present| new_links_forwarding_sysctls(family, present)).unwrap_or_default();
     let settings = of_owner.lines().filter(|line| !line.starts_with(PRESENT));
     let ended = switch_forwarding_off(family);
-    // A link may have gone since.
+    // Ignore errors: a link may have been removed since.
     settings.chain(of_new.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
     if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
         tracing::warn!(%failure, "cannot restore the IP forwarding setting; forwarding may stay enabled");

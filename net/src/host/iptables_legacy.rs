@@ -24,13 +24,13 @@ const BRIDGE_NAME_PREFIX: &[u8] = b"skep";
 impl Net {
     /// A warning about blocked container traffic that only the administrator can fix. Returned once per boot.
     pub fn take_legacy_firewall_warning(&self) -> Option<String> {
-        let is_said = || {
-            let made = File::create_new(self.paths.firewall_warning_marker());
-            made.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
+        let already_warned = || {
+            let created = File::create_new(self.paths.firewall_warning_marker());
+            created.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
         // Rootless containers are in the user's own network namespace.
-        let is_news = self.uplink.is_none() && blocks_forwarding() && !is_said();
-        is_news.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
+        let should_warn = self.uplink.is_none() && blocks_forwarding() && !already_warned();
+        should_warn.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
     }
 }
 

@@ -41,7 +41,7 @@ const HELPERS: [UplinkHelper; 2] = [
             "--quiet",
             "--config-net",
             "--ipv4-only",
-            // It would look for a link that leads out, and not start while there is none.
+            // Otherwise pasta looks for an outbound interface, and fails to start if there is none.
             "--interface=lo",
             "--mac-addr=52:55:0a:00:02:02",
             "--address=10.0.2.100",
@@ -89,7 +89,7 @@ impl HelperProcess {
 
 /// Whether this process may not modify its network namespace, as with an unprivileged user in the host's.
 pub fn lacks_network_admin_rights() -> bool {
-    // The kernel looks for this name among those of all namespaces, which takes the longer the more containers there are.
+    // Check this last: the kernel searches the sysctls of all namespaces for the name, which slows down with more containers.
     let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
     (!getuid().is_root() || in_user_namespace()) && is_refused()
 }
@@ -106,8 +106,8 @@ pub(crate) struct Uplink {
 impl Uplink {
     pub(crate) fn new(paths: &NetPaths) -> Self {
         let file = |name: &str| paths.run_root.join("net").join(name);
-        // Beside the run root, as podman has it: AppArmor lets pasta look there only. In a directory of others' (/tmp), theirs
-        // may be there.
+        // Next to the run root, as in podman: AppArmor allows pasta to access only that location. Not in a directory owned by another user
+        // (/tmp), which may hold other users' namespaces.
         let parent = paths.run_root.parent().filter(|parent| is_own(parent));
         let directory = parent.map_or_else(|| file("netns"), |parent| parent.join("netns"));
         let namespace = directory.join(paths.run_root.file_name().unwrap_or_default());
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_has_the_machines_network_and_a_failed_program_has_the_last_word() {
+    fn root_has_net_admin_and_uplink_log_yields_last_nonempty_line() {
         assert!(!lacks_network_admin_rights());
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn each_run_root_has_a_network_of_its_own() {
+    fn each_run_root_gets_separate_rootless_network_namespace() {
         let directory = tempfile::tempdir().unwrap();
-        let place = |name: &str| directory.path().join(name);
-        let of = |run_root: &str| Uplink::new(&NetPaths::new("/home/me/skep", place(run_root))).namespace;
-        assert_eq!(of("skep"), place("netns/skep"));
-        assert_ne!(of("skep"), of("other"));
-        // Where others have theirs, too, it is not beside them.
+        let path_of = |name: &str| directory.path().join(name);
+        let namespace_of = |run_root: &str| Uplink::new(&NetPaths::new("/home/me/skep", path_of(run_root))).namespace;
+        assert_eq!(namespace_of("skep"), path_of("netns/skep"));
+        assert_ne!(namespace_of("skep"), namespace_of("other"));
+        // If another user owns the parent directory, the namespace goes inside the run root.
         std::os::unix::fs::chown(directory.path(), Some(1000), None).unwrap();
-        assert_eq!(of("skep"), place("skep/net/netns/skep"));
+        assert_eq!(namespace_of("skep"), path_of("skep/net/netns/skep"));
     }
 }

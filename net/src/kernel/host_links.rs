@@ -9,7 +9,7 @@ use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// A route of the host, or an address of its own.
+/// A route or a local address of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostRoute {
     pub(crate) destination: Ipv4Net,
@@ -31,11 +31,11 @@ pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
     let has_neighbours = |link| links.get(&link).is_some_and(|link| link.mac.is_some());
     let routes = route::list_main_table_routes(&socket, Family::Ipv4).map_err(failed)?.into_iter();
     let addresses = route::list_link_addresses(&socket, Family::Ipv4).map_err(failed)?.into_iter();
-    let own = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
+    let local_addresses = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
     let device = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
     Ok(routes
         .map(|found| (found.link, found.destination, found.gateway.is_none() && has_neighbours(found.link)))
-        .chain(own)
+        .chain(local_addresses)
         .filter_map(|(link, net, is_near)| {
             Some(HostRoute { destination: as_ipv4_net(net)?, device: device(link), is_near })
         })

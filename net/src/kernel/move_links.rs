@@ -22,19 +22,20 @@ const CONTAINER_NAMESPACE: &str = "the container's namespace";
 /// # Errors
 /// A link does not exist, or its name is taken in the target namespace. Links already moved stay there.
 pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<()> {
-    let socket_error = |place: &str| {
-        let place = place.to_owned();
-        move |source| Error::Socket { place, source }
+    let socket_error = |netns_name: &str| {
+        let netns_name = netns_name.to_owned();
+        move |source| Error::Socket { place: netns_name, source }
     };
-    let here = RouteSocket::open().map_err(socket_error("the host's namespace"))?;
-    let there = netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(CONTAINER_NAMESPACE))?;
+    let host_socket = RouteSocket::open().map_err(socket_error("the host's namespace"))?;
+    let container_socket =
+        netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(CONTAINER_NAMESPACE))?;
     let file = File::open(namespace).map_err(|source| Error::Namespace {
         operation: "open",
         path: namespace.to_owned(),
         source,
     })?;
     for (name, new_name) in links {
-        move_link(&here, &there, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
+        move_link(&host_socket, &container_socket, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
             operation: format!("move the host's link {name} to {new_name}"),
             place: CONTAINER_NAMESPACE.to_owned(),
             source,
@@ -44,28 +45,28 @@ pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<
 }
 
 fn move_link(
-    here: &RouteSocket,
-    there: &RouteSocket,
+    host_socket: &RouteSocket,
+    container_socket: &RouteSocket,
     name: &str,
     new_name: &str,
     namespace: BorrowedFd<'_>,
 ) -> io::Result<()> {
     let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
-    let link = route::get_link_by_name(here, name)?.ok_or_else(missing)?;
+    let link = route::get_link_by_name(host_socket, name)?.ok_or_else(missing)?;
     // The kernel drops the addresses when the link moves.
-    let addresses = route::permanent_addresses(here, link.index)?;
-    let taken: Vec<String> = route::list_links(there)?.into_iter().map(|link| link.name).collect();
-    let new_name = expand_name_template(new_name, &taken);
-    route::move_link(here, link.index, &new_name, namespace)?;
-    let index = route::get_link_by_name(there, &new_name)?.ok_or_else(missing)?.index;
-    addresses.into_iter().try_for_each(|address| route::add_address(there, index, address))?;
-    route::set_link(there, index, LinkChange { up: Some(true), ..LinkChange::default() })
+    let addresses = route::permanent_addresses(host_socket, link.index)?;
+    let existing: Vec<String> = route::list_links(container_socket)?.into_iter().map(|link| link.name).collect();
+    let new_name = expand_name_template(new_name, &existing);
+    route::move_link(host_socket, link.index, &new_name, namespace)?;
+    let index = route::get_link_by_name(container_socket, &new_name)?.ok_or_else(missing)?.index;
+    addresses.into_iter().try_for_each(|address| route::add_address(container_socket, index, address))?;
+    route::set_link(container_socket, index, LinkChange { up: Some(true), ..LinkChange::default() })
 }
 
 /// Replaces `%d` in a name, if present, with the first number that makes it unused.
-fn expand_name_template(name: &str, taken: &[String]) -> String {
-    let mut names = (0..=taken.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
-    names.find(|name| !taken.contains(name)).unwrap_or_else(|| name.to_owned())
+fn expand_name_template(name: &str, existing: &[String]) -> String {
+    let mut names = (0..=existing.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
+    names.find(|name| !existing.contains(name)).unwrap_or_else(|| name.to_owned())
 }
 
 #[cfg(test)]
@@ -73,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_gets_a_number_only_where_it_wants_one() {
-        let taken = ["lo", "eth0", "eth1"].map(str::to_owned);
+    fn link_name_template_expands_to_first_free_number() {
+        let existing = ["lo", "eth0", "eth1"].map(str::to_owned);
         for (name, expected) in [("eth%d", "eth2"), ("lan%d", "lan0"), ("eth0", "eth0"), ("wan", "wan")] {
-            assert_eq!(expand_name_template(name, &taken), expected);
+            assert_eq!(expand_name_template(name, &existing), expected);
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Creates, enters and removes network namespaces that are bind-mounted on files.
 //!
-//! Used by apply (making, removing), by the netlink sockets, and by shims that need a socket in
-//! their container's namespace. Invariant: when a call returns, the caller's thread is in the namespace that it
-//! was in.
+//! Used by apply (to create and remove), by the netlink sockets, and by shims that need a socket in their container's namespace. Invariant:
+//! when a call returns, the calling thread is back in its original namespace.
 
 use std::fs::{self, File};
 use std::io;
@@ -66,13 +65,13 @@ pub(crate) fn outside_async_runtime<T: Send>(work: impl FnOnce() -> Result<T> + 
     })
 }
 
-/// Makes a namespace at `path`, unless there is one already. Returns whether it did.
+/// Creates a namespace at `path` unless one exists. Returns whether it was created.
 pub(crate) fn create(path: &Path) -> Result<bool> {
     let failed = |source| Error::Namespace { operation: "create", path: path.to_owned(), source };
     if exists(path) {
         return Ok(false);
     }
-    // A file without a mount is what a kill between these two lines leaves; it is mounted over.
+    // A kill between these two steps leaves a file without a mount; the next call mounts over it.
     create_namespace_file(path).map_err(failed)?;
     run_and_restore_netns(path, move || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
@@ -89,7 +88,7 @@ pub(crate) fn bind_mount_namespace(path: &Path, namespace: &OwnedFd) -> io::Resu
     Ok(mount(Some(opened.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-/// Removes the namespace's file. The kernel ends the namespace when no process is left in it.
+/// Removes the namespace's file. The kernel destroys the namespace when no process is left in it.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let failed = |source| Error::Namespace { operation: "remove", path: path.to_owned(), source };
     while exists(path) {
@@ -156,9 +155,9 @@ impl NetnsGuard {
     /// A guard for the current namespace; `None` if the thread may not re-enter it, as a rootless user may not re-enter
     /// the host's.
     fn try_new() -> Option<Self> {
-        let own = File::open(CURRENT_NETNS_PATH).ok()?;
-        nix::sched::setns(&own, CloneFlags::CLONE_NEWNET).ok()?;
-        Some(Self(own))
+        let current = File::open(CURRENT_NETNS_PATH).ok()?;
+        nix::sched::setns(&current, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(Self(current))
     }
 }
 
@@ -196,32 +195,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lack_of_a_thread_is_an_error_that_passes() {
-        let asking = std::thread::spawn(|| {
+    fn netns_thread_spawn_failure_is_retryable() {
+        let caller = std::thread::spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let _inside = runtime.enter();
-            // The kernel gives this thread no others then.
+            // After unsharing the PID namespace, this thread cannot create threads.
             nix::sched::unshare(CloneFlags::CLONE_NEWPID).unwrap();
             outside_async_runtime(|| Ok(()))
         });
-        assert!(asking.join().unwrap().unwrap_err().is_retryable());
+        assert!(caller.join().unwrap().unwrap_err().is_retryable());
     }
 
     #[test]
-    fn who_has_been_elsewhere_is_back_whatever_has_happened_there() {
-        let here = || fs::metadata(CURRENT_NETNS_PATH).unwrap().ino();
-        let before = here();
+    fn thread_returns_to_original_netns_after_success_or_failure() {
+        let current_inode = || fs::metadata(CURRENT_NETNS_PATH).unwrap().ino();
+        let before = current_inode();
         let leave = || nix::sched::unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        let there = run_and_restore_netns(Path::new(CURRENT_NETNS_PATH), || {
+        let inner_inode = run_and_restore_netns(Path::new(CURRENT_NETNS_PATH), || {
             leave();
-            Ok(here())
+            Ok(current_inode())
         });
-        assert_ne!(there.unwrap(), before);
-        assert_eq!(here(), before);
+        assert_ne!(inner_inode.unwrap(), before);
+        assert_eq!(current_inode(), before);
         let failed: Result<()> = run_and_restore_netns(Path::new(CURRENT_NETNS_PATH), || {
             leave();
             Err(Error::NamespaceThread { path: CURRENT_NETNS_PATH.into() })
         });
-        assert!(failed.is_err() && here() == before);
+        assert!(failed.is_err() && current_inode() == before);
     }
 }

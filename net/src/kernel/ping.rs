@@ -17,7 +17,7 @@ const ECHO_REPLY: u8 = 0;
 /// Combined size of the IPv4 and ICMP headers, in bytes.
 const HEADERS: usize = 28;
 const ICMP_HEADER: usize = 8;
-/// Tells our questions from those of others in the same namespace.
+/// Sequence numbers that distinguish the small echo request from the large one.
 const SMALL: u16 = 1;
 const LARGE: u16 = 2;
 
@@ -43,25 +43,25 @@ pub(crate) fn ping_targets_within(
     mtu: u32,
     timeout: Duration,
 ) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
-    // The standard library's socket sends and receives on any that speaks in datagrams.
+    // The standard library's `UdpSocket` works with any datagram-oriented socket.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
     set_dont_fragment(&socket)?;
     let identity = std::process::id() as u16;
     let large = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
-    let mut heard: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
+    let mut replies: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
     for _ in 0..2 {
         for target in targets {
-            let known = heard.get(target).copied().unwrap_or_default();
-            for (sequence, length, done) in [(SMALL, 0, known.small), (LARGE, large, known.large)] {
+            let received = replies.get(target).copied().unwrap_or_default();
+            for (sequence, length, done) in [(SMALL, 0, received.small), (LARGE, large, received.large)] {
                 if !done {
-                    // One that cannot be sent to does not answer.
+                    // A send failure counts as no reply from the target.
                     let _ = socket.send_to(&echo_request(identity, sequence, length), (*target, 0));
                 }
             }
         }
-        collect_replies(&socket, identity, targets.len(), timeout / 2, &mut heard)?;
+        collect_replies(&socket, identity, targets.len(), timeout / 2, &mut replies)?;
     }
-    Ok(heard)
+    Ok(replies)
 }
 
 /// A closed port: the target replies with port unreachable (RFC 1122, section 4.1.3.1).
@@ -73,26 +73,26 @@ const DISCARD: u16 = 9;
 /// # Errors
 /// The socket cannot be opened.
 pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
-    let there = ping_targets(targets, 0)?;
-    let mut asked = Vec::new();
-    for target in there.keys() {
+    let reachable = ping_targets(targets, 0)?;
+    let mut probes = Vec::new();
+    for target in reachable.keys() {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((*target, DISCARD))?;
-        asked.push(socket);
+        probes.push(socket);
     }
     for _ in 0..2 {
-        asked.iter().for_each(|socket| drop(socket.send(&[0])));
+        probes.iter().for_each(|socket| drop(socket.send(&[0])));
         let deadline = Instant::now() + REPLY_TIMEOUT / 2;
-        for socket in &asked {
-            let left = deadline.saturating_duration_since(Instant::now());
-            socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+        for socket in &probes {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            socket.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
             match socket.recv(&mut [0]) {
                 Err(silence) if silence.kind() != io::ErrorKind::ConnectionRefused => {}
                 _ => return Ok(Some(false)),
             }
         }
     }
-    Ok((!asked.is_empty()).then_some(true))
+    Ok((!probes.is_empty()).then_some(true))
 }
 
 /// Records replies until all targets have answered or the timeout expires.
@@ -101,19 +101,22 @@ fn collect_replies(
     identity: u16,
     count: usize,
     timeout: Duration,
-    heard: &mut BTreeMap<Ipv4Addr, ProbeReplies>,
+    replies: &mut BTreeMap<Ipv4Addr, ProbeReplies>,
 ) -> io::Result<()> {
     let deadline = Instant::now() + timeout;
-    // As much as is looked at: the rest of a packet is let go.
+    // Only the start of a packet is parsed; the rest is discarded.
     let mut buffer = [0; 128];
-    while heard.values().filter(|heard| heard.small && heard.large).count() < count {
-        let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else { break };
-        socket.set_read_timeout(Some(left))?;
+    while replies.values().filter(|replies| replies.small && replies.large).count() < count {
+        let Some(remaining) = deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
+        else {
+            break;
+        };
+        socket.set_read_timeout(Some(remaining))?;
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { break };
         let IpAddr::V4(from) = from.ip() else { continue };
         match parse_echo_reply(buffer.get(..length).unwrap_or_default(), identity) {
-            Some(SMALL) => heard.entry(from).or_default().small = true,
-            Some(LARGE) => heard.entry(from).or_default().large = true,
+            Some(SMALL) => replies.entry(from).or_default().small = true,
+            Some(LARGE) => replies.entry(from).or_default().large = true,
             _ => {}
         }
     }
@@ -139,7 +142,7 @@ fn parse_echo_reply(packet: &[u8], identity: u16) -> Option<u16> {
     ours.then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
 }
 
-/// The Internet's checksum (RFC 1071).
+/// The Internet checksum (RFC 1071).
 fn internet_checksum(octets: &[u8]) -> u16 {
     let words = octets.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
     let sum: u32 = words.sum();
@@ -153,11 +156,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_is_whole_and_its_answer_is_known() {
-        let mut asked = echo_request(0x1234, LARGE, 5);
-        assert_eq!(internet_checksum(&asked), 0, "with its checksum, everything adds up to nothing");
-        asked[0] = ECHO_REPLY;
-        let packet = [&[0x45][..], &[0; 19], &asked].concat();
+    fn icmp_echo_has_valid_checksum_and_reply_is_matched_by_id() {
+        let mut request = echo_request(0x1234, LARGE, 5);
+        assert_eq!(internet_checksum(&request), 0, "with its checksum, everything adds up to nothing");
+        request[0] = ECHO_REPLY;
+        let packet = [&[0x45][..], &[0; 19], &request].concat();
         assert_eq!(parse_echo_reply(&packet, 0x1234), Some(LARGE));
         assert_eq!(parse_echo_reply(&packet, 0x1235), None);
         assert_eq!(parse_echo_reply(&packet[..24], 0x1234), None);
@@ -165,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn who_is_there_answers() {
-        let (here, nowhere) = (Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST);
-        let heard = ping_targets(&[here, nowhere], 1500).unwrap();
-        assert_eq!(heard.get(&here), Some(&ProbeReplies { small: true, large: true }));
-        assert_eq!(heard.get(&nowhere), None);
-        assert_eq!((is_udp_corrupted(&[here]).unwrap(), is_udp_corrupted(&[]).unwrap()), (Some(false), None));
+    fn ping_reports_replies_only_from_reachable_targets() {
+        let (loopback, broadcast) = (Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST);
+        let replies = ping_targets(&[loopback, broadcast], 1500).unwrap();
+        assert_eq!(replies.get(&loopback), Some(&ProbeReplies { small: true, large: true }));
+        assert_eq!(replies.get(&broadcast), None);
+        assert_eq!((is_udp_corrupted(&[loopback]).unwrap(), is_udp_corrupted(&[]).unwrap()), (Some(false), None));
     }
 }

@@ -13,13 +13,13 @@ use nix::unistd::setsid;
 /// Runs the command in its own session with an empty signal mask: it would otherwise inherit this process's blocked
 /// signals.
 pub(crate) fn detach_session(command: &mut Command) {
-    let begin = || -> io::Result<()> {
+    let hook = || -> io::Result<()> {
         setsid()?;
         SigSet::empty().thread_set_mask()?;
         Ok(())
     };
-    // SAFETY: between fork and execve it makes two system calls, on a value of its own.
-    unsafe { command.pre_exec(begin) };
+    // SAFETY: between fork and execve the closure only makes two system calls, on a local value.
+    unsafe { command.pre_exec(hook) };
 }
 
 /// Enables error messages for rejected netlink requests (NETLINK_EXT_ACK).
@@ -83,24 +83,23 @@ const ENTRIES_LENGTH: usize = 40;
 /// and the raw table.
 pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    let ask = |option, answer: &mut [u8]| {
-        answer[..6].copy_from_slice(b"filter");
-        let mut length = answer.len() as nix::libc::socklen_t;
-        // SAFETY: the descriptor is open for the length of the call, and the kernel reads and writes no more of the answer than
-        // the length that is passed with it.
+    let get_option = |option, buffer: &mut [u8]| {
+        buffer[..6].copy_from_slice(b"filter");
+        let mut length = buffer.len() as nix::libc::socklen_t;
+        // SAFETY: the descriptor is open for the duration of the call, and the kernel reads and writes at most `length` bytes of `buffer`.
         let result = unsafe {
-            let answer = answer.as_mut_ptr().cast();
-            nix::libc::getsockopt(socket.as_raw_fd(), nix::libc::IPPROTO_IP, option, answer, &raw mut length)
+            let buffer = buffer.as_mut_ptr().cast();
+            nix::libc::getsockopt(socket.as_raw_fd(), nix::libc::IPPROTO_IP, option, buffer, &raw mut length)
         };
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     };
     let mut info = [0; INFO_LENGTH];
-    ask(IPT_SO_GET_INFO, &mut info)?;
+    get_option(IPT_SO_GET_INFO, &mut info)?;
     let number = |at: usize| u32::from_ne_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
     let (policies, length) = ([56, 60, 64, 68, 72].map(number), number(80));
     let mut table = vec![0; ENTRIES_LENGTH + length as usize];
     table[32..36].copy_from_slice(&length.to_ne_bytes());
-    ask(IPT_SO_GET_ENTRIES, &mut table)?;
+    get_option(IPT_SO_GET_ENTRIES, &mut table)?;
     Ok((policies, table.split_off(ENTRIES_LENGTH)))
 }
 
@@ -128,7 +127,7 @@ pub(crate) fn is_link_up(socket: &UdpSocket, link: &str) -> bool {
 }
 
 /// Performs one of these interface ioctls and returns its result.
-fn interface_ioctl(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
+fn interface_ioctl(socket: &UdpSocket, link: &str, command: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
     /// `struct ifreq` from linux/if.h, with an integer payload.
     #[repr(C)]
     struct Request {
@@ -137,11 +136,11 @@ fn interface_ioctl(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -
         rest: [u8; 20],
     }
     let mut request = Request { name: [0; 16], number: [0; 4], rest: [0; 20] };
-    // The last octet stays zero.
+    // The last byte stays zero, as the NUL terminator.
     request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(to, from)| *to = from);
-    // SAFETY: the descriptor is open for the length of the call, in which the request, of the size that the kernel reads and
-    // writes, lives.
-    let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), question, &raw mut request) };
+    // SAFETY: the descriptor is open and `request` is live for the duration of the call; `request` has the size that the kernel reads and
+    // writes.
+    let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), command, &raw mut request) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(request.number) }
 }
 
@@ -167,11 +166,11 @@ pub(crate) fn disable_checksum_offload(link: &str) -> io::Result<()> {
     }
     let mut value = Value { command: ETHTOOL_STXCSUM, data: 0 };
     let mut request = Request { name: [0; 16], value: &raw mut value, rest: [0; 16] };
-    // The last octet stays zero.
+    // The last byte stays zero, as the NUL terminator.
     request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(to, from)| *to = from);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    // SAFETY: the descriptor is open for the length of the call, in which the request, of the size that the kernel reads, and
-    // the value that it names live.
+    // SAFETY: the descriptor is open, and `request` and the value that it points to are live, for the duration of the call; `request` has
+    // the size that the kernel reads.
     let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

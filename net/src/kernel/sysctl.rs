@@ -67,7 +67,7 @@ impl Settings {
         let [part, directories @ .., file] = &components[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
         let mut parts = self.parts.borrow_mut();
         let found = match parts.entry((*part).to_owned()) {
-            Entry::Occupied(known) => known.into_mut(),
+            Entry::Occupied(cached) => cached.into_mut(),
             Entry::Vacant(missing) => {
                 let all = open("/proc/sys/net", directory, Mode::empty())?;
                 missing.insert(openat(&all, *part, directory, Mode::empty())?)
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_become_paths() {
+    fn sysctl_names_are_converted_to_paths() {
         for (name, expected) in [
             ("net.ipv4.ip_forward", "net/ipv4/ip_forward"),
             ("net.ipv4.conf.eth0/7.forwarding", "net/ipv4/conf/eth0.7/forwarding"),
@@ -99,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn links_have_settings_whatever_they_are_called() {
+    fn link_sysctl_path_allows_dots_and_plus_in_link_name() {
         let path = link_sysctl_path("net.ipv4.conf.IFNAME.forwarding", "lan+1.7");
         assert_eq!(path.as_deref(), Some("net/ipv4/conf/lan+1.7/forwarding"));
     }
 
     #[test]
-    fn no_name_leads_out_of_the_namespace() {
+    fn sysctl_names_cannot_escape_net_subtree() {
         for name in [
             "net.//.kernel.core_pattern",
             "net./.kernel.core_pattern",
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_reached_below_the_root_only() {
+    fn sysctl_access_outside_net_subtree_is_rejected() {
         assert!(read("net/core/somaxconn").unwrap().trim().parse::<u32>().is_ok());
         for outside in ["net/../kernel/ostype", "kernel/ostype", "net//core/somaxconn", "net/./core/somaxconn", "net"] {
             assert_eq!(read(outside).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{outside}");

@@ -74,9 +74,9 @@ impl StructWriter {
     }
 
     /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
-    fn put_selector(&mut self, course: IpsecSelector) -> &mut Self {
+    fn put_selector(&mut self, selector: IpsecSelector) -> &mut Self {
         let length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
-        let IpsecSelector { from, to, port } = course;
+        let IpsecSelector { from, to, port } = selector;
         let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
         self.put_address(to).put_address(from);
         self.put_bytes(&port.to_be_bytes()).put_bytes(&port_mask.to_be_bytes()).put_zeros(4);
@@ -86,8 +86,8 @@ impl StructWriter {
     }
 
     /// `struct xfrm_id`.
-    fn put_association_id(&mut self, way: SaId) -> &mut Self {
-        self.put_address(way.to).put_bytes(&way.spi.to_be_bytes()).put_bytes(&[ESP]).put_zeros(3)
+    fn put_association_id(&mut self, sa_id: SaId) -> &mut Self {
+        self.put_address(sa_id.to).put_bytes(&sa_id.spi.to_be_bytes()).put_bytes(&[ESP]).put_zeros(3)
     }
 
     /// An unlimited `struct xfrm_lifetime_cfg`, followed by `struct xfrm_lifetime_cur`.
@@ -101,47 +101,47 @@ fn add_mark_attribute(request: &mut Message) {
 }
 
 /// Adds a security association that encrypts or decrypts packets in one direction.
-pub(crate) fn add_association(socket: &NetlinkSocket, way: SaId, seal: &Seal) -> io::Result<()> {
+pub(crate) fn add_association(socket: &NetlinkSocket, sa_id: SaId, esp_key: &Seal) -> io::Result<()> {
     let mut info = StructWriter::default();
-    info.put_selector(IpsecSelector { from: way.from, to: way.to, port: 0 })
-        .put_association_id(way)
-        .put_address(way.from)
+    info.put_selector(IpsecSelector { from: sa_id.from, to: sa_id.to, port: 0 })
+        .put_association_id(sa_id)
+        .put_address(sa_id.from)
         .put_unlimited_lifetimes();
-    // Statistics and sequence number; then who asks, the family, and transport mode without a window or flags.
+    // Statistics and sequence number; then the request ID, the family, and transport mode without a replay window or flags.
     info.put_zeros(16).put_bytes(&REQUEST_ID.to_ne_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_zeros(ASSOCIATION - 214);
     let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
     let mut algorithm = ALGORITHM.as_bytes().to_vec();
     algorithm.resize(NAME_LENGTH, 0);
-    let bits = u32::try_from(seal.0.len() * 8).unwrap_or(0);
+    let bits = u32::try_from(esp_key.0.len() * 8).unwrap_or(0);
     algorithm.extend([bits.to_ne_bytes(), TAG_BITS.to_ne_bytes()].concat());
-    algorithm.extend(seal.0);
+    algorithm.extend(esp_key.0);
     request.put_bytes(XFRMA_ALG_AEAD, &algorithm);
     socket.request_with_ack(request)
 }
 
 /// Removes a security association.
-pub(crate) fn remove_association(socket: &NetlinkSocket, way: SaId) -> io::Result<()> {
+pub(crate) fn remove_association(socket: &NetlinkSocket, sa_id: SaId) -> io::Result<()> {
     // `struct xfrm_usersa_id`.
     let mut id = StructWriter::default();
-    id.put_address(way.to).put_bytes(&way.spi.to_be_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_bytes(&[ESP, 0]);
+    id.put_address(sa_id.to).put_bytes(&sa_id.spi.to_be_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_bytes(&[ESP, 0]);
     socket.request_with_ack(Message::new(XFRM_MSG_DELSA, 0, &id.0))
 }
 
 /// Sets the policy that encrypts marked packets matching the selector with an association; without one, they are
 /// blocked.
-pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
+pub(crate) fn set_policy(socket: &NetlinkSocket, selector: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
     let mut info = StructWriter::default();
-    info.put_selector(course).put_unlimited_lifetimes().put_bytes(&priority.to_ne_bytes()).put_zeros(4);
+    info.put_selector(selector).put_unlimited_lifetimes().put_bytes(&priority.to_ne_bytes()).put_zeros(4);
     info.put_bytes(&[XFRM_POLICY_OUT, action]).put_zeros(POLICY - 162);
     let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info.0);
     if let Some(spi) = spi {
         let mut template = StructWriter::default();
         template
-            .put_association_id(SaId { from: course.from, to: course.to, spi })
+            .put_association_id(SaId { from: selector.from, to: selector.to, spi })
             .put_bytes(&IPV4.to_ne_bytes())
             .put_zeros(2);
-        template.put_address(course.from).put_bytes(&REQUEST_ID.to_ne_bytes()).put_zeros(4).put_bytes(&[0xff; 12]);
+        template.put_address(selector.from).put_bytes(&REQUEST_ID.to_ne_bytes()).put_zeros(4).put_bytes(&[0xff; 12]);
         request.put_bytes(XFRMA_TMPL, &template.0);
     }
     add_mark_attribute(&mut request);
@@ -149,9 +149,9 @@ pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Opt
 }
 
 /// Removes the policy for a selector.
-pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io::Result<()> {
+pub(crate) fn remove_policy(socket: &NetlinkSocket, selector: IpsecSelector) -> io::Result<()> {
     let mut id = StructWriter::default();
-    id.put_selector(course).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
+    id.put_selector(selector).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
     let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &id.0);
     add_mark_attribute(&mut request);
     socket.request_with_ack(request)
@@ -160,8 +160,8 @@ pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io
 /// Reads skep's associations and policies in the socket's namespace.
 pub(crate) fn read_ipsec_state(socket: &NetlinkSocket) -> io::Result<IpsecState> {
     let dump = |kind| socket.dump_all(Message::new(kind, 0, &[]));
-    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| parse_association(answer)).collect();
-    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|answer| parse_policy(answer)).collect();
+    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|reply| parse_association(reply)).collect();
+    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|reply| parse_policy(reply)).collect();
     Ok(IpsecState { complete: true, associations, policies })
 }
 
@@ -169,37 +169,37 @@ fn four_bytes_at(octets: &[u8], at: usize) -> Option<[u8; 4]> {
     octets.get(at..at + 4)?.try_into().ok()
 }
 
-fn parse_association(answer: &[u8]) -> Option<(SaId, Seal)> {
-    let is_ours = u32::from_ne_bytes(four_bytes_at(answer, AT_REQUEST_ID)?) == REQUEST_ID;
-    let way = SaId {
-        from: four_bytes_at(answer, AT_SOURCE)?.into(),
-        to: four_bytes_at(answer, 56)?.into(),
-        spi: u32::from_be_bytes(four_bytes_at(answer, AT_SPI)?),
+fn parse_association(reply: &[u8]) -> Option<(SaId, Seal)> {
+    let is_ours = u32::from_ne_bytes(four_bytes_at(reply, AT_REQUEST_ID)?) == REQUEST_ID;
+    let sa_id = SaId {
+        from: four_bytes_at(reply, AT_SOURCE)?.into(),
+        to: four_bytes_at(reply, 56)?.into(),
+        spi: u32::from_be_bytes(four_bytes_at(reply, AT_SPI)?),
     };
-    let algorithm = Attributes::after_header(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
+    let algorithm = Attributes::after_header(reply, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
     let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
     // A caller without permission to read the key gets zeros.
-    is_ours.then_some((way, Seal(key.unwrap_or_default())))
+    is_ours.then_some((sa_id, Seal(key.unwrap_or_default())))
 }
 
-fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
-    let attributes = Attributes::after_header(answer, POLICY);
+fn parse_policy(reply: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
+    let attributes = Attributes::after_header(reply, POLICY);
     let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32_attribute()) == Some(MARK);
-    let out = answer.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
-    let course = IpsecSelector {
-        from: four_bytes_at(answer, 16)?.into(),
-        to: four_bytes_at(answer, 0)?.into(),
-        port: u16::from_be_bytes(answer.get(32..34)?.try_into().ok()?),
+    let out = reply.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
+    let selector = IpsecSelector {
+        from: four_bytes_at(reply, 16)?.into(),
+        to: four_bytes_at(reply, 0)?.into(),
+        port: u16::from_be_bytes(reply.get(32..34)?.try_into().ok()?),
     };
     let spi = match attributes.get(XFRMA_TMPL) {
         Some(template) => {
             let ours = four_bytes_at(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
             Some(u32::from_be_bytes(four_bytes_at(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| ours)
         }
-        None if answer.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
+        None if reply.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
         None => return None,
     };
-    (marked && out).then_some((course, spi))
+    (marked && out).then_some((selector, spi))
 }
 
 /// Whether this kernel can encrypt packets.
@@ -207,40 +207,43 @@ fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
 /// # Errors
 /// Why encryption is unsupported.
 pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
-    let way = SaId { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
-    match add_association(socket, way, &Seal::default()) {
+    let sa_id = SaId { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
+    match add_association(socket, sa_id, &Seal::default()) {
         // Another process is probing at the same time.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
-        made => made.and_then(|()| remove_association(socket, way)),
+        added => added.and_then(|()| remove_association(socket, sa_id)),
     }
 }
 
-/// Reconciles the kernel's associations and policies with `wanted`. New keys are installed before packets are encrypted
+/// Reconciles the kernel's associations and policies with `desired`. New keys are installed before packets are encrypted
 /// with them.
 pub(crate) fn reconcile_ipsec_state(
     socket: &NetlinkSocket,
     before: &IpsecState,
-    wanted: &IpsecState,
+    desired: &IpsecState,
 ) -> io::Result<()> {
-    let (replaced, unused) = outdated_associations(before, wanted);
-    for way in replaced {
-        remove_association(socket, way)?;
+    let (replaced, unused) = outdated_associations(before, desired);
+    for sa_id in replaced {
+        remove_association(socket, sa_id)?;
     }
-    for (way, seal) in wanted.associations.iter().filter(|(way, seal)| !before.has_association(**way, seal)) {
-        if before.associations.contains_key(way) {
-            remove_association(socket, *way)?;
+    for (sa_id, esp_key) in
+        desired.associations.iter().filter(|(sa_id, esp_key)| !before.has_association(**sa_id, esp_key))
+    {
+        if before.associations.contains_key(sa_id) {
+            remove_association(socket, *sa_id)?;
         }
-        add_association(socket, *way, seal)?;
+        add_association(socket, *sa_id, esp_key)?;
     }
-    for (course, spi) in wanted.policies.iter().filter(|(course, spi)| before.policies.get(course) != Some(spi)) {
-        set_policy(socket, *course, *spi)?;
+    for (selector, spi) in desired.policies.iter().filter(|(selector, spi)| before.policies.get(selector) != Some(spi))
+    {
+        set_policy(socket, *selector, *spi)?;
     }
-    if wanted.complete {
-        for course in before.policies.keys().filter(|course| !wanted.policies.contains_key(course)) {
-            remove_policy(socket, *course)?;
+    if desired.complete {
+        for selector in before.policies.keys().filter(|selector| !desired.policies.contains_key(selector)) {
+            remove_policy(socket, *selector)?;
         }
-        for way in unused {
-            remove_association(socket, way)?;
+        for sa_id in unused {
+            remove_association(socket, sa_id)?;
         }
     }
     Ok(())
@@ -248,34 +251,35 @@ pub(crate) fn reconcile_ipsec_state(
 
 /// The obsolete associations in two lists: those that collide with a desired one from another source address, since the
 /// kernel identifies them by destination and SPI alone, and the rest.
-fn outdated_associations(before: &IpsecState, wanted: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
-    let needed: BTreeSet<_> = wanted.associations.keys().map(|way| (way.to, way.spi)).collect();
-    let unwanted = before.associations.keys().copied().filter(|way| !wanted.associations.contains_key(way));
-    unwanted.partition(|way| needed.contains(&(way.to, way.spi)))
+fn outdated_associations(before: &IpsecState, desired: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
+    let needed: BTreeSet<_> = desired.associations.keys().map(|sa_id| (sa_id.to, sa_id.spi)).collect();
+    let outdated = before.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));
+    outdated.partition(|sa_id| needed.contains(&(sa_id.to, sa_id.spi)))
 }
 
 /// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
-/// `own`; locally its packets have the address `local`.
+/// `node_address`; locally its packets have the address `local`.
 pub(crate) fn desired_ipsec_state(
-    own: Ipv4Addr,
+    node_address: Ipv4Addr,
     local: Ipv4Addr,
     port: u16,
     peers: Option<&[EncryptedPeer]>,
 ) -> IpsecState {
-    // What has to be sealed and cannot be stays here.
+    // Block traffic that must be encrypted but cannot be.
     let any = IpsecSelector { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
-    let mut sealing =
+    let mut state =
         IpsecState { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
     for peer in peers.unwrap_or_default() {
-        let out = SaId { from: local, to: peer.node, spi: security_parameter_index(own, peer.outgoing.number) };
-        sealing.associations.insert(out, peer.outgoing.seal);
-        sealing.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(out.spi));
+        let out =
+            SaId { from: local, to: peer.node, spi: security_parameter_index(node_address, peer.outgoing.number) };
+        state.associations.insert(out, peer.outgoing.seal);
+        state.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(out.spi));
         for key in &peer.incoming {
-            let way = SaId { from: peer.node, to: local, spi: security_parameter_index(peer.node, key.number) };
-            sealing.associations.insert(way, key.seal);
+            let inbound = SaId { from: peer.node, to: local, spi: security_parameter_index(peer.node, key.number) };
+            state.associations.insert(inbound, key.seal);
         }
     }
-    sealing
+    state
 }
 
 /// Security parameter index (RFC 4303, section 2.1): identifies the sender and which of the last eight keys it uses.
@@ -290,25 +294,26 @@ mod tests {
     use crate::model::intent::NumberedEspKey;
 
     #[test]
-    fn an_association_makes_room_for_the_same_from_another_address() {
-        let [own, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
+    fn outbound_ipsec_sa_is_replaced_when_local_address_changes() {
+        let [node_address, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
         let key = NumberedEspKey { number: 1, seal: Seal::default() };
         let peers = [EncryptedPeer { node, outgoing: key, incoming: vec![key] }];
-        let [before, wanted] = [own, inner].map(|local| desired_ipsec_state(own, local, 4789, Some(peers.as_slice())));
-        let (replaced, unused) = outdated_associations(&before, &wanted);
-        assert_eq!(replaced, [SaId { from: own, to: node, spi: security_parameter_index(own, 1) }]);
-        assert_eq!(unused, [SaId { from: node, to: own, spi: security_parameter_index(node, 1) }]);
+        let [before, desired] =
+            [node_address, inner].map(|local| desired_ipsec_state(node_address, local, 4789, Some(peers.as_slice())));
+        let (replaced, unused) = outdated_associations(&before, &desired);
+        assert_eq!(replaced, [SaId { from: node_address, to: node, spi: security_parameter_index(node_address, 1) }]);
+        assert_eq!(unused, [SaId { from: node, to: node_address, spi: security_parameter_index(node, 1) }]);
     }
 
     #[test]
-    fn hostile_keys_and_rules_are_read_or_passed_over() {
-        let (mut answer, mut attributes) = (vec![0; ASSOCIATION], Message::new(0, 0, &[]));
-        answer[AT_REQUEST_ID..AT_REQUEST_ID + 4].copy_from_slice(&REQUEST_ID.to_ne_bytes());
+    fn hostile_xfrm_associations_and_policies_are_parsed_or_skipped() {
+        let (mut reply, mut attributes) = (vec![0; ASSOCIATION], Message::new(0, 0, &[]));
+        reply[AT_REQUEST_ID..AT_REQUEST_ID + 4].copy_from_slice(&REQUEST_ID.to_ne_bytes());
         attributes.put_bytes(XFRMA_ALG_AEAD, &[7; AEAD_HEADER + 20]);
-        answer.extend(attributes.finish(1).split_off(HEADER_LENGTH));
-        assert!(parse_association(&answer).is_some_and(|(_, seal)| seal == Seal([7; 20])));
-        skep_test_support::fuzz_bytes::each(&[answer, vec![0; POLICY + 64]], |answer| {
-            let _ = (parse_association(answer), parse_policy(answer));
+        reply.extend(attributes.finish(1).split_off(HEADER_LENGTH));
+        assert!(parse_association(&reply).is_some_and(|(_, seal)| seal == Seal([7; 20])));
+        skep_test_support::fuzz_bytes::each(&[reply, vec![0; POLICY + 64]], |reply| {
+            let _ = (parse_association(reply), parse_policy(reply));
         });
     }
 }

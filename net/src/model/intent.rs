@@ -1,8 +1,7 @@
 //! The desired state that callers request: containers' sandboxes, and a node's whole overlay data plane.
 //!
-//! Written by `runtime` (sandboxes) and by the swarm agent (node); everything below works from
-//! these types only. Invariant: ids are checked when they are made, the rest by `validate`, so that
-//! nothing can be planned from an intent that contradicts itself.
+//! Written by `runtime` (sandboxes) and by the swarm agent (node); lower layers use only these types. Invariant: ids are checked on
+//! construction and the rest by `validate`, so nothing is planned from a contradictory intent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -38,7 +37,7 @@ pub struct PortMapping {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind", content = "id")]
 pub enum NetworkRef {
-    /// A bridge network of this machine, as in its [`crate::NetworkStore`].
+    /// A bridge network of this host, as stored in its [`crate::NetworkStore`].
     Local(NetworkId),
     /// An overlay of the swarm, as in the [`NodeIntent`] applied last.
     Overlay(NetworkId),
@@ -70,7 +69,7 @@ pub struct EndpointIntent {
     /// The interface name in the container; `None` for the next free name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// Settings of that interface, in dotted form and with `IFNAME` for its name (`net.ipv4.conf.IFNAME.forwarding`).
+    /// Sysctls of the interface, in dotted form with `IFNAME` for its name (`net.ipv4.conf.IFNAME.forwarding`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
     /// MAC address; `None` for 02:42 and the address's octets.
@@ -129,7 +128,7 @@ pub struct SandboxIntent {
     /// Its published ports.
     #[serde(default)]
     pub ports: Vec<PortMapping>,
-    /// Network settings of its namespace, in dotted form as `--sysctl` has them (`net.…` only).
+    /// Sysctls of the namespace, in the dotted form of `--sysctl` (`net.…` only).
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
     /// The ports of its embedded DNS server, if already known.
@@ -182,11 +181,11 @@ impl SandboxIntent {
 /// The desired state of an overlay network on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayIntent {
-    /// Its id.
+    /// The network's id.
     pub id: NetworkId,
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its subnet.
+    /// The IPv4 subnet.
     pub subnet: Ipv4Net,
     /// The IPv6 subnet, with a prefix of at most 96 bits: each address ends with the IPv4 address.
     #[serde(default)]
@@ -205,7 +204,7 @@ pub struct OverlayIntent {
     /// clients.
     #[serde(default)]
     pub keeps_source: bool,
-    /// Link MTU in octets; `None` for the underlay's less 50.
+    /// Link MTU in bytes; `None` for the underlay's MTU minus 50.
     #[serde(default)]
     pub mtu: Option<u32>,
     /// Whether its containers have no external connectivity.
@@ -214,7 +213,7 @@ pub struct OverlayIntent {
     /// Whether its packets are encrypted between the nodes, with the keys in [`NodeIntent::sealed`].
     #[serde(default)]
     pub encrypted: bool,
-    /// This node's load-balancer address on it; `None` when this node balances nothing there.
+    /// This node's load-balancer address on the overlay; `None` when this node does no load balancing there.
     #[serde(default)]
     pub lb_address: Option<Ipv4Addr>,
 }
@@ -224,14 +223,14 @@ pub struct OverlayIntent {
 pub struct OverlayEndpoint {
     /// The overlay.
     pub network: NetworkId,
-    /// Its address there.
+    /// The endpoint's address on the overlay.
     pub address: Ipv4Addr,
-    /// Data-path address of the node it is on.
+    /// Data-path address of the endpoint's node.
     pub node_address: Ipv4Addr,
     /// The service it serves; `None` for attached containers and load balancers.
     #[serde(default)]
     pub service: Option<ServiceId>,
-    /// Whether it takes new connections, and is in DNS.
+    /// Whether the endpoint accepts new connections and is listed in DNS.
     pub serving: bool,
     /// Whether it keeps its existing connections while taking no new ones. An endpoint that neither serves nor drains
     /// has none.
@@ -315,14 +314,14 @@ pub enum Balance {
 pub struct ServiceIntent {
     /// The service.
     pub id: ServiceId,
-    /// Its name.
+    /// The service's name.
     pub name: String,
     /// The service's aliases on this overlay.
     #[serde(default)]
     pub aliases: Vec<String>,
     /// The overlay.
     pub network: NetworkId,
-    /// Its virtual address there; `None` with `--endpoint-mode dnsrr`.
+    /// The service's virtual IP on the overlay; `None` with `--endpoint-mode dnsrr`.
     #[serde(default)]
     pub vip: Option<Ipv4Addr>,
     /// The load balancing method.
@@ -369,7 +368,7 @@ pub struct NumberedEspKey {
 /// A node with which packets of encrypted overlays are exchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptedPeer {
-    /// Its data-path address.
+    /// The peer's data-path address.
     pub node: Ipv4Addr,
     /// The key for packets to it.
     pub outgoing: NumberedEspKey,
@@ -400,7 +399,7 @@ pub struct NodeIntent {
     /// There is no NAT between the nodes, so overlay frames are accepted only from their known addresses.
     #[serde(default)]
     pub untranslated: bool,
-    /// Overlays that are to be on this node.
+    /// The overlays that should exist on this node.
     #[serde(default)]
     pub networks: Vec<OverlayIntent>,
     /// All endpoints on these overlays, local and remote. If derived from a clone of the previous set, only the changes
@@ -432,23 +431,23 @@ impl NodeIntent {
         }
     }
 
-    /// Drops the endpoints and services of networks that are not listed. `known` is assumed to have none.
-    pub(crate) fn without_orphaned_members(&self, known: Option<&Self>) -> Self {
+    /// Drops the endpoints and services of networks that are not listed. `baseline` is assumed to have none.
+    pub(crate) fn without_orphaned_members(&self, baseline: Option<&Self>) -> Self {
         let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
-        let (known, mut kept) = (self.validated_baseline(known), self.clone());
-        for stray in self.endpoints.new_since(&known.endpoints).filter(|it| !listed.contains(&it.network)) {
-            kept.endpoints.remove(&stray.key());
+        let (baseline, mut pruned) = (self.validated_baseline(baseline), self.clone());
+        for stray in self.endpoints.new_since(&baseline.endpoints).filter(|it| !listed.contains(&it.network)) {
+            pruned.endpoints.remove(&stray.key());
         }
-        for stray in self.services.new_since(&known.services).filter(|it| !listed.contains(&it.network)) {
-            kept.services.remove(&stray.key());
+        for stray in self.services.new_since(&baseline.services).filter(|it| !listed.contains(&it.network)) {
+            pruned.services.remove(&stray.key());
         }
-        kept
+        pruned
     }
 
-    /// The baseline that needs no validation: `known` if it has the same networks, otherwise an intent without members.
-    fn validated_baseline(&self, known: Option<&Self>) -> Self {
-        known
-            .filter(|known| known.networks == self.networks)
+    /// The baseline that needs no validation: `baseline` if it has the same networks, otherwise an intent without members.
+    fn validated_baseline(&self, baseline: Option<&Self>) -> Self {
+        baseline
+            .filter(|baseline| baseline.networks == self.networks)
             .map_or_else(|| self.without_endpoints_and_services(), Self::clone)
     }
 
@@ -479,9 +478,9 @@ impl NodeIntent {
         &'a self,
         after: &'a Self,
     ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-        after.endpoints.diff_against(&self.endpoints).filter_map(|(then, now)| {
-            let then = then.filter(|then| then.is_reachable())?;
-            now.is_none_or(|now| !now.is_reachable() || then.serving && !now.serving).then_some(then.as_ref())
+        after.endpoints.diff_against(&self.endpoints).filter_map(|(previous, now)| {
+            let previous = previous.filter(|previous| previous.is_reachable())?;
+            now.is_none_or(|now| !now.is_reachable() || previous.serving && !now.serving).then_some(previous.as_ref())
         })
     }
 
@@ -493,8 +492,8 @@ impl NodeIntent {
         self.validate_changes_since(None)
     }
 
-    /// The same, skipping members of an intent that is `known` to be valid.
-    pub(crate) fn validate_changes_since(&self, known: Option<&Self>) -> Result<()> {
+    /// The same, skipping members of an intent that is `baseline` to be valid.
+    pub(crate) fn validate_changes_since(&self, baseline: Option<&Self>) -> Result<()> {
         let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
             network.validate()?;
@@ -514,12 +513,12 @@ impl NodeIntent {
         if self.services.len() > SERVICES_MAX {
             return invalid_intent_error("node", &format!("its networks have more than {SERVICES_MAX} services"));
         }
-        let known = self.validated_baseline(known);
-        for endpoint in self.endpoints.new_since(&known.endpoints) {
+        let baseline = self.validated_baseline(baseline);
+        for endpoint in self.endpoints.new_since(&baseline.endpoints) {
             endpoint.validate(networks.get(&endpoint.network).copied())?;
         }
         let is_taken = |number| self.services.times_published(number) > 1;
-        for service in self.services.new_since(&known.services) {
+        for service in self.services.new_since(&baseline.services) {
             service.validate(networks.get(&service.network).copied(), is_taken)?;
         }
         Ok(())
@@ -527,7 +526,7 @@ impl NodeIntent {
 }
 
 impl ServiceIntent {
-    /// Validates it against its network; `is_taken` tells whether another service publishes a port.
+    /// Validates the service against its network; `is_taken` returns whether another service publishes a port.
     pub(crate) fn validate(
         &self,
         network: Option<&OverlayIntent>,
@@ -556,11 +555,11 @@ impl ServiceIntent {
 impl OverlayIntent {
     /// Its subnets, each with its gateway.
     pub(crate) fn subnets(&self) -> impl Iterator<Item = (Ipv4Net, Ipv4Addr)> {
-        let more = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
-        std::iter::once((self.subnet, self.gateway)).chain(more)
+        let additional = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
+        std::iter::once((self.subnet, self.gateway)).chain(additional)
     }
 
-    /// The subnet in which an address is, with its gateway.
+    /// The subnet that contains an address, with its gateway.
     pub(crate) fn subnet_containing(&self, address: Ipv4Addr) -> Option<(Ipv4Net, Ipv4Addr)> {
         self.subnets().find(|(subnet, _)| subnet.contains(&address))
     }

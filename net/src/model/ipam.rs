@@ -1,7 +1,7 @@
 //! IP address management (IPAM) as pure functions: no kernel, no files, no clock.
 //!
-//! Used by the network store (subnets) and by `connect` (addresses). Invariant: what is given out
-//! is never the subnet's own or broadcast address, and never one of those passed as used.
+//! Used by the network store (subnets) and by `connect` (addresses). Invariant: an allocated address is never the network or broadcast
+//! address, nor one of those passed as used.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -33,16 +33,15 @@ impl Pool {
         self.block_prefix > net.prefix_len()
     }
 
-    /// The lowest block that overlaps none of `taken`.
-    pub(crate) fn first_free_subnet(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+    /// The lowest block that overlaps none of `used`.
+    pub(crate) fn first_free_subnet(&self, used: &[Ipv4Net]) -> Option<Ipv4Net> {
         let mut candidate = Ipv4Net::new(self.base.network(), self.block_prefix).ok()?;
         loop {
             if !self.base.contains(&candidate) {
                 return None;
             }
-            // Jumping behind the overlapping network, not to the next block, keeps this quick
-            // when a whole /8 is routed elsewhere.
-            let end = match taken.iter().find(|other| subnets_overlap(&candidate, other)) {
+            // Skipping past the overlapping network, not just to the next block, keeps this fast when a whole /8 is routed elsewhere.
+            let end = match used.iter().find(|other| subnets_overlap(&candidate, other)) {
                 None => return Some(candidate),
                 Some(other) => u32::from(candidate.broadcast()).max(u32::from(other.broadcast())),
             };
@@ -71,7 +70,7 @@ pub(crate) fn is_host_address(subnet: &Ipv4Net, address: Ipv4Addr) -> bool {
     subnet.contains(&address) && address != subnet.network() && address != subnet.broadcast()
 }
 
-/// The first host address of a subnet: the gateway unless another is asked for.
+/// The first host address of a subnet: the gateway unless another is requested.
 pub(crate) fn default_gateway(subnet: &Ipv4Net) -> Option<Ipv4Addr> {
     subnet.hosts().next()
 }
@@ -96,7 +95,7 @@ pub(crate) fn lowest_unused_number(
     used: impl Iterator<Item = u128>,
     fits: impl Fn(u128) -> bool,
 ) -> Option<u128> {
-    // Both are sorted, so one pass over the used ones beside the candidates is enough.
+    // Candidates and used numbers are both sorted, so a single merge pass is enough.
     let mut used = used.peekable();
     let mut is_used = |candidate: u128| {
         while used.next_if(|number| *number < candidate).is_some() {}
@@ -117,8 +116,8 @@ mod tests {
     }
 
     #[test]
-    fn default_pools_start_with_docker0s_subnet() {
-        let free = |taken: &[Ipv4Net]| default_pools().iter().find_map(|pool| pool.first_free_subnet(taken));
+    fn default_address_pools_start_with_docker0_subnet() {
+        let free = |used: &[Ipv4Net]| default_pools().iter().find_map(|pool| pool.first_free_subnet(used));
         assert_eq!(free(&[]), Some(net("172.17.0.0/16")));
         assert_eq!(free(&[net("172.17.3.0/24")]), Some(net("172.18.0.0/16")));
         assert_eq!(free(&[net("172.16.0.0/12")]), Some(net("192.168.0.0/20")));
@@ -127,15 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_given_out_from_below() {
+    fn ipam_allocates_addresses_in_ascending_order() {
         let subnet = net("10.0.0.0/29");
         let mut used = BTreeSet::from([Ipv4Addr::new(10, 0, 0, 1)]);
-        let mut given = Vec::new();
+        let mut allocated = Vec::new();
         while let Some(address) = lowest_free_address(&subnet, None, &used) {
             used.insert(address);
-            given.push(address.octets()[3]);
+            allocated.push(address.octets()[3]);
         }
-        assert_eq!(given, [2, 3, 4, 5, 6]);
+        assert_eq!(allocated, [2, 3, 4, 5, 6]);
         let range = net("10.0.0.4/30");
         assert_eq!(lowest_free_address(&subnet, Some(&range), &BTreeSet::new()), Some(Ipv4Addr::new(10, 0, 0, 4)));
     }
@@ -144,7 +143,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn a_block_never_overlaps_what_is_taken(
+        fn allocated_subnet_never_overlaps_used_subnets(
             taken in proptest::collection::vec((any::<u16>(), 9u8..=24), 0..40),
             block in 20u8..=26,
         ) {
@@ -163,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn the_lowest_free_address_is_free_and_lowest(
+        fn ipam_returns_the_lowest_unused_host_address(
             prefix in 24u8..=30,
             used in proptest::collection::btree_set(any::<u8>(), 0..256),
         ) {

@@ -41,16 +41,16 @@ pub struct Ipv6Pool {
 }
 
 impl Ipv6Pool {
-    /// Fills in defaults and validates. `taken` are the subnets in use; `site` seeds this host's unique local prefix.
+    /// Fills in defaults and validates. `used` are the subnets in use; `site` seeds this host's unique local prefix.
     ///
     /// # Errors
     /// A message that describes the inconsistency.
-    pub(crate) fn with_defaults(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
+    pub(crate) fn with_defaults(&self, site: &str, used: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) if !subnet.addr().is_unspecified() => subnet.trunc(),
             size => {
                 let length = size.map_or(SUBNET_PREFIX_LEN, |size| size.prefix_len());
-                first_free_subnet(unique_local_site_prefix(site), length, taken)
+                first_free_subnet(unique_local_site_prefix(site), length, used)
                     .ok_or_else(|| format!("no IPv6 subnet of size /{length} is free on this machine"))?
             }
         };
@@ -129,9 +129,9 @@ pub fn unique_local_subnet() -> Ipv6Net {
 }
 
 /// A subnet smaller than a /64 starts a free /64, which bounds the search.
-fn first_free_subnet(site: Ipv6Net, length: u8, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
+fn first_free_subnet(site: Ipv6Net, length: u8, used: &[Ipv6Net]) -> Option<Ipv6Net> {
     let mut blocks = site.subnets(length.min(SUBNET_PREFIX_LEN)).ok()?;
-    let free = blocks.find(|block| !taken.iter().any(|other| subnets_overlap(block, other)))?;
+    let free = blocks.find(|block| !used.iter().any(|other| subnets_overlap(block, other)))?;
     Ipv6Net::new(free.network(), length).ok()
 }
 
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_asked_for_is_this_machines_own() {
+    fn ipv6_pool_defaults_to_host_unique_local_prefix() {
         let site = "0123456789abcdef";
         let first = Ipv6Pool::default().with_defaults(site, &[]).unwrap();
         assert_eq!(first.subnet.unwrap().to_string(), "fd01:2345:6789::/64");
@@ -156,19 +156,19 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_does_not_fit() {
+    fn invalid_ipv6_pool_is_rejected() {
         let pool = |subnet: &str, gateway: &str| Ipv6Pool {
             subnet: Some(subnet.parse().unwrap()),
             gateway: Some(gateway.parse().unwrap()),
             ..Ipv6Pool::default()
         };
-        for (subnet, gateway, words) in [
+        for (subnet, gateway, message) in [
             ("2001:db8::/64", "2001:db9::1", "cannot be the gateway"),
             ("2001:db8::/64", "2001:db8::", "cannot be the gateway"),
             ("2001:db8::/127", "2001:db8::1", "no room for hosts"),
         ] {
             let error = pool(subnet, gateway).with_defaults("", &[]).unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(message), "{error}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The macvlan and ipvlan drivers: containers attach to a parent link of the host with their own addresses. See
 //! ip-link(8).
 //!
-//! The kernel hands their frames to that link: no bridge, no address translation, no rule of the host's. By the kernel's
-//! design, the host itself does not reach them over that link.
+//! The kernel passes their frames directly to that link, with no bridge, NAT or host rules. By the kernel's design, the host itself cannot
+//! reach the containers over that link.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub enum Sharing {
     MacvlanVepa,
     /// As bridge mode, but containers cannot reach each other.
     MacvlanPrivate,
-    /// One container has the link for itself.
+    /// One container has exclusive use of the link.
     MacvlanPassthru,
     /// Containers share the parent's MAC address and answer for their own IP addresses.
     IpvlanL2,
@@ -55,7 +55,7 @@ impl Sharing {
 /// The parent link of a macvlan or ipvlan network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Parent {
-    /// Its name.
+    /// The parent link's name.
     pub link: String,
     /// The macvlan or ipvlan mode.
     pub sharing: Sharing,
@@ -116,12 +116,12 @@ impl Parent {
         if let Some(unknown) = unknown {
             return Err(format!("option {unknown} is not supported for {name} networks"));
         }
-        let asked = options.get(option).map_or(modes[0].0, String::as_str);
-        match modes.iter().find(|(mode, _)| *mode == asked) {
+        let requested = options.get(option).map_or(modes[0].0, String::as_str);
+        match modes.iter().find(|(mode, _)| *mode == requested) {
             Some((_, sharing)) => Ok(Some(Self { link: link.clone(), sharing: *sharing })),
             None => {
-                let known: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
-                Err(format!("option {option}={asked} must be one of {}", known.join(", ")))
+                let supported: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
+                Err(format!("option {option}={requested} must be one of {}", supported.join(", ")))
             }
         }
     }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vlan_is_named_after_its_link() {
+    fn vlan_name_parses_into_parent_link_and_id() {
         assert_eq!(Vlan::parse_name("eth0.50"), Some(Vlan { link: "eth0".to_owned(), id: 50 }));
         for other in ["eth0", "eth0.", "eth0.0", "eth0.4095", "eth0.x"] {
             assert_eq!(Vlan::parse_name(other), None, "{other}");
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn options_say_which_link_and_how() {
+    fn macvlan_and_ipvlan_options_select_parent_link_and_mode() {
         let read = |driver, options: &[(&str, &str)]| {
             let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             Parent::from_options(driver, &options)
@@ -152,13 +152,13 @@ mod tests {
         let l3 = [("parent", "eth0"), ("ipvlan_mode", "l3")];
         assert_eq!(read(ipvlan, &l3).unwrap(), parent(Sharing::IpvlanL3));
         assert_eq!(read(NetworkDriver::Bridge, &l3).unwrap(), None);
-        for (driver, options, words) in [
+        for (driver, options, expected) in [
             (macvlan, &[][..], "add --opt parent=LINK"),
             (macvlan, &l3, "option ipvlan_mode is not supported for macvlan"),
             (ipvlan, &[("parent", "eth0"), ("ipvlan_mode", "l4")], "must be one of l2, l3, l3s"),
         ] {
             let error = read(driver, options).unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

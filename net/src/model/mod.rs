@@ -1,7 +1,7 @@
 //! The data model of desired and observed network state: namespaces with links, addresses, routes, neighbours, rules
 //! and virtual servers.
 //!
-//! Made by plan (what should be) and by observe (what is); compared by diff. No kernel here.
+//! Built by `plan` (desired state) and `observe` (actual state), and compared by `diff`. No kernel access.
 
 pub(crate) mod endpoints;
 pub(crate) mod ids;
@@ -34,9 +34,9 @@ use crate::model::ruleset::Ruleset;
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NetnsId {
-    /// The one this process is in.
+    /// The namespace of this process.
     Host,
-    /// The one whose file below RUN_ROOT/netns has this name.
+    /// The namespace whose file below RUN_ROOT/netns has this name.
     Named(String),
 }
 
@@ -52,26 +52,26 @@ impl fmt::Display for NetnsId {
 /// The state of a set of network namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Plan {
-    pub(crate) places: BTreeMap<NetnsId, NetnsState>,
+    pub(crate) namespaces: BTreeMap<NetnsId, NetnsState>,
 }
 
 impl Plan {
     /// A namespace's state, created if missing.
-    pub(crate) fn namespace_mut(&mut self, place: &NetnsId) -> &mut NetnsState {
-        self.places.entry(place.clone()).or_default()
+    pub(crate) fn namespace_mut(&mut self, netns: &NetnsId) -> &mut NetnsState {
+        self.namespaces.entry(netns.clone()).or_default()
     }
 
-    /// Fills in the rulesets of observed tables whose fingerprints match those in `known`.
-    pub(crate) fn adopt_known_rulesets(&mut self, known: &Self) {
-        for (place, space) in &mut self.places {
-            let Some(known) = known.places.get(place) else { continue };
-            for (seen, known) in [
-                (&mut space.firewall, &known.firewall),
-                (&mut space.firewall_ipv6, &known.firewall_ipv6),
-                (&mut space.guard, &known.guard),
+    /// Fills in the rulesets of observed tables whose fingerprints match those in `cached`.
+    pub(crate) fn adopt_known_rulesets(&mut self, cached: &Self) {
+        for (netns, space) in &mut self.namespaces {
+            let Some(cached) = cached.namespaces.get(netns) else { continue };
+            for (observed, cached) in [
+                (&mut space.firewall, &cached.firewall),
+                (&mut space.firewall_ipv6, &cached.firewall_ipv6),
+                (&mut space.guard, &cached.guard),
             ] {
-                if seen == known {
-                    seen.clone_from(known);
+                if observed == cached {
+                    observed.clone_from(cached);
                 }
             }
         }
@@ -126,7 +126,7 @@ pub(crate) struct NetnsState {
     pub(crate) links: BTreeMap<String, Link>,
     pub(crate) addresses: BTreeSet<(String, IpNet)>,
     pub(crate) routes: BTreeSet<Route>,
-    pub(crate) ways_back: BTreeSet<ReturnRoute>,
+    pub(crate) return_routes: BTreeSet<ReturnRoute>,
     pub(crate) neighbours: BTreeMap<(String, IpAddr), MacAddress>,
     /// VXLAN forwarding entries: link and MAC address to node.
     pub(crate) forwarding: BTreeMap<(String, MacAddress), Ipv4Addr>,
@@ -141,7 +141,7 @@ pub(crate) struct NetnsState {
     /// The balancing method of each virtual service.
     pub(crate) balances: BTreeMap<u32, Balance>,
     /// The IPsec state; `None` if not planned or not observed.
-    pub(crate) sealing: Option<IpsecState>,
+    pub(crate) ipsec: Option<IpsecState>,
 }
 
 /// The IPsec security associations and policies that encrypt packets between nodes.
@@ -156,16 +156,16 @@ pub(crate) struct IpsecState {
 
 impl IpsecState {
     /// Whether the observed state satisfies this plan.
-    pub(crate) fn is_met_by(&self, there: &Self) -> bool {
-        let has_associations = self.associations.iter().all(|(way, seal)| there.has_association(*way, seal));
-        let has_policies = self.policies.iter().all(|(course, spi)| there.policies.get(course) == Some(spi));
-        let lengths = |sealing: &Self| (sealing.associations.len(), sealing.policies.len());
-        has_associations && has_policies && (!self.complete || lengths(self) == lengths(there))
+    pub(crate) fn is_met_by(&self, observed: &Self) -> bool {
+        let has_associations = self.associations.iter().all(|(sa_id, key)| observed.has_association(*sa_id, key));
+        let has_policies = self.policies.iter().all(|(selector, spi)| observed.policies.get(selector) == Some(spi));
+        let lengths = |state: &Self| (state.associations.len(), state.policies.len());
+        has_associations && has_policies && (!self.complete || lengths(self) == lengths(observed))
     }
 
     /// Whether there is an association with this key. A kernel that is locked down shows zeros.
-    pub(crate) fn has_association(&self, way: SaId, seal: &Seal) -> bool {
-        self.associations.get(&way).is_some_and(|there| there == seal || *there == Seal::default())
+    pub(crate) fn has_association(&self, sa_id: SaId, key: &Seal) -> bool {
+        self.associations.get(&sa_id).is_some_and(|installed| installed == key || *installed == Seal::default())
     }
 }
 
@@ -272,7 +272,7 @@ pub(crate) enum LinkKind {
         local: Ipv4Addr,
         /// It belongs to an encrypted overlay and sends no UDP checksums: they cover the addresses, and a NAT cannot
         /// correct an encrypted one. ESP's integrity check is stronger anyway.
-        sealed: bool,
+        encrypted: bool,
     },
     /// Any other link type; observed only, never planned.
     Other,

@@ -1,7 +1,7 @@
 //! The names of skep's kernel objects (links, namespaces, tables), derived from ids.
 //!
-//! Used by plan and observe. Invariant: the same id gives the same name for ever, so that a killed
-//! command's leftovers are found again by name and nothing that another program made is touched.
+//! Used by `plan` and `observe`. Invariant: an ID always gives the same name, so that a killed command's leftovers are found by name, and
+//! objects of other programs are never touched.
 
 use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,7 +12,7 @@ use crate::model::ids::{MacAddress, NetworkId, SandboxId};
 pub(crate) const DEFAULT_BRIDGE: &str = "skep0";
 /// The network, and Linux bridge, that gives containers on overlays external connectivity.
 pub const GATEWAY_BRIDGE: &str = "skep_gwbridge";
-/// Another name users know [`GATEWAY_BRIDGE`] by.
+/// An alias for [`GATEWAY_BRIDGE`].
 pub(crate) const GATEWAY_BRIDGE_ALIAS: &str = "docker_gwbridge";
 /// The stored name of the network that a user calls `name`.
 pub fn canonical_network_name(name: &str) -> &str {
@@ -23,9 +23,9 @@ pub fn canonical_network_name(name: &str) -> &str {
 pub(crate) const INGRESS_SANDBOX: &str = "ingress_sbox";
 /// The name prefix of the outer end of every veth pair.
 pub(crate) const VETH_PREFIX: &str = "skv";
-/// What the name of an overlay's load-balancer namespace starts with.
+/// The name prefix of an overlay's load-balancer namespace.
 pub(crate) const BALANCER_PREFIX: &str = "lb_";
-/// What the name of an overlay's namespace starts with.
+/// The name prefix of an overlay's namespace.
 pub(crate) const OVERLAY_PREFIX: &str = "1-";
 /// Bridge inside an overlay's namespace.
 pub(crate) const OVERLAY_BRIDGE: &str = "br0";
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_names_fit_the_kernel() {
+    fn link_names_fit_kernel_limit_of_15_bytes() {
         let id = NetworkId::new("f".repeat(64)).unwrap();
         assert!(outer_veth_name("sandbox", "network").len() <= 15);
         assert_eq!(bridge_link_name(&id).len(), 15);
@@ -145,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn digest_separates_parts() {
+    fn name_digest_depends_on_part_boundaries() {
         assert_ne!(digest_parts(&["ab", "c"]), digest_parts(&["a", "bc"]));
         assert_ne!(outer_veth_name("a", "b"), outer_veth_name("a", "c"));
     }
 
     #[test]
-    fn mac_is_derived_from_the_address() {
+    fn endpoint_mac_is_derived_from_ip_address() {
         assert_eq!(mac_of(Ipv4Addr::new(10, 10, 0, 7)).to_string(), "02:42:0a:0a:00:07");
         let [one, two] = ["fd00::1:0:2", "fd00::2:0:2"].map(|address| mac_of_ipv6(address.parse().unwrap()));
         assert!(one != two && one.to_string().starts_with("02:42:"));

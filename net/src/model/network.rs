@@ -20,7 +20,7 @@ pub enum NetworkDriver {
     Macvlan,
     /// Containers attach to a host link and share its MAC address.
     Ipvlan,
-    /// The host's own network: no sandbox is made.
+    /// The host's network: no sandbox is created.
     Host,
     /// A loopback and nothing else.
     Null,
@@ -57,9 +57,9 @@ pub struct NetworkDefinition {
     pub name: String,
     /// The network driver.
     pub driver: NetworkDriver,
-    /// When it was made, in seconds since 1970.
+    /// The creation time, in seconds since 1970.
     pub created_seconds: u64,
-    /// Its subnet; networks that containers join have one, unless they have IPv6 alone.
+    /// Its IPv4 subnet. Every network that containers join has one, unless it is IPv6-only.
     #[serde(default)]
     pub subnet: Option<Ipv4Net>,
     /// The bridge's own address in the subnet.

@@ -19,144 +19,144 @@ pub(crate) enum Op {
         name: String,
     },
     RemoveService {
-        place: NetnsId,
+        netns: NetnsId,
         mark: u32,
     },
     RemoveBackend {
-        place: NetnsId,
+        netns: NetnsId,
         mark: u32,
         backend: Ipv4Addr,
     },
     RemoveNeighbour {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         address: IpAddr,
         mac: MacAddress,
     },
     RemoveForwarding {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         mac: MacAddress,
         node: Ipv4Addr,
     },
     RemoveRoute {
-        place: NetnsId,
+        netns: NetnsId,
         route: Route,
     },
     RemoveWayBack {
-        place: NetnsId,
-        way: ReturnRoute,
+        netns: NetnsId,
+        return_route: ReturnRoute,
     },
     RemoveAddress {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         address: IpNet,
     },
     RemoveLink {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
     },
     RemoveFirewall {
-        place: NetnsId,
+        netns: NetnsId,
         layer: Layer,
     },
     /// Creates a link in the down state; a veth pair is created from its outer end.
     AddLink {
-        place: NetnsId,
+        netns: NetnsId,
         name: String,
         link: Link,
         inner_mac: Option<MacAddress>,
     },
     /// Sets all of a link's mutable attributes except the up state.
     ChangeLink {
-        place: NetnsId,
+        netns: NetnsId,
         name: String,
         link: Link,
     },
     AddAddress {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         address: IpNet,
     },
     SetNeighbour {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         address: IpAddr,
         mac: MacAddress,
     },
     SetForwarding {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         mac: MacAddress,
         node: Ipv4Addr,
     },
     /// Sysctls by name. They are one operation, because setting them in another namespace takes a thread.
     SetSysctls {
-        place: NetnsId,
+        netns: NetnsId,
         values: BTreeMap<String, String>,
     },
     SetFirewall {
-        place: NetnsId,
+        netns: NetnsId,
         ruleset: Arc<Ruleset>,
         /// The current ruleset, if known; only the differences are then applied.
         before: Option<Arc<Ruleset>>,
     },
     /// Changes part of a table and leaves its other chains and elements alone.
     AmendFirewall {
-        place: NetnsId,
+        netns: NetnsId,
         before: Arc<Ruleset>,
         ruleset: Arc<Ruleset>,
         /// The digest of the whole current table; `None` queries the kernel.
         digest: Option<u64>,
     },
     SetSealing {
-        place: NetnsId,
-        sealing: IpsecState,
+        netns: NetnsId,
+        ipsec: IpsecState,
         /// The current state; only the differences are applied.
         before: IpsecState,
     },
     SetBalance {
-        place: NetnsId,
+        netns: NetnsId,
         mark: u32,
         balance: Balance,
     },
     AddService {
-        place: NetnsId,
+        netns: NetnsId,
         mark: u32,
     },
     SetBackend {
-        place: NetnsId,
+        netns: NetnsId,
         mark: u32,
         backend: Ipv4Addr,
         weight: u32,
     },
     RaiseLink {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         up: bool,
     },
     AddRoute {
-        place: NetnsId,
+        netns: NetnsId,
         route: Route,
     },
     /// Restores the kernel's prefix route for an address after it was removed externally.
     RestoreSubnet {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         address: Ipv4Net,
     },
     AddWayBack {
-        place: NetnsId,
-        way: ReturnRoute,
+        netns: NetnsId,
+        return_route: ReturnRoute,
     },
     /// Unblocks a bridge port that was externally set to withhold frames.
     OpenPort {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
     },
     /// Removes an externally added FDB entry that pins a MAC address to this link.
     Unpin {
-        place: NetnsId,
+        netns: NetnsId,
         link: String,
         is_bridge: bool,
         mac: MacAddress,
@@ -168,33 +168,33 @@ impl Op {
     pub(crate) fn namespace(&self) -> NetnsId {
         match self {
             Self::AddNamespace { name } | Self::RemoveNamespace { name } => NetnsId::Named(name.clone()),
-            Self::RemoveService { place, .. }
-            | Self::RemoveBackend { place, .. }
-            | Self::RemoveNeighbour { place, .. }
-            | Self::RemoveForwarding { place, .. }
-            | Self::RemoveRoute { place, .. }
-            | Self::RemoveAddress { place, .. }
-            | Self::RemoveLink { place, .. }
-            | Self::RemoveFirewall { place, .. }
-            | Self::AddLink { place, .. }
-            | Self::ChangeLink { place, .. }
-            | Self::AddAddress { place, .. }
-            | Self::SetNeighbour { place, .. }
-            | Self::SetForwarding { place, .. }
-            | Self::SetSysctls { place, .. }
-            | Self::SetFirewall { place, .. }
-            | Self::AmendFirewall { place, .. }
-            | Self::SetSealing { place, .. }
-            | Self::AddService { place, .. }
-            | Self::SetBalance { place, .. }
-            | Self::SetBackend { place, .. }
-            | Self::RaiseLink { place, .. }
-            | Self::AddRoute { place, .. }
-            | Self::RestoreSubnet { place, .. }
-            | Self::OpenPort { place, .. }
-            | Self::Unpin { place, .. }
-            | Self::RemoveWayBack { place, .. }
-            | Self::AddWayBack { place, .. } => place.clone(),
+            Self::RemoveService { netns, .. }
+            | Self::RemoveBackend { netns, .. }
+            | Self::RemoveNeighbour { netns, .. }
+            | Self::RemoveForwarding { netns, .. }
+            | Self::RemoveRoute { netns, .. }
+            | Self::RemoveAddress { netns, .. }
+            | Self::RemoveLink { netns, .. }
+            | Self::RemoveFirewall { netns, .. }
+            | Self::AddLink { netns, .. }
+            | Self::ChangeLink { netns, .. }
+            | Self::AddAddress { netns, .. }
+            | Self::SetNeighbour { netns, .. }
+            | Self::SetForwarding { netns, .. }
+            | Self::SetSysctls { netns, .. }
+            | Self::SetFirewall { netns, .. }
+            | Self::AmendFirewall { netns, .. }
+            | Self::SetSealing { netns, .. }
+            | Self::AddService { netns, .. }
+            | Self::SetBalance { netns, .. }
+            | Self::SetBackend { netns, .. }
+            | Self::RaiseLink { netns, .. }
+            | Self::AddRoute { netns, .. }
+            | Self::RestoreSubnet { netns, .. }
+            | Self::OpenPort { netns, .. }
+            | Self::Unpin { netns, .. }
+            | Self::RemoveWayBack { netns, .. }
+            | Self::AddWayBack { netns, .. } => netns.clone(),
         }
     }
 
@@ -214,7 +214,9 @@ impl Op {
             | Self::RaiseLink { link, .. } => Some(link),
             Self::AddLink { name, .. } | Self::ChangeLink { name, .. } => Some(name),
             Self::RemoveRoute { route, .. } | Self::AddRoute { route, .. } => Some(&route.link),
-            Self::RemoveWayBack { way, .. } | Self::AddWayBack { way, .. } => Some(&way.link),
+            Self::RemoveWayBack { return_route, .. } | Self::AddWayBack { return_route, .. } => {
+                Some(&return_route.link)
+            }
             Self::AddNamespace { .. }
             | Self::RemoveNamespace { .. }
             | Self::RemoveService { .. }

@@ -1,7 +1,6 @@
 //! The result types of this crate's API: connected sandboxes, reports and diagnostic findings.
 //!
-//! Made by `net`, `node`, `resolve` and `inspect`; those that are stored are read back by the same types. Nothing here
-//! does anything.
+//! Created by `net`, `node`, `resolve` and `inspect`. Stored results are read back with the same types. These are plain data types.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -131,9 +130,9 @@ pub struct BoundPort {
 impl BoundPort {
     /// Whether the request explicitly named 0.0.0.0 for this port. If so, IPv6 clients are not proxied to it.
     #[must_use]
-    pub fn is_ipv4_only(&self, asked: &[PortMapping]) -> bool {
+    pub fn is_ipv4_only(&self, requested: &[PortMapping]) -> bool {
         self.host_ip.is_ipv4()
-            && asked.iter().any(|port| {
+            && requested.iter().any(|port| {
                 (port.host_ip, port.container_port, port.protocol)
                     == (Some(self.host_ip), self.container_port, self.protocol)
                     && port.host_port.is_none_or(|number| number == self.host_port)
@@ -155,7 +154,7 @@ pub enum Backend {
 #[derive(Debug, Default)]
 #[must_use = "what could not be made is told here only"]
 pub struct NodeReport {
-    /// Kernel operations carried out; 0 when everything was as it should be.
+    /// The number of kernel operations performed; 0 if the kernel was already up to date.
     pub operations: usize,
     /// Netlink messages sent, including read-only queries.
     pub messages: usize,
@@ -170,7 +169,7 @@ pub struct NodeReport {
 /// A part of the node's data plane that could not be set up.
 #[derive(Debug)]
 pub struct NodeFailure {
-    /// The overlay; `None` for what belongs to the host, or to a container.
+    /// The overlay; `None` for a failure on the host or in a container.
     pub network: Option<NetworkId>,
     /// The cause of the failure.
     pub error: Error,

@@ -1,7 +1,7 @@
 //! An nftables table as a value: chains, maps, rules, expressions.
 //!
-//! Made by plan, compared by diff through its digest, encoded by `encode`. There is one for each family: kernels below
-//! 5.2 do no NAT in `inet` tables.
+//! Built by `plan`, compared by `diff` through its digest, and encoded by `encode`. There is one table per family, because kernels before
+//! 5.2 do not support NAT in `inet` tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
@@ -59,7 +59,7 @@ pub(crate) enum Key {
     Ipv6Address,
     Protocol,
     Port,
-    /// A number in the host's octet order.
+    /// A number in host byte order.
     Number,
     Mark,
     Link,
@@ -69,7 +69,7 @@ pub(crate) enum Key {
 /// The type of a map's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Data {
-    /// Nothing: a set.
+    /// No value: the map is a set.
     None,
     Address,
     Ipv6Address,
@@ -126,32 +126,32 @@ impl IdleTimeout {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Expression {
     /// Loads packet metadata.
-    Meta { key: u32, word: u32 },
+    Meta { key: u32, register: u32 },
     /// Sets the packet's mark.
-    SetMark { word: u32 },
+    SetMark { register: u32 },
     /// Sets the connection's mark.
-    SetConnectionMark { word: u32 },
+    SetConnectionMark { register: u32 },
     /// Sets the conntrack zone, which separates connections with equal tuples. Must precede tracking.
-    SetZone { word: u32 },
+    SetZone { register: u32 },
     /// Sets the idle timeout of a new connection, if the protocol matches.
     SetTimeOut(IdleTimeout),
     /// Loads a conntrack key.
-    Conntrack { key: u32, word: u32 },
+    Conntrack { key: u32, register: u32 },
     /// Loads the type of the packet's destination address (local, unicast, …).
-    DestinationType { word: u32 },
+    DestinationType { register: u32 },
     /// Loads octets of the link's (0), network (1) or transport (2) header.
-    Payload { base: u32, offset: u32, length: u32, word: u32 },
+    Payload { base: u32, offset: u32, length: u32, register: u32 },
     /// Ends the rule unless the data starting at register 0 equals (or differs from) this value.
     Compare { equal: bool, value: Vec<u8> },
     /// Masks the data starting at register 0.
     Mask { mask: Vec<u8> },
     /// Loads a constant.
-    Immediate { word: u32, value: Vec<u8> },
+    Immediate { register: u32, value: Vec<u8> },
     /// An incrementing counter modulo `modulus`, plus `offset`.
     NumberGenerator { modulus: u32, offset: u32 },
     /// Replaces register 0 with the Jenkins hash of `words` registers, modulo `modulus`, plus `offset`. The hash is the
     /// same on every host.
-    Hash { words: u32, modulus: u32, offset: u32 },
+    Hash { registers: u32, modulus: u32, offset: u32 },
     /// Ends the rule unless the key starting at register 0 is in the set.
     InSet { set: String },
     /// Ends the rule if the key starting at register 0 is in the set.
@@ -171,7 +171,7 @@ pub(crate) enum Expression {
     /// Looks up the key starting at register 0 and loads the value as the port for an IPv6 address, or ends the rule.
     PortInMap { map: String },
     /// Loads a property of the packet's route.
-    Route { key: u32, word: u32 },
+    Route { key: u32, register: u32 },
     /// Writes register 0 to the port at this offset in the TCP or UDP header, and updates the checksum.
     SetPort { offset: u32 },
 }
@@ -267,22 +267,22 @@ impl Ruleset {
         parts.fold(digest_term(&self.layer), u64::wrapping_add)
     }
 
-    /// The table's new digest when this replaces `before` in a table with the digest `whole`.
-    pub(crate) fn digest_after_replacing(&self, whole: u64, before: &Self) -> u64 {
-        whole.wrapping_sub(before.digest()).wrapping_add(self.digest())
+    /// The table's new digest when this replaces `before` in a table with the digest `table_digest`.
+    pub(crate) fn digest_after_replacing(&self, table_digest: u64, before: &Self) -> u64 {
+        table_digest.wrapping_sub(before.digest()).wrapping_add(self.digest())
     }
 
     /// Whether the two differ only in elements and in the chains that those jump to.
     pub(crate) fn has_same_structure(&self, other: &Self) -> bool {
-        fn table_structure(of: &Ruleset) -> impl PartialEq {
-            let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
-            let named = of.maps.iter().filter(|map| !map.is_anonymous());
-            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.idle_timeouts())
+        fn table_structure(table: &Ruleset) -> impl PartialEq {
+            let hooked: Vec<&Chain> = table.chains.iter().filter(|chain| chain.base.is_some()).collect();
+            let named = table.maps.iter().filter(|map| !map.is_anonymous());
+            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), table.idle_timeouts())
         }
         table_structure(self) == table_structure(other)
     }
 
-    /// A digest of what its named maps hold, whatever the order.
+    /// An order-independent digest of the elements of its named maps.
     pub(crate) fn elements_digest(&self) -> u64 {
         let named = self.maps.iter().filter(|map| !map.is_anonymous());
         let elements = named.flat_map(|map| map.elements.iter().map(move |(key, value)| (map, key, value)));
@@ -309,12 +309,12 @@ impl Ruleset {
     pub(crate) fn with_split_port_maps(mut self) -> Self {
         let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
         let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
-        let look_up_both = |expression: Expression| {
+        let split_lookup = |expression: Expression| {
             let ports = expression.lookup_set_name().and_then(|name| ports.get(name));
             ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
         };
         for rule in self.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
-            *rule = rule.drain(..).flat_map(look_up_both).collect();
+            *rule = rule.drain(..).flat_map(split_lookup).collect();
         }
         self.maps.extend(ports.into_values());
         self
@@ -332,8 +332,8 @@ pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// A term of a summed digest, mixed so that changes do not cancel out.
-fn digest_term(of: &impl Hash) -> u64 {
-    names::Digest::mixed_hash(of)
+fn digest_term(value: &impl Hash) -> u64 {
+    names::Digest::mixed_hash(value)
 }
 
 impl Value {
@@ -409,44 +409,50 @@ pub(crate) fn link_key(name: &str) -> Vec<u8> {
 /// `fib daddr type local`, or `fib daddr type != local`.
 pub(crate) fn destination_is_local(equal: bool) -> Rule {
     vec![
-        Expression::DestinationType { word: 0 },
+        Expression::DestinationType { register: 0 },
         Expression::Compare { equal, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
     ]
 }
 
 /// `iifname NAME`, or `iifname != NAME`.
 pub(crate) fn match_incoming_link(name: &str, equal: bool) -> Rule {
-    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::Compare { equal, value: padded_link_name(name) }]
+    vec![
+        Expression::Meta { key: META_IIFNAME, register: 0 },
+        Expression::Compare { equal, value: padded_link_name(name) },
+    ]
 }
 
-/// `iifname BEGIN*`, or `iifname != BEGIN*`.
-pub(crate) fn match_incoming_link_prefix(begin: &str, equal: bool) -> Rule {
-    vec![load_incoming_link(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
+/// `iifname PREFIX*`, or `iifname != PREFIX*`.
+pub(crate) fn match_incoming_link_prefix(prefix: &str, equal: bool) -> Rule {
+    vec![load_incoming_link(), Expression::Compare { equal, value: prefix.as_bytes().to_vec() }]
 }
 
 /// Loads the connection's mark.
 pub(crate) fn load_connection_mark() -> Expression {
-    Expression::Conntrack { key: CT_MARK, word: 0 }
+    Expression::Conntrack { key: CT_MARK, register: 0 }
 }
 
 /// Loads the input interface name.
 pub(crate) fn load_incoming_link() -> Expression {
-    Expression::Meta { key: META_IIFNAME, word: 0 }
+    Expression::Meta { key: META_IIFNAME, register: 0 }
 }
 
 /// `oifname NAME`, or `oifname != NAME`.
 pub(crate) fn match_outgoing_link(name: &str, equal: bool) -> Rule {
-    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::Compare { equal, value: padded_link_name(name) }]
+    vec![
+        Expression::Meta { key: META_OIFNAME, register: 0 },
+        Expression::Compare { equal, value: padded_link_name(name) },
+    ]
 }
 
 /// `iifname @SET`.
 pub(crate) fn match_incoming_link_in_set(set: &str) -> Rule {
-    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
+    vec![Expression::Meta { key: META_IIFNAME, register: 0 }, Expression::InSet { set: set.to_owned() }]
 }
 
 /// `oifname @SET`.
 pub(crate) fn match_outgoing_link_in_set(set: &str) -> Rule {
-    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
+    vec![Expression::Meta { key: META_OIFNAME, register: 0 }, Expression::InSet { set: set.to_owned() }]
 }
 
 /// Matches if the address loaded at register 0 is in a subnet.
@@ -476,13 +482,13 @@ pub(crate) fn match_link_local_in_subnet(address: Expression, net: Ipv4Net) -> R
 }
 
 /// Loads the IPv4 address that the sender's MAC address holds ([`names::mac_of`]).
-pub(crate) fn load_ipv4_from_source_mac(word: u32) -> Expression {
-    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET, length: 4, word }
+pub(crate) fn load_ipv4_from_source_mac(register: u32) -> Expression {
+    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET, length: 4, register }
 }
 
 /// Loads the last two bytes of the source MAC address.
-pub(crate) fn load_source_mac_suffix(word: u32) -> Expression {
-    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET + 2, length: 2, word }
+pub(crate) fn load_source_mac_suffix(register: u32) -> Expression {
+    Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET + 2, length: 2, register }
 }
 
 /// `ip saddr NET`, or `ip6 saddr NET`.
@@ -509,17 +515,17 @@ pub(crate) fn load_destination(family: Family) -> Expression {
 
 fn load_address(family: Family, ipv4: u32, ipv6: u32) -> Expression {
     let offset = if family == Family::Ipv4 { ipv4 } else { ipv6 };
-    Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * address_word_count(family), word: 0 }
+    Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * address_word_count(family), register: 0 }
 }
 
 /// Loads the transport protocol.
-pub(crate) fn load_protocol(word: u32) -> Expression {
-    Expression::Meta { key: META_L4PROTO, word }
+pub(crate) fn load_protocol(register: u32) -> Expression {
+    Expression::Meta { key: META_L4PROTO, register }
 }
 
 /// Loads the destination port.
-pub(crate) fn load_destination_port(word: u32) -> Expression {
-    Expression::Payload { base: TRANSPORT_HEADER, offset: DESTINATION_PORT, length: 2, word }
+pub(crate) fn load_destination_port(register: u32) -> Expression {
+    Expression::Payload { base: TRANSPORT_HEADER, offset: DESTINATION_PORT, length: 2, register }
 }
 
 /// `meta l4proto PROTOCOL`.
@@ -536,9 +542,9 @@ pub(crate) fn match_icmp(family: Family) -> Rule {
 /// `ct mark != 0 meta mark set ct mark`.
 pub(crate) fn restore_mark_from_conntrack() -> Rule {
     vec![
-        Expression::Conntrack { key: CT_MARK, word: 0 },
+        Expression::Conntrack { key: CT_MARK, register: 0 },
         Expression::Compare { equal: false, value: vec![0; 4] },
-        Expression::SetMark { word: 0 },
+        Expression::SetMark { register: 0 },
     ]
 }
 
@@ -554,9 +560,9 @@ pub(crate) const DESTINATION_PORT: u32 = 2;
 /// `th sport FROM th sport set TO`, or the same with `dport`. Stateless: only this packet is rewritten.
 pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
     vec![
-        Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, word: 0 },
+        Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, register: 0 },
         Expression::Compare { equal: true, value: from.to_be_bytes().to_vec() },
-        Expression::Immediate { word: 0, value: to.to_be_bytes().to_vec() },
+        Expression::Immediate { register: 0, value: to.to_be_bytes().to_vec() },
         Expression::SetPort { offset },
     ]
 }
@@ -569,7 +575,7 @@ pub(crate) fn match_vxlan_packet(port: u16, vni: u32) -> Rule {
 
 /// Loads the VNI of a VXLAN packet.
 pub(crate) fn load_vni() -> Expression {
-    Expression::Payload { base: TRANSPORT_HEADER, offset: 12, length: 4, word: 0 }
+    Expression::Payload { base: TRANSPORT_HEADER, offset: 12, length: 4, register: 0 }
 }
 
 /// A VNI as it appears in the VXLAN header.
@@ -579,22 +585,22 @@ pub(crate) fn vni_bytes(vni: u32) -> [u8; 4] {
 
 /// `meta secpath missing`: the packet arrived without IPsec.
 pub(crate) fn arrived_unencrypted() -> Rule {
-    vec![Expression::Meta { key: META_SECPATH, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
+    vec![Expression::Meta { key: META_SECPATH, register: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
 /// `rt ipsec missing`: the packet will leave without IPsec.
 pub(crate) fn leaves_unencrypted() -> Rule {
-    vec![Expression::Route { key: RT_XFRM, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
+    vec![Expression::Route { key: RT_XFRM, register: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
 /// `meta mark set MARK`.
 pub(crate) fn set_mark(mark: u32) -> Rule {
-    vec![Expression::Immediate { word: 0, value: mark.to_ne_bytes().to_vec() }, Expression::SetMark { word: 0 }]
+    vec![Expression::Immediate { register: 0, value: mark.to_ne_bytes().to_vec() }, Expression::SetMark { register: 0 }]
 }
 
 fn match_conntrack_bits(key: u32, bits: u32) -> Rule {
     vec![
-        Expression::Conntrack { key, word: 0 },
+        Expression::Conntrack { key, register: 0 },
         Expression::Mask { mask: bits.to_ne_bytes().to_vec() },
         Expression::Compare { equal: false, value: vec![0; 4] },
     ]
@@ -607,7 +613,7 @@ pub(crate) fn match_established() -> Rule {
 
 /// `ct state invalid tcp flags & (fin | syn | rst) == 0`: an out-of-window segment in the middle of a connection.
 pub(crate) fn match_invalid_tcp_segment() -> Rule {
-    let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, word: 0 };
+    let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, register: 0 };
     let has_none =
         vec![flags, Expression::Mask { mask: vec![0b111] }, Expression::Compare { equal: true, value: vec![0] }];
     concat_rule([match_conntrack_bits(CT_STATE, STATE_INVALID), match_protocol(PortProtocol::Tcp), has_none])
@@ -620,13 +626,13 @@ pub(crate) fn is_dnat() -> Rule {
 
 /// `meta mark != 0`.
 pub(crate) fn match_marked_packet() -> Rule {
-    vec![Expression::Meta { key: META_MARK, word: 0 }, Expression::Compare { equal: false, value: vec![0; 4] }]
+    vec![Expression::Meta { key: META_MARK, register: 0 }, Expression::Compare { equal: false, value: vec![0; 4] }]
 }
 
 /// Source NAT to an address.
 pub(crate) fn snat(address: IpAddr) -> Rule {
     let family = Family::from_address(address);
-    vec![Expression::Immediate { word: 0, value: octets(address) }, Expression::Snat { family }]
+    vec![Expression::Immediate { register: 0, value: octets(address) }, Expression::Snat { family }]
 }
 
 /// The register that holds the DNAT port: after the address for IPv4, and after any lookup key for IPv6.
@@ -641,8 +647,8 @@ pub(crate) fn dnat_port_register(family: Family) -> u32 {
 pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
     let family = Family::from_address(address);
     vec![
-        Expression::Immediate { word: 0, value: octets(address) },
-        Expression::Immediate { word: dnat_port_register(family), value: port.to_be_bytes().to_vec() },
+        Expression::Immediate { register: 0, value: octets(address) },
+        Expression::Immediate { register: dnat_port_register(family), value: port.to_be_bytes().to_vec() },
         Expression::Dnat { family, port: true },
     ]
 }

@@ -37,13 +37,13 @@ impl Services {
     }
 
     /// Keeps only the services that match the predicate.
-    pub fn retain(&mut self, stays: impl FnMut(&ServiceIntent) -> bool) {
-        self.edit_and_recount(|all| all.retain(stays));
+    pub fn retain(&mut self, keep: impl FnMut(&ServiceIntent) -> bool) {
+        self.edit_and_recount(|all| all.retain(keep));
     }
 
-    /// Applies `change` to the services that match `is_meant`.
-    pub fn change(&mut self, is_meant: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
-        self.edit_and_recount(|all| all.change(is_meant, change));
+    /// Applies `change` to the services that match `matches`.
+    pub fn change(&mut self, matches: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
+        self.edit_and_recount(|all| all.change(matches, change));
     }
 
     /// How often a port is published.
@@ -71,18 +71,18 @@ impl Services {
         self.all = after;
     }
 
-    fn update_port_and_name_counts(&mut self, service: &ServiceIntent, by: isize) {
+    fn update_port_and_name_counts(&mut self, service: &ServiceIntent, delta: isize) {
         for port in &service.ports {
-            adjust_count(&mut self.ports, port.protocol_and_port(), by);
+            adjust_count(&mut self.ports, port.protocol_and_port(), delta);
         }
         for name in std::iter::once(&service.name).chain(&service.aliases) {
-            adjust_count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), by);
+            adjust_count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), delta);
         }
     }
 }
 
-fn adjust_count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, by: isize) {
-    match counts.get(&key).copied().unwrap_or(0).saturating_add_signed(by) {
+fn adjust_count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, delta: isize) {
+    match counts.get(&key).copied().unwrap_or(0).saturating_add_signed(delta) {
         0 => counts.remove(&key),
         times => counts.insert(key, times),
     };

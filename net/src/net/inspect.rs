@@ -58,7 +58,7 @@ impl Net {
     pub fn is_address_leased(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
         let Some(node) = self.load_node_record()? else { return Ok(false) };
         let found = node.intent.endpoint(network, address);
-        let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|own| own == name));
+        let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|leased_name| leased_name == name));
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 
@@ -79,7 +79,7 @@ impl Net {
     /// When the kernel's state cannot be read.
     pub fn diagnose(&self) -> Result<Vec<Finding>> {
         match &self.uplink {
-            // Before the first container there is nothing in its way.
+            // The namespace does not exist before the first container, so there is nothing to diagnose.
             Some(uplink) if !uplink.namespace_exists() => Ok(Vec::new()),
             _ => self.in_host_netns(|| self.diagnose_current_netns()),
         }
@@ -177,10 +177,12 @@ impl Net {
 
     fn read_underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
         let (mtu, is_here) = underlay_link_mtu(&mut Linux::new(&self.paths), data_path)?;
-        let own: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
+        let local_subnets: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
         let mut routes = crate::kernel::host_links::host_route_destinations()?;
         // Routes to single hosts come and go with whatever else runs here.
-        routes.retain(|route| (1..=REPORTED_PREFIX_LEN_MAX).contains(&route.prefix_len()) && !own.contains(route));
+        routes.retain(|route| {
+            (1..=REPORTED_PREFIX_LEN_MAX).contains(&route.prefix_len()) && !local_subnets.contains(route)
+        });
         routes.sort();
         routes.dedup();
         routes.truncate(ROUTES_MAX);
@@ -215,15 +217,15 @@ fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {
     }
     let BlockingChain { family, table, chain, by_policy } = barrier;
     if foreign::is_forward_chain(barrier) {
-        let how = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
+        let cause = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
         return Some(Finding::new(
-            format!("the FORWARD chain of iptables' filter table {how}, and lacks the rules for skep's bridges"),
+            format!("the FORWARD chain of iptables' filter table {cause}, and lacks the rules for skep's bridges"),
             "skep network doctor --repair",
         ));
     }
-    let how = if *by_policy { "by its policy" } else { "by its last rule" };
+    let cause = if *by_policy { "by its policy" } else { "by its last rule" };
     Some(Finding::new(
-        format!("chain {chain} of table {family} {table} drops, {how}, what is forwarded and not accepted before"),
+        format!("chain {chain} of table {family} {table} drops, {cause}, what is forwarded and not accepted before"),
         "accept there what comes from and goes to skep0, skep_gwbridge and br-*: no other table can overrule it",
     ))
 }
@@ -238,13 +240,13 @@ fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayInten
 fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     let mut views = Vec::new();
     for record in state.sandbox_records() {
-        for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == *id) {
+        for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| endpoint.network == *id) {
             views.push(EndpointView {
                 sandbox: record.intent.id.to_string(),
                 name: record.intent.name.clone(),
-                mac: leg.mac,
-                address: leg.ipv4(),
-                ipv6_address: leg.ipv6.as_ref().map(|ipv6| ipv6.address),
+                mac: endpoint.mac,
+                address: endpoint.ipv4(),
+                ipv6_address: endpoint.ipv6.as_ref().map(|ipv6| ipv6.address),
             });
         }
     }
@@ -265,9 +267,10 @@ fn overlay_network_view(state: &State, node: &NodeRecord, network: &OverlayInten
     let mut endpoints = container_endpoints(state, &network.id);
     let sandbox = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
     let name = format!("{}-endpoint", network.name);
-    let own = node.overlay_network(&network.id).and_then(|network| network.lb_address);
-    let own = own.and_then(|address| Some((address, network.subnet_containing(address)?)));
-    endpoints.extend(own.and_then(|(address, (subnet, _))| balancer_endpoint_view(&sandbox, &name, address, subnet)));
+    let balancer = node.overlay_network(&network.id).and_then(|network| network.lb_address);
+    let balancer = balancer.and_then(|address| Some((address, network.subnet_containing(address)?)));
+    endpoints
+        .extend(balancer.and_then(|(address, (subnet, _))| balancer_endpoint_view(&sandbox, &name, address, subnet)));
     let (id, name) = (network.id.clone(), network.name.clone());
     NetworkView { id, name, definition: None, ingress: network.ingress, endpoints }
 }

@@ -68,7 +68,7 @@ enum SharedRules {
     Known(Plan),
 }
 
-/// The networks of one machine (or of one of the nodes on it).
+/// The networks of one host (or of one of the nodes on it).
 #[derive(Debug, Clone)]
 pub struct Net {
     pub(crate) paths: NetPaths,
@@ -76,10 +76,10 @@ pub struct Net {
     pub(crate) chosen_balancer: Option<Backend>,
     /// The rootless network namespace that stands in for the host's, if this process may not change that.
     pub(crate) uplink: Option<Uplink>,
-    /// What the swarm's agent has applied last. Other processes change containers only.
+    /// The state that the swarm agent applied last. Other processes change only containers.
     pub(crate) applied: Arc<Mutex<Option<AppliedNodeState>>>,
     pub(crate) cutter: Arc<ConntrackFlusher>,
-    pub(crate) vigil: Arc<Mutex<ChangeTracker>>,
+    pub(crate) tracker: Arc<Mutex<ChangeTracker>>,
     records: Arc<Cache<SandboxRecord>>,
     /// All sandbox records, cached until one is replaced.
     all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
@@ -93,10 +93,10 @@ impl Net {
     /// Opens the network state under the two root directories, creating them if needed. Touches no kernel state.
     ///
     /// # Errors
-    /// [`Error::File`] when a directory cannot be made.
+    /// [`Error::File`] when a directory cannot be created.
     pub fn open(paths: NetPaths) -> Result<Self> {
         for directory in [paths.networks_directory(), paths.sandboxes_directory(), paths.namespaces_directory()] {
-            // On a frozen file system mkdir(2) waits, also for what is there.
+            // On a frozen file system, mkdir(2) blocks even if the directory exists.
             if !directory.is_dir() {
                 files::create_directory(&directory).map_err(FileError::context("create directory", directory))?;
             }
@@ -110,7 +110,7 @@ impl Net {
             uplink,
             applied: Arc::default(),
             cutter: Arc::default(),
-            vigil: Arc::default(),
+            tracker: Arc::default(),
             records: Arc::default(),
             all_records: Arc::default(),
             record_names: Arc::default(),
@@ -211,17 +211,17 @@ impl Net {
         self.in_host_netns(|| self.connect_in_current_netns(&intent, route_ports))
     }
 
-    /// Before a container is connected, gives it the network namespace that `make` creates, unless it has one. Used,
+    /// Before a container is connected, gives it the network namespace that `create` creates, unless it has one. Used,
     /// for example, for a namespace owned by a user namespace.
     ///
     /// # Errors
-    /// `make` fails, or the namespace cannot be bind-mounted.
-    pub fn provide_namespace(&self, id: &SandboxId, make: impl FnOnce() -> io::Result<OwnedFd>) -> Result<()> {
+    /// `create` fails, or the namespace cannot be bind-mounted.
+    pub fn provide_namespace(&self, id: &SandboxId, create: impl FnOnce() -> io::Result<OwnedFd>) -> Result<()> {
         let path = self.paths.namespace_file(&names::sandbox_netns_name(id));
         if netns::exists(&path) {
             return Ok(());
         }
-        let placed = make().and_then(|namespace| netns::bind_mount_namespace(&path, &namespace));
+        let placed = create().and_then(|namespace| netns::bind_mount_namespace(&path, &namespace));
         placed.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
@@ -231,16 +231,16 @@ impl Net {
             self.networks.ensure_gateway_bridge(false)?;
         }
         let namespace = self.paths.namespace_file(&names::sandbox_netns_name(&intent.id));
-        // Under the lock, containers that start at once would wait for each other's: the kernel takes milliseconds.
+        // Create the namespace outside the lock: the kernel takes milliseconds, which would serialize concurrent container starts.
         let is_new = netns::create(&namespace)?;
         let connected = self.connect_locked(intent, route_ports.to_vec());
-        // Where it was connected before, it is so again.
+        // Keep the namespace if the rollback restored an earlier connection.
         if is_new
             && connected.is_err()
             && matches!(self.sandbox(&intent.id), Ok(None))
-            && let Err(left) = netns::remove(&namespace)
+            && let Err(cleanup_error) = netns::remove(&namespace)
         {
-            tracing::warn!(sandbox = %intent.id, %left, "cannot remove the network namespace after a failed connect");
+            tracing::warn!(sandbox = %intent.id, left = %cleanup_error, "cannot remove the network namespace after a failed connect");
         }
         connected
     }
@@ -254,7 +254,7 @@ impl Net {
         let alone = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
         let mut state = match alone {
             true => State { alone, ..State::default() },
-            false => State { way_out_mtu: observe::default_route_mtu(), ..self.load_state()? },
+            false => State { egress_mtu: observe::default_route_mtu(), ..self.load_state()? },
         };
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
@@ -295,8 +295,8 @@ impl Net {
             }
             Err(failure) => {
                 state.sandboxes.remove(&id);
-                if let Err(left) = self.roll_back_connect(state, &record, previous) {
-                    tracing::warn!(sandbox = %id, %left, "cannot roll back a failed network connect");
+                if let Err(rollback_error) = self.roll_back_connect(state, &record, previous) {
+                    tracing::warn!(sandbox = %id, left = %rollback_error, "cannot roll back a failed network connect");
                 }
                 Err(failure)
             }
@@ -346,14 +346,14 @@ impl Net {
 
     fn disconnect_in_current_netns(&self, id: &SandboxId, record: &Path) -> Result<()> {
         let _locks = self.paths.acquire_lock_queued(Queue::Leaving)?;
-        let own = match load::<SandboxRecord>(record)? {
-            Some(own) if own.alone => return self.tear_down_isolated_sandbox(id),
-            Some(own) => Arc::new(own),
-            // A connect that was killed at its first steps may have left a namespace, and the beginning of a record.
+        let stored = match load::<SandboxRecord>(record)? {
+            Some(stored) if stored.alone => return self.tear_down_isolated_sandbox(id),
+            Some(stored) => Arc::new(stored),
+            // A connect that was killed early may have left a namespace and a partial record.
             None if self.find_namespace_collision(id)?.is_none() => return self.tear_down_isolated_sandbox(id),
             None => return Ok(remove_replaced(record)?),
         };
-        let frame = self.node_summary_if_not_serving(&own);
+        let frame = self.node_summary_if_not_serving(&stored);
         let is_brief = frame.is_some();
         let node = if is_brief { frame } else { self.load_node_record()? };
         let (bare, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
@@ -366,17 +366,22 @@ impl Net {
             Ok(state)
         };
         // Outside of a swarm there is no agent that reconciles everything.
-        let share = bare.node.as_ref().and_then(|_| ContainerRules::for_container(&bare, &own, others));
+        let share = bare.node.as_ref().and_then(|_| ContainerRules::for_container(&bare, &stored, others));
         if share.is_some_and(|share| try_patch_shared_rules(&mut linux, &share.ops_to_remove_container())) {
-            self.tear_down_sandbox(&bare, &own, &SharedRules::Amended, &mut linux)?;
-            if !self.may_have_dns_records(&bare, &own) {
+            self.tear_down_sandbox(&bare, &stored, &SharedRules::Amended, &mut linux)?;
+            if !self.may_have_dns_records(&bare, &stored) {
                 return Ok(());
             }
-            return self.write_local_dns_records(&all_others()?, std::iter::once(&*own));
+            return self.write_local_dns_records(&all_others()?, std::iter::once(&*stored));
         }
         let state = all_others()?;
-        self.tear_down_sandbox(&state, &own, &self.expected_shared_rules(&state, Some(&own), &own), &mut linux)?;
-        self.write_local_dns_records(&state, std::iter::once(&*own))
+        self.tear_down_sandbox(
+            &state,
+            &stored,
+            &self.expected_shared_rules(&state, Some(&stored), &stored),
+            &mut linux,
+        )?;
+        self.write_local_dns_records(&state, std::iter::once(&*stored))
     }
 
     /// The connected sandbox of a container.
@@ -396,11 +401,11 @@ impl Net {
         let read = || -> Result<Vec<Arc<Sandbox>>> {
             Ok(self.sandbox_records()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
         };
-        let left = self.paths.sandbox_cache_file();
-        let is_first = self.listed.load_from_file(&left);
+        let cache_file = self.paths.sandbox_cache_file();
+        let is_first = self.listed.load_from_file(&cache_file);
         let listed = self.listed.get(&self.paths.sandboxes_directory(), |_| read())?;
         if is_first {
-            self.listed.save_to_file(&left);
+            self.listed.save_to_file(&cache_file);
         }
         Ok(listed.to_vec())
     }
@@ -428,7 +433,7 @@ impl Net {
             match record {
                 Ok(record) => records.push(record),
                 Err(Some(error)) => return Err(error),
-                // It has gone meanwhile.
+                // The record was removed meanwhile.
                 Err(None) => {}
             }
         }
@@ -458,15 +463,15 @@ impl Net {
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
     pub fn disconnect_dead_sandboxes(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         let mut failure = None;
         for id in self.connected_sandbox_ids()?.iter().filter(|id| !live(id)) {
             match self.disconnect(id) {
-                Ok(()) => gone.push(id.clone()),
+                Ok(()) => removed.push(id.clone()),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        failure.map_or(Ok(gone), Err)
+        failure.map_or(Ok(removed), Err)
     }
 
     /// Rejects a namespace name collision between two IDs with the same first twelve characters.
@@ -497,13 +502,13 @@ impl Net {
         before: Option<&SandboxRecord>,
         record: &SandboxRecord,
     ) -> SharedRules {
-        let (mut state, mut known) = (state.clone(), Plan::default());
+        let (mut state, mut expected) = (state.clone(), Plan::default());
         state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
-        for leg in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
-            known.namespace_mut(&state.overlay_namespace(&leg.network));
+        for endpoint in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
+            expected.namespace_mut(&state.overlay_namespace(&endpoint.network));
         }
-        self.plan_shared_firewall_rules(&state, &mut known, &mut Scope::new());
-        SharedRules::Known(known)
+        self.plan_shared_firewall_rules(&state, &mut expected, &mut Scope::new());
+        SharedRules::Known(expected)
     }
 
     /// Observes the scope, extended by the shared rules unless they are already updated.
@@ -516,12 +521,12 @@ impl Net {
         linux: &mut Linux,
     ) -> Result<Plan> {
         keep_shared_namespaces(&scope, desired);
-        let SharedRules::Known(known) = shared else {
+        let SharedRules::Known(expected) = shared else {
             return observe::observe_kernel_state(linux, &scope, desired, Plan::default());
         };
         self.plan_shared_firewall_rules(state, desired, &mut scope);
         let mut observed = observe::observe_kernel_state(linux, &scope, desired, Plan::default())?;
-        observed.adopt_known_rulesets(known);
+        observed.adopt_known_rulesets(expected);
         Ok(observed)
     }
 
@@ -541,19 +546,20 @@ impl Net {
         plan::plan_sandbox(state, record, &mut desired, &mut scope)?;
         if previous.is_none() {
             plan::inherit_host_ip_forwarding(record, &mut desired);
-            // There is nothing in a namespace before there is a record.
+            // A namespace is empty until it has a record, so it need not be observed.
             scope.remove(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
         }
-        let joined: Vec<NetnsId> = desired.places.keys().filter(|place| is_overlay_namespace(place)).cloned().collect();
+        let joined: Vec<NetnsId> =
+            desired.namespaces.keys().filter(|netns| is_overlay_namespace(netns)).cloned().collect();
         let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
         // A repeated request may follow one that was killed before it added the routes.
         if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
             preserve_default_routes(previous, &mut observed, &desired);
         }
-        if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
-            return Err(Error::OverlayNotHere { network: place.to_string() });
+        if let Some(netns) = joined.iter().find(|netns| !observed.namespaces.contains_key(netns)) {
+            return Err(Error::OverlayNotHere { network: netns.to_string() });
         }
-        desired.places.retain(|place, _| !is_overlay_namespace(place) || observed.places.contains_key(place));
+        desired.namespaces.retain(|netns, _| !is_overlay_namespace(netns) || observed.namespaces.contains_key(netns));
         apply::execute_until_error(linux, &diff::diff(&observed, &desired))?;
         neighbours::announce_new_addresses(state, record, previous, linux);
         if let Some(previous) = previous {
@@ -589,27 +595,27 @@ impl Net {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
         let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
-        desired.places.retain(|place, _| observed.places.contains_key(place));
-        let own = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
+        desired.namespaces.retain(|netns_id, _| observed.namespaces.contains_key(netns_id));
+        let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
         // Its routes and rules go with the namespace. Its addresses may soon be reassigned, and only the new owner must
         // answer.
-        if let Some(space) = observed.places.get_mut(&own) {
+        if let Some(space) = observed.namespaces.get_mut(&sandbox_netns) {
             let NetnsState { addresses, links, .. } = std::mem::take(space);
             let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
-            ops.push(Op::SetSysctls { place: own.clone(), values });
-            let remove = |(link, address)| Op::RemoveAddress { place: own.clone(), link, address };
+            ops.push(Op::SetSysctls { netns: sandbox_netns.clone(), values });
+            let remove = |(link, address)| Op::RemoveAddress { netns: sandbox_netns.clone(), link, address };
             ops.extend(addresses.into_iter().map(remove));
-            // The others have an outer end.
+            // The other links are veth pairs, which have an outer end.
             let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
-            ops.extend(shared.map(|(link, _)| Op::RaiseLink { place: own.clone(), link, up: false }));
+            ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
         }
         ops.extend(diff::diff(&observed, &desired).into_iter().map(|op| match op {
-            Op::RemoveLink { place, link } => Op::RaiseLink { place, link, up: false },
+            Op::RemoveLink { netns: netns_id, link } => Op::RaiseLink { netns: netns_id, link, up: false },
             other => other,
         }));
         apply::execute_best_effort(linux, &ops)?;
-        // A namespace file without a namespace is what a killed connect leaves.
+        // A killed connect can leave a namespace file without a namespace.
         netns::remove(&record.sandbox.namespace)?;
         if matches!(shared, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
@@ -646,7 +652,7 @@ impl Net {
     pub(crate) fn allow_bridge_forwarding(&self, state: &State, linux: &mut Linux) {
         let networks: Vec<&NetworkDefinition> = state.bridge_networks_in_use().collect();
         let Ok(socket) = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter) else { return };
-        // While it is in use, a network is still defined: so nothing is left over where none with IPv6 is.
+        // A network stays defined while it is in use, so no IPv6 rules are left over if no defined network has IPv6.
         let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
         for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
             let has_it = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
@@ -660,9 +666,9 @@ impl Net {
 
     /// Whether a container may have local DNS records on one of its networks.
     fn may_have_dns_records(&self, state: &State, record: &SandboxRecord) -> bool {
-        record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
-            true => self.paths.local_dns_records_file(&leg.network).exists(),
-            false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::resolves_container_names),
+        record.sandbox.endpoints.iter().any(|endpoint| match endpoint.overlay {
+            true => self.paths.local_dns_records_file(&endpoint.network).exists(),
+            false => state.networks.get(&endpoint.network).is_some_and(NetworkDefinition::resolves_container_names),
         })
     }
 
@@ -672,8 +678,9 @@ impl Net {
         state: &State,
         records: impl Iterator<Item = &'a SandboxRecord>,
     ) -> Result<()> {
-        let legs = records.flat_map(|record| &record.sandbox.endpoints);
-        let touched: BTreeSet<(&NetworkId, bool)> = legs.map(|leg| (&leg.network, leg.overlay)).collect();
+        let all_endpoints = records.flat_map(|record| &record.sandbox.endpoints);
+        let touched: BTreeSet<(&NetworkId, bool)> =
+            all_endpoints.map(|endpoint| (&endpoint.network, endpoint.overlay)).collect();
         for (id, is_overlay) in touched {
             if is_overlay {
                 let path = self.paths.local_dns_records_file(id);
@@ -698,36 +705,38 @@ fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
 
 /// Whether skep's table is missing from the observed host state.
 fn is_host_firewall_missing(observed: &Plan) -> bool {
-    observed.places.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
+    observed.namespaces.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }
 
 /// Keeps the shared namespaces in the plan, so that they are observed but not removed.
 fn keep_shared_namespaces(scope: &Scope, desired: &mut Plan) {
-    for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, NetnsScope::Links { .. })) {
-        desired.namespace_mut(place);
+    for (netns, _) in scope.iter().filter(|(_, reach)| matches!(reach, NetnsScope::Links { .. })) {
+        desired.namespace_mut(netns);
     }
 }
 
-fn is_overlay_namespace(place: &NetnsId) -> bool {
-    matches!(place, NetnsId::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
+fn is_overlay_namespace(netns: &NetnsId) -> bool {
+    matches!(netns, NetnsId::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
 }
 
 /// A container may have rerouted its traffic, through a VPN for example, so a default route that it once had is not
 /// restored unless its link is.
 fn preserve_default_routes(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
-    let own = NetnsId::Named(names::sandbox_netns_name(&previous.intent.id));
-    let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };
-    for route in wanted.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
-        let leg = previous.sandbox.endpoints.iter().find(|leg| leg.interface == route.link);
-        let led_out = leg.is_some_and(|leg| match route.destination.addr().is_ipv4() {
-            true => leg.default_route,
-            false => leg.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route),
+    let netns = NetnsId::Named(names::sandbox_netns_name(&previous.intent.id));
+    let Some((actual, planned)) = observed.namespaces.get_mut(&netns).zip(desired.namespaces.get(&netns)) else {
+        return;
+    };
+    for route in planned.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
+        let endpoint = previous.sandbox.endpoints.iter().find(|endpoint| endpoint.interface == route.link);
+        let was_default = endpoint.is_some_and(|endpoint| match route.destination.addr().is_ipv4() {
+            true => endpoint.default_route,
+            false => endpoint.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route),
         });
-        let is_whole = seen.links.get(&route.link).is_some_and(|link| link.up)
-            && wanted.addresses.difference(&seen.addresses).all(|(link, _)| *link != route.link);
-        if led_out && is_whole {
-            seen.routes.retain(|other| other.destination != route.destination);
-            seen.routes.insert(route.clone());
+        let is_intact = actual.links.get(&route.link).is_some_and(|link| link.up)
+            && planned.addresses.difference(&actual.addresses).all(|(link, _)| *link != route.link);
+        if was_default && is_intact {
+            actual.routes.retain(|other| other.destination != route.destination);
+            actual.routes.insert(route.clone());
         }
     }
 }

@@ -110,7 +110,7 @@ fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<
         return Ok(());
     }
     let records = state.sandbox_records();
-    let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|leg| leg.network == network.id));
+    let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network.id));
     let mut users: Vec<&str> = on_it.map(|record| record.intent.name.as_str()).collect();
     if users.is_empty() {
         users.push(names::INGRESS_SANDBOX);
@@ -120,9 +120,9 @@ fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<
 
 /// The host link to remove with a network that has left the state: its bridge, or a VLAN link that no other network
 /// uses.
-fn host_link_to_remove(state: &State, gone: &NetworkDefinition) -> Option<String> {
-    let Some(parent) = &gone.parent else { return gone.is_bridged().then(|| plan::bridge_name(gone)) };
+fn host_link_to_remove(state: &State, removed: &NetworkDefinition) -> Option<String> {
+    let Some(parent) = &removed.parent else { return removed.is_bridged().then(|| plan::bridge_name(removed)) };
     let is_shared =
         state.networks.values().filter_map(|network| network.parent.as_ref()).any(|it| it.link == parent.link);
-    gone.vlan.as_ref().filter(|_| !is_shared).map(|_| parent.link.clone())
+    removed.vlan.as_ref().filter(|_| !is_shared).map(|_| parent.link.clone())
 }

@@ -57,16 +57,17 @@ impl Net {
             let (lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
             let before = self.load_sandbox_record(id)?;
             let mut record = before.clone();
-            for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
-                leg.published = ports.to_vec();
+            for endpoint in record.intent.endpoints.iter_mut().filter(|endpoint| endpoint.network.id() == network) {
+                endpoint.published = ports.to_vec();
             }
             files::store_volatile(&self.paths.sandbox_file(id), &record)?;
             self.set_sandbox_rules(&before, &record, &mut linux)?;
             // The host forwards to its local tasks without the balancer.
             let (state, mut desired) = (self.load_state()?, Plan::default());
-            let known = self.expected_shared_rules(&state, Some(&before), &record);
-            let observed = self.observe_with_shared_rules(&state, &known, &mut desired, Scope::new(), &mut linux)?;
-            desired.places.retain(|place, _| observed.places.contains_key(place));
+            let shared_rules = self.expected_shared_rules(&state, Some(&before), &record);
+            let observed =
+                self.observe_with_shared_rules(&state, &shared_rules, &mut desired, Scope::new(), &mut linux)?;
+            desired.namespaces.retain(|netns, _| observed.namespaces.contains_key(netns));
             apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))?;
             self.sync_balancers_with_containers(state, &mut linux);
             drop(lock);
@@ -97,13 +98,14 @@ impl Net {
     /// Applies the rules for `record` in the container's namespace. If the current rules match `before`, applies only
     /// the differences.
     fn set_sandbox_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
-        // Other containers have no part in them.
+        // These rules do not depend on other containers.
         let state = State { node: self.load_node_record()?, ..State::default() };
-        let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
-        let set = |of: fn(&State, &SandboxRecord) -> Option<Firewall>| {
-            let ruleset = of(&state, record)?.ruleset?;
-            let before = of(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
-            Some(Op::SetFirewall { place: place.clone(), ruleset, before })
+        let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
+        let set = |plan_firewall: fn(&State, &SandboxRecord) -> Option<Firewall>| {
+            let ruleset = plan_firewall(&state, record)?.ruleset?;
+            let before =
+                plan_firewall(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
+            Some(Op::SetFirewall { netns: netns.clone(), ruleset, before })
         };
         let ops: Vec<Op> = set(plan::sandbox_firewall).into_iter().chain(set(plan::sandbox_firewall_ipv6)).collect();
         apply::execute_until_error(linux, &ops)
@@ -126,19 +128,20 @@ fn dns_redirect_needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
 /// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `before` and no
 /// longer has.
 fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
-    let ways = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
-        let published = record.intent.endpoints.iter().flat_map(|leg| &leg.published);
+    let port_pairs = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
+        let published = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published);
         published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.target)).collect()
     };
-    let closed = &ways(before) - &ways(record);
+    let closed = &port_pairs(before) - &port_pairs(record);
     if closed.is_empty() {
         return;
     }
-    let own: BTreeSet<IpAddr> = record.sandbox.endpoints.iter().flat_map(|leg| leg.addresses()).collect();
+    let container_addresses: BTreeSet<IpAddr> =
+        record.sandbox.endpoints.iter().flat_map(|endpoint| endpoint.addresses()).collect();
     let is_misled = |connection: &Connection| {
         connection.is_udp()
-            && own.contains(&connection.answered_by)
-            && closed.contains(&(connection.destination_port, connection.answered_at_port))
+            && container_addresses.contains(&connection.reply_source)
+            && closed.contains(&(connection.destination_port, connection.reply_source_port))
     };
     linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_misled);
     linux.flush_conntrack(&NetnsId::Host, is_misled);
@@ -151,51 +154,57 @@ pub(crate) fn flush_untranslated_udp(ports: &[u16], linux: &mut Linux) {
         return;
     }
     // Exclude outgoing traffic to a remote server with the same port, such as DNS.
-    let mut own = BTreeSet::new();
+    let mut host_addresses = BTreeSet::new();
     for family in Family::ALL {
         let found =
             linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_link_addresses(socket, family).ok());
-        own.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
+        host_addresses.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
     }
     linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
             && !connection.is_dnat()
             && ports.contains(&connection.destination_port)
-            && (own.contains(&connection.destination) || connection.destination.is_loopback())
+            && (host_addresses.contains(&connection.destination) || connection.destination.is_loopback())
     });
 }
 
 /// Deletes a container's DNAT conntrack entries, or the next container with its address would get its traffic.
 pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linux) {
-    if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
+    if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|endpoint| endpoint.published.is_empty()) {
         return;
     }
     let ipv4 = ports::published_ipv4_address(&record.sandbox);
     let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
-    let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
+    let container_addresses = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
     linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
-        own.contains(&Some(connection.answered_by))
+        container_addresses.contains(&Some(connection.reply_source))
     });
 }
 
 /// The same for a container that has left the network through which its ports were published. If it is still on that
 /// network but its ports now use another, only UDP flows are reset: connections reply from the address they reached.
 pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
-    let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
+    let is_retained =
+        |old: &Endpoint| record.sandbox.endpoints.iter().any(|endpoint| endpoint.addresses().eq(old.addresses()));
     let ipv4 = ports::published_ipv4_address(&before.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
-    let mut left = before.sandbox.endpoints.iter().filter(|leg| !stays(leg)).flat_map(|leg| leg.addresses());
-    if left.any(|address| [ipv4, ipv6].contains(&Some(address))) {
+    let mut removed = before
+        .sandbox
+        .endpoints
+        .iter()
+        .filter(|endpoint| !is_retained(endpoint))
+        .flat_map(|endpoint| endpoint.addresses());
+    if removed.any(|address| [ipv4, ipv6].contains(&Some(address))) {
         return flush_container_conntrack(before, linux);
     }
     let now = [
         ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
-    let given_up: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
-    if !given_up.is_empty() && !udp_host_ports([before]).is_empty() {
+    let released: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
+    if !released.is_empty() && !udp_host_ports([before]).is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
-            connection.is_udp() && connection.is_dnat() && given_up.contains(&connection.answered_by)
+            connection.is_udp() && connection.is_dnat() && released.contains(&connection.reply_source)
         });
     }
 }
@@ -203,18 +212,19 @@ pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, recor
 /// Deletes UDP conntrack entries created while the host lacked skep's rules, as after a firewall reload. They would
 /// stay untranslated as long as traffic flows, both to containers' ports and from containers outwards.
 pub(crate) fn flush_udp_after_firewall_reset(state: &State, linux: &mut Linux) {
-    let legs = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
-    let own: BTreeSet<IpAddr> = legs.flat_map(|leg| leg.addresses()).collect();
-    if own.is_empty() {
+    let bridged =
+        state.sandbox_records().flat_map(|record| &record.sandbox.endpoints).filter(|endpoint| endpoint.is_bridged());
+    let container_addresses: BTreeSet<IpAddr> = bridged.flat_map(|endpoint| endpoint.addresses()).collect();
+    if container_addresses.is_empty() {
         return;
     }
     flush_untranslated_udp(&udp_host_ports(state.sandbox_records()), linux);
     linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
-            && !connection.is_answered
-            && connection.answered_to == connection.source
-            && own.contains(&connection.source)
-            && !own.contains(&connection.answered_by)
+            && !connection.has_reply
+            && connection.reply_destination == connection.source
+            && container_addresses.contains(&connection.source)
+            && !container_addresses.contains(&connection.reply_source)
     });
 }
 
@@ -232,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nat_makes_up_only_for_what_the_kernel_lacks() {
+    fn dns_redirect_falls_back_to_nat_only_if_kernel_lacks_support() {
         let id = SandboxId::new("web").unwrap();
         let after = |number| {
             let source = std::io::Error::from_raw_os_error(number);

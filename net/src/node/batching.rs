@@ -16,19 +16,23 @@ const NETWORK_COST: usize = 25;
 /// A network, or a service on it.
 type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
-/// The networks and services that are missing from `known`.
-fn new_networks_and_services<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = BatchItem<'a>> {
-    let had: HashSet<&NetworkId> = known.networks.iter().map(|network| &network.id).collect();
-    let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !had.contains(id));
-    let services = intent.services.diff_against(&known.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
+/// The networks and services that are missing from `applied`.
+fn new_networks_and_services<'a>(
+    intent: &'a NodeIntent,
+    applied: &'a NodeIntent,
+) -> impl Iterator<Item = BatchItem<'a>> {
+    let existing: HashSet<&NetworkId> = applied.networks.iter().map(|network| &network.id).collect();
+    let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !existing.contains(id));
+    let services =
+        intent.services.diff_against(&applied.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
     networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
-/// The first batch of `wanted`, if much of it is missing from `known`. `None` if it can all be applied at once.
-pub(crate) fn first_batch(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
-    let nothing = NodeIntent { networks: Vec::new(), ..wanted.without_endpoints_and_services() };
-    let known = known.unwrap_or(&nothing);
-    let mut new: Vec<BatchItem<'_>> = new_networks_and_services(wanted, known).collect();
+/// The first batch of `desired`, if much of it is missing from `applied`. `None` if it can all be applied at once.
+pub(crate) fn first_batch(desired: &NodeIntent, applied: Option<&NodeIntent>) -> Option<NodeIntent> {
+    let nothing = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
+    let applied = applied.unwrap_or(&nothing);
+    let mut new: Vec<BatchItem<'_>> = new_networks_and_services(desired, applied).collect();
     // Each network comes before its services.
     new.sort_unstable();
     let mut cost = 0;
@@ -36,17 +40,18 @@ pub(crate) fn first_batch(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Op
         cost += if service.is_some() { 1 } else { NETWORK_COST };
         cost <= BATCH_SIZE
     };
-    let late: HashSet<BatchItem<'_>> = new.into_iter().skip_while(fits).collect();
-    if late.is_empty() {
+    let deferred: HashSet<BatchItem<'_>> = new.into_iter().skip_while(fits).collect();
+    if deferred.is_empty() {
         return None;
     }
-    let is_late = |network: &NetworkId, service: Option<&ServiceId>| late.contains(&(network, service));
-    let mut part = wanted.clone();
-    part.networks.retain(|network| !is_late(&network.id, None));
-    part.services.retain(|service| !is_late(&service.network, Some(&service.id)));
+    let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred.contains(&(network, service));
+    let mut part = desired.clone();
+    part.networks.retain(|network| !is_deferred(&network.id, None));
+    part.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
     part.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
-        known.endpoint(network, endpoint.address).is_some() || !is_late(network, None) && !is_late(network, service)
+        applied.endpoint(network, endpoint.address).is_some()
+            || !is_deferred(network, None) && !is_deferred(network, service)
     });
     Some(part)
 }
@@ -57,7 +62,7 @@ mod tests {
     use super::*;
     use crate::model::intent::{Balance, OverlayEndpoint, OverlayIntent, ServiceIntent};
 
-    /// So many networks with so many services on each, of which each has one task.
+    /// An intent with `networks` networks, each with `services` services of one task.
     fn intent(networks: u8, services: u8) -> NodeIntent {
         let mut intent = NodeIntent::new("n", [192, 0, 2, 1].into());
         for number in 0..networks {
@@ -104,17 +109,17 @@ mod tests {
     }
 
     #[test]
-    fn much_that_is_new_comes_in_parts_and_what_is_there_stays() {
-        let (before, wanted) = (intent(2, 100), intent(30, 200));
+    fn large_intent_change_is_batched_without_dropping_existing_endpoints() {
+        let (before, desired) = (intent(2, 100), intent(30, 200));
         let mut steps = vec![before];
-        while let Some(part) = first_batch(&wanted, steps.last()) {
+        while let Some(part) = first_batch(&desired, steps.last()) {
             steps.push(part);
         }
-        steps.push(wanted);
-        for (number, (then, now)) in steps.iter().zip(&steps[1..]).enumerate() {
+        steps.push(desired);
+        for (number, (previous, now)) in steps.iter().zip(&steps[1..]).enumerate() {
             now.validate().unwrap();
-            assert!(then.endpoints_that_stop_serving(now).next().is_none(), "step {number}");
-            let new = new_networks_and_services(now, then).count();
+            assert!(previous.endpoints_that_stop_serving(now).next().is_none(), "step {number}");
+            let new = new_networks_and_services(now, previous).count();
             assert!((1..=BATCH_SIZE).contains(&new), "{new} in step {number}");
             assert_eq!(now.endpoints.len(), now.services.len(), "tasks come with their services");
         }
@@ -122,11 +127,11 @@ mod tests {
     }
 
     #[test]
-    fn little_comes_at_once() {
-        let wanted = intent(3, 50);
-        assert_eq!(first_batch(&wanted, None), None);
+    fn small_intent_change_is_not_batched() {
+        let desired = intent(3, 50);
+        assert_eq!(first_batch(&desired, None), None);
         assert_eq!(first_batch(&intent(30, 1), Some(&intent(29, 1))), None);
-        // Who has too much has nothing to wait for.
-        assert_eq!(first_batch(&wanted, Some(&intent(30, 200))), None);
+        // A change that only removes things needs no batching.
+        assert_eq!(first_batch(&desired, Some(&intent(30, 200))), None);
     }
 }

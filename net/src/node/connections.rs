@@ -27,10 +27,10 @@ use crate::{plan, ports};
 const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
 /// Whether the operations change the rules for routed packets in a namespace.
-pub(super) fn ops_change_packet_rules(ops: &[Op], place: &NetnsId) -> bool {
+pub(super) fn ops_change_packet_rules(ops: &[Op], netns: &NetnsId) -> bool {
     ops.iter().any(|op| match op {
-        Op::SetFirewall { place: changed, ruleset, .. } | Op::AmendFirewall { place: changed, ruleset, .. } => {
-            changed == place && ruleset.layer != Layer::Frames
+        Op::SetFirewall { netns: changed, ruleset, .. } | Op::AmendFirewall { netns: changed, ruleset, .. } => {
+            changed == netns && ruleset.layer != Layer::Frames
         }
         _ => false,
     })
@@ -74,12 +74,12 @@ impl StaleConnections {
     /// stop waits for it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let gone =
+        let removed =
             self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
-        let (gone, misleading): (Vec<_>, _) = (gone.unwrap_or_default(), std::mem::take(&mut self.misleading));
-        let changed = self.changed.iter().filter(|place| **place != NetnsId::Host).cloned().collect();
-        let is_any = !gone.is_empty() || !misleading.is_empty();
-        is_any.then(|| Self { state: self.state.clone(), lost: Some(gone), changed, misleading })
+        let (removed, misleading): (Vec<_>, _) = (removed.unwrap_or_default(), std::mem::take(&mut self.misleading));
+        let changed = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
+        let is_any = !removed.is_empty() || !misleading.is_empty();
+        is_any.then(|| Self { state: self.state.clone(), lost: Some(removed), changed, misleading })
     }
 
     /// Deletes the stale entries.
@@ -95,7 +95,7 @@ impl StaleConnections {
         };
         let has_spared = pass(false, linux);
         udp_conntrack::flush_misrouted_udp_flows(&self.state, node, &self.misleading, linux);
-        // Senders to ports that the mesh publishes over UDP are seen as new.
+        // Make conntrack treat existing senders to the mesh's UDP ports as new flows.
         flush_untranslated_udp(&udp, linux);
         if has_spared {
             thread::sleep(FIRST_REPLY_GRACE);
@@ -114,7 +114,7 @@ struct DrainPass {
 impl DrainPass {
     /// Whether this connection should move to another backend now.
     fn should_move_connection(&self, connection: &Connection) -> bool {
-        let waits = connection.is_udp() && !connection.is_answered && !self.is_last;
+        let waits = connection.is_udp() && !connection.has_reply && !self.is_last;
         self.has_spared.set(self.has_spared.get() || waits);
         connection.is_udp() && !waits
     }
@@ -141,24 +141,22 @@ struct FlushState {
 impl ConntrackFlusher {
     /// Deletes stale entries. Those that a caller depends on are gone when this returns; the rest go in the background.
     pub(super) fn flush(&self, mut stale: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
-        let gone = stale.take_background_work();
+        let work = stale.take_background_work();
         stale.flush(linux);
-        if gone.is_some_and(|gone| self.0.lock().enqueue_flush(gone)) {
+        if work.is_some_and(|work| self.0.lock().enqueue_flush(work)) {
             let (cuts, paths) = (Arc::clone(&self.0), paths.clone());
-            let cut = move || cuts.run_until_empty(|gone| gone.flush(&mut Linux::new(&paths)));
+            let cut = move || cuts.run_until_empty(|work| work.flush(&mut Linux::new(&paths)));
             if thread::Builder::new().name("skep-cut".to_owned()).spawn(cut).is_err() {
-                self.0.run_until_empty(|gone| gone.flush(linux));
+                self.0.run_until_empty(|work| work.flush(linux));
             }
         }
     }
 
     /// Waits until no pending deletion can hit a new connection to a backend of this intent.
     pub(super) fn wait_for_conflicting_flush(&self, intent: &NodeIntent) {
-        drop(
-            self.0.done.wait_while(self.0.lock(), |work| {
-                work.removed_backends().any(|gone| is_endpoint_reachable(intent, gone))
-            }),
-        );
+        drop(self.0.done.wait_while(self.0.lock(), |work| {
+            work.removed_backends().any(|backend| is_endpoint_reachable(intent, backend))
+        }));
     }
 }
 
@@ -168,25 +166,25 @@ impl FlushQueue {
     }
 
     /// Processes the queue until it is empty.
-    fn run_until_empty(&self, mut cut: impl FnMut(StaleConnections)) {
+    fn run_until_empty(&self, mut flush: impl FnMut(StaleConnections)) {
         loop {
             let next = self.lock().take_next_flush();
             self.done.notify_all();
-            let Some(gone) = next else { return };
-            cut(gone);
+            let Some(stale) = next else { return };
+            flush(stale);
         }
     }
 }
 
 impl FlushState {
     /// Queues work, and returns whether a thread has to be started.
-    fn enqueue_flush(&mut self, mut gone: StaleConnections) -> bool {
+    fn enqueue_flush(&mut self, mut stale: StaleConnections) -> bool {
         if let Some(earlier) = self.next.take() {
-            gone.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
-            gone.changed.extend(earlier.changed);
-            gone.misleading.extend(earlier.misleading);
+            stale.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
+            stale.changed.extend(earlier.changed);
+            stale.misleading.extend(earlier.misleading);
         }
-        self.next = Some(gone);
+        self.next = Some(stale);
         let is_idle = self.present.is_none();
         self.present.get_or_insert_default();
         is_idle
@@ -211,7 +209,7 @@ pub(super) fn flush_mesh_connections(before: &State, linux: &mut Linux) {
     let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
     let mesh = [Some(IpAddr::from(ipv4)), ipv6];
     linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv6.is_none().then_some(ipv4), |connection| {
-        connection.is_dnat() && mesh.contains(&Some(connection.answered_by))
+        connection.is_dnat() && mesh.contains(&Some(connection.reply_source))
     });
 }
 
@@ -232,19 +230,19 @@ fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost
 /// to another backend like those through the balancer.
 fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], moving: &DrainPass, linux: &mut Linux) {
     let Some(ingress) = node.ingress_network().filter(|_| !published.is_empty()) else { return };
-    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.is_endpoint_serving(leg);
+    let is_passed_over = |endpoint: &Endpoint| endpoint.network == ingress.id && !node.is_endpoint_serving(endpoint);
     let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
     let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
-    let doors = passed_over.flat_map(|sandbox| {
+    let dnat_targets = passed_over.flat_map(|sandbox| {
         let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
         ports::published_ipv4_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
     });
-    let doors: BTreeSet<IpAddr> = doors.collect();
-    if !doors.is_empty() {
+    let dnat_targets: BTreeSet<IpAddr> = dnat_targets.collect();
+    if !dnat_targets.is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
             connection.is_dnat()
                 && published.contains(&connection.destination_port)
-                && doors.contains(&connection.answered_by)
+                && dnat_targets.contains(&connection.reply_source)
                 && moving.should_move_connection(connection)
         });
     }
@@ -265,14 +263,14 @@ fn flush_lost_backend_connections(
     let balanced =
         |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_namespace(network));
     for network in node.intent.networks.iter().filter(balanced) {
-        let here = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+        let on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
             lost.iter()
                 .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
                 .map(|lost| lost.address)
                 .collect()
         };
-        let lost = lost.map(here);
-        let only = match &lost {
+        let lost = lost.map(on_network);
+        let source_filter = match &lost {
             Some(lost) if lost.is_empty() => continue,
             Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
             _ => None,
@@ -281,8 +279,8 @@ fn flush_lost_backend_connections(
             let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
             present.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
         };
-        linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), only, |connection| {
-            let Some(backend) = network.canonical_ipv4(connection.answered_by) else { return false };
+        linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), source_filter, |connection| {
+            let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
             connection.is_dnat()
                 && network.subnet_containing(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
@@ -312,18 +310,18 @@ mod tests {
     }
 
     #[test]
-    fn backends_that_go_during_a_cut_share_the_next() {
-        let cuts = FlushQueue::default();
-        assert!(cuts.lock().enqueue_flush(gone(1)));
-        let mut seen = Vec::new();
-        cuts.run_until_empty(|cut| {
-            if seen.is_empty() {
-                assert!(![2, 3].into_iter().any(|last| cuts.lock().enqueue_flush(gone(last))), "one thread is enough");
+    fn backends_removed_during_conntrack_flush_share_next_flush() {
+        let queue = FlushQueue::default();
+        assert!(queue.lock().enqueue_flush(gone(1)));
+        let mut flushes = Vec::new();
+        queue.run_until_empty(|stale| {
+            if flushes.is_empty() {
+                assert!(![2, 3].into_iter().any(|last| queue.lock().enqueue_flush(gone(last))), "one thread is enough");
             }
-            seen.push((cut.lost.unwrap().len(), cut.changed.len(), cuts.lock().removed_backends().count()));
+            flushes.push((stale.lost.unwrap().len(), stale.changed.len(), queue.lock().removed_backends().count()));
         });
-        assert_eq!(seen, [(1, 1, 3), (2, 2, 2)]);
-        assert_eq!(cuts.lock().removed_backends().count(), 0);
-        assert!(cuts.lock().enqueue_flush(gone(4)));
+        assert_eq!(flushes, [(1, 1, 3), (2, 2, 2)]);
+        assert_eq!(queue.lock().removed_backends().count(), 0);
+        assert!(queue.lock().enqueue_flush(gone(4)));
     }
 }

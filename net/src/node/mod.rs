@@ -1,8 +1,7 @@
 //! Reconciles the node's overlay data plane with its intent, and tears it down.
 //!
-//! Called by the swarm agent. Invariant: the intent is on disk before the kernel changes; what is in
-//! the kernel and in no intent is found by name, so a killed call leaves nothing that the next does
-//! not see.
+//! Called by the swarm agent. Invariant: the intent is on disk before the kernel changes, and kernel objects that belong to no intent are
+//! found by name, so the next call sees everything that a killed call left.
 //!
 //! There are three strategies, each a fallback for the one before: a [`PartialPlan`] for changed backends and services,
 //! without reading the kernel; a diff of the whole plan against the last one, reading only the namespaces that differ;
@@ -61,16 +60,16 @@ pub(crate) struct AppliedNodeState {
     state: State,
     record: Arc<NodeRecord>,
     /// The requested intent, if parts of it were left out of the record.
-    asked: Option<NodeIntent>,
+    requested: Option<NodeIntent>,
     file: RecordFile,
     names: OverlayDnsFiles,
-    known: KernelCache,
-    looked: Instant,
+    cache: KernelCache,
+    last_scan: Instant,
 }
 
 impl AppliedNodeState {
     fn requested_intent(&self) -> &NodeIntent {
-        self.asked.as_ref().unwrap_or(&self.record.intent)
+        self.requested.as_ref().unwrap_or(&self.record.intent)
     }
 }
 
@@ -87,10 +86,12 @@ pub(crate) struct KernelCache {
 
 impl KernelCache {
     fn new(plan: Plan, unsettled: BTreeSet<NetnsId>) -> Self {
-        let own =
-            plan.places.iter().filter(|(place, _)| matches!(place, NetnsId::Named(name) if is_node_namespace(name)));
-        let tables = own.flat_map(|(place, space)| {
-            Layer::ALL.map(|layer| Some(((place.clone(), layer), space.table(layer)?.fingerprint.digest)))
+        let node_namespaces = plan
+            .namespaces
+            .iter()
+            .filter(|(netns, _)| matches!(netns, NetnsId::Named(name) if is_node_namespace(name)));
+        let tables = node_namespaces.flat_map(|(netns, space)| {
+            Layer::ALL.map(|layer| Some(((netns.clone(), layer), space.table(layer)?.fingerprint.digest)))
         });
         Self { digests: tables.flatten().collect(), plan: Some(plan), unsettled }
     }
@@ -99,11 +100,11 @@ impl KernelCache {
     fn apply_partial_ops(&mut self, ops: &mut [Op]) {
         self.plan = None;
         for op in ops {
-            if let Op::AmendFirewall { place, before, ruleset, digest } = op
-                && let Some(known) = self.digests.get_mut(&(place.clone(), ruleset.layer))
+            if let Op::AmendFirewall { netns, before, ruleset, digest } = op
+                && let Some(cached) = self.digests.get_mut(&(netns.clone(), ruleset.layer))
             {
-                *digest = Some(*known);
-                *known = ruleset.digest_after_replacing(*known, before);
+                *digest = Some(*cached);
+                *cached = ruleset.digest_after_replacing(*cached, before);
             }
         }
     }
@@ -134,17 +135,17 @@ impl Net {
     }
 
     fn apply_node_in_batches(&self, intent: &NodeIntent) -> Result<NodeReport> {
-        let known = self.last_requested_intent()?;
-        let wanted = intent.without_orphaned_members(known.as_ref());
+        let previous = self.last_requested_intent()?;
+        let desired = intent.without_orphaned_members(previous.as_ref());
         let (mut operations, mut messages) = (0, 0);
-        let mut next = batching::first_batch(&wanted, known.as_ref());
+        let mut next = batching::first_batch(&desired, previous.as_ref());
         while let Some(part) = next {
-            let made = self.apply_intent_batch(part.clone())?;
-            (operations, messages) = (operations + made.operations, messages + made.messages);
+            let batch_report = self.apply_intent_batch(part.clone())?;
+            (operations, messages) = (operations + batch_report.operations, messages + batch_report.messages);
             self.paths.yield_to_waiters();
-            next = batching::first_batch(&wanted, Some(&part));
+            next = batching::first_batch(&desired, Some(&part));
         }
-        let report = self.apply_intent_batch(wanted)?;
+        let report = self.apply_intent_batch(desired)?;
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
@@ -157,13 +158,13 @@ impl Net {
     }
 
     /// Applies an intent in one pass. It must have no members of unlisted networks.
-    fn apply_intent_batch(&self, wanted: NodeIntent) -> Result<NodeReport> {
-        if wanted.networks.iter().any(|network| network.ingress || !network.internal) {
+    fn apply_intent_batch(&self, desired: NodeIntent) -> Result<NodeReport> {
+        if desired.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
-            self.networks.ensure_gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
+            self.networks.ensure_gateway_bridge(sysctl::has_ipv6() && desired.networks.iter().any(needs_ipv6))?;
         }
-        self.cutter.wait_for_conflicting_flush(&wanted);
-        let whole = self.verify_kernel_matches_intent(&wanted);
+        self.cutter.wait_for_conflicting_flush(&desired);
+        let verified_at = self.verify_kernel_matches_intent(&desired);
         let lock = self.paths.acquire_lock()?;
         let before = self.load_node_record()?;
         let applied = self
@@ -171,28 +172,30 @@ impl Net {
             .take()
             .filter(|applied| applied.file.is_file_unchanged(&self.paths.node_intent_file()));
         let is_first = applied.is_none();
-        let (mut turn, asked) = self.start_reconcile_pass(wanted, before.as_deref())?;
-        let is_fresh =
-            |applied: &AppliedNodeState| applied.record != turn.record && applied.looked.elapsed() < FULL_SCAN_INTERVAL;
-        let trusted = applied.filter(|applied| whole.is_some() || is_fresh(applied));
-        let applied = match trusted.map(|applied| self.reconcile_incrementally(applied, whole, &mut turn)).transpose() {
-            Ok(Some(applied)) => applied,
-            outcome => {
-                if let Err(failure) = outcome {
-                    tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
-                }
-                let is_unknown = is_first || before.as_ref() != Some(&turn.record);
-                self.reconcile_from_scratch(is_unknown, &mut turn)?
-            }
+        let (mut pass, requested) = self.start_reconcile_pass(desired, before.as_deref())?;
+        let is_fresh = |applied: &AppliedNodeState| {
+            applied.record != pass.record && applied.last_scan.elapsed() < FULL_SCAN_INTERVAL
         };
-        let ReconcilePass { state, record, mut linux, report, stale } = turn;
+        let trusted = applied.filter(|applied| verified_at.is_some() || is_fresh(applied));
+        let applied =
+            match trusted.map(|applied| self.reconcile_incrementally(applied, verified_at, &mut pass)).transpose() {
+                Ok(Some(applied)) => applied,
+                outcome => {
+                    if let Err(failure) = outcome {
+                        tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
+                    }
+                    let is_unknown = is_first || before.as_ref() != Some(&pass.record);
+                    self.reconcile_from_scratch(is_unknown, &mut pass)?
+                }
+            };
+        let ReconcilePass { state, record, mut linux, report, stale } = pass;
         let bridges = plan::bridges_in_use(&state);
         let outdated = before
             .as_deref()
             .map(|before| neighbours::stale_vip_neighbours(&state, before, &record))
             .unwrap_or_default();
         self.write_node_summary(&record, &state);
-        *self.lock_applied_state() = Some(AppliedNodeState { state, record, asked, ..applied });
+        *self.lock_applied_state() = Some(AppliedNodeState { state, record, requested, ..applied });
         drop(lock);
         neighbours::flush_stale_neighbours(&self.paths, &outdated);
         if let Some(stale) = stale {
@@ -202,105 +205,107 @@ impl Net {
         Ok(NodeReport { messages: linux.messages_sent(), ..report })
     }
 
-    /// Starts a pass with the valid, supported part of `wanted`. Also returns `wanted` if anything was left out.
+    /// Starts a pass with the valid, supported part of `desired`. Also returns `desired` if anything was left out.
     fn start_reconcile_pass(
         &self,
-        wanted: NodeIntent,
+        desired: NodeIntent,
         before: Option<&NodeRecord>,
     ) -> Result<(ReconcilePass, Option<NodeIntent>)> {
         let (state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
-        let known = before.map(|record| &record.intent);
-        let (sealable, unsealable) = without_unsupported_encryption(&wanted, known, &mut linux);
-        let possible = sealable.as_ref().unwrap_or(&wanted);
-        let (sound, mut failures, left_out) = match possible.validate_changes_since(known) {
-            Ok(()) => (sealable, Vec::new(), Vec::new()),
+        let previous = before.map(|record| &record.intent);
+        let (supported, unsupported) = without_unsupported_encryption(&desired, previous, &mut linux);
+        let possible = supported.as_ref().unwrap_or(&desired);
+        let (valid, mut failures, left_out) = match possible.validate_changes_since(previous) {
+            Ok(()) => (supported, Vec::new(), Vec::new()),
             Err(_) => {
-                let (mut sound, failures) = failure_domains::without_conflicting_networks(possible, known);
-                let left_out = failure_domains::remove_invalid_members(&mut sound, known);
-                sound.validate()?;
-                (Some(sound), failures, left_out)
+                let (mut valid, failures) = failure_domains::without_conflicting_networks(possible, previous);
+                let left_out = failure_domains::remove_invalid_members(&mut valid, previous);
+                valid.validate()?;
+                (Some(valid), failures, left_out)
             }
         };
-        failures.extend(unsealable);
-        let (intent, asked) = match sound {
-            Some(sound) => (sound, Some(wanted)),
-            None => (wanted, None),
+        failures.extend(unsupported);
+        let (intent, requested) = match valid {
+            Some(valid) => (valid, Some(desired)),
+            None => (desired, None),
         };
         let record = Arc::new(self.build_node_record(&state, before, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
         let report =
             NodeReport { displaced: plan::displaced_mesh_ports(&state), failures, left_out, ..NodeReport::default() };
-        Ok((ReconcilePass { state, record, linux, report, stale: None }, asked))
+        Ok((ReconcilePass { state, record, linux, report, stale: None }, requested))
     }
 
-    /// Applies the changes since `applied`. If the intent is unchanged, `whole` is when a full scan that confirmed it
+    /// Applies the changes since `applied`. If the intent is unchanged, `verified_at` is when a full scan that confirmed it
     /// started. An error means that the kernel differs from the cached state.
     fn reconcile_incrementally(
         &self,
         mut applied: AppliedNodeState,
-        whole: Option<Instant>,
-        turn: &mut ReconcilePass,
+        verified_at: Option<Instant>,
+        pass: &mut ReconcilePass,
     ) -> Result<AppliedNodeState> {
-        let (path, record) = (self.paths.node_intent_file(), Arc::clone(&turn.record));
-        let excerpt = PartialPlan::from_state_change(&applied.state, &turn.state);
+        let (path, record) = (self.paths.node_intent_file(), Arc::clone(&pass.record));
+        let excerpt = PartialPlan::from_state_change(&applied.state, &pass.state);
         // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
         match &excerpt {
-            Some(excerpt) if whole.is_none() && (excerpt.changes.others.is_empty() || turn.state.has_no_old_shim()) => {
+            Some(excerpt)
+                if verified_at.is_none() && (excerpt.changes.others.is_empty() || pass.state.has_no_old_shim()) =>
+            {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
                 applied.file.write_changes(&path, &record, length, excerpt.changes.clone())?;
             }
             _ if applied.file.has_no_delta() && applied.record == record => {}
             _ => applied.file = RecordFile::write_full_file(&path, &record)?,
         }
-        let excerpt = excerpt.filter(|_| applied.known.unsettled.is_empty());
+        let excerpt = excerpt.filter(|_| applied.cache.unsettled.is_empty());
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
         let excerpt = match excerpt {
             Some((ops, excerpt)) => {
-                apply_partial_ops(&mut applied.known, ops, &excerpt, turn)?;
+                apply_partial_ops(&mut applied.cache, ops, &excerpt, pass)?;
                 Some(excerpt)
             }
             None => {
-                applied.known = self.apply_plan_diff(&mut applied, turn)?;
+                applied.cache = self.apply_plan_diff(&mut applied, pass)?;
                 None
             }
         };
-        match (whole, excerpt) {
-            (Some(looked), _) => {
+        match (verified_at, excerpt) {
+            (Some(scanned_at), _) => {
                 neighbours::raise_table_limits();
-                self.allow_bridge_forwarding(&turn.state, &mut turn.linux);
-                applied.names.write_record_files(&self.paths, &turn.state, None)?;
-                applied.looked = looked;
+                self.allow_bridge_forwarding(&pass.state, &mut pass.linux);
+                applied.names.write_record_files(&self.paths, &pass.state, None)?;
+                applied.last_scan = scanned_at;
             }
             (None, Some(excerpt)) => applied.names.write_changed_records(&self.paths, &record, &excerpt)?,
-            (None, None) => applied.names.write_record_files(&self.paths, &turn.state, Some(&applied.record))?,
+            (None, None) => applied.names.write_record_files(&self.paths, &pass.state, Some(&applied.record))?,
         }
         Ok(applied)
     }
 
     /// Reconciles with a full scan, ignoring the cached state.
-    fn reconcile_from_scratch(&self, is_unknown: bool, turn: &mut ReconcilePass) -> Result<AppliedNodeState> {
-        let file = RecordFile::write_full_file(&self.paths.node_intent_file(), &turn.record)?;
-        let known = self.repair_kernel_state(
-            &turn.state,
+    fn reconcile_from_scratch(&self, is_unknown: bool, pass: &mut ReconcilePass) -> Result<AppliedNodeState> {
+        let file = RecordFile::write_full_file(&self.paths.node_intent_file(), &pass.record)?;
+        let cache = self.repair_kernel_state(
+            &pass.state,
             is_unknown,
             self.change_tracker().subscribe_to_netlink(),
-            &mut turn.linux,
-            &mut turn.report,
+            &mut pass.linux,
+            &mut pass.report,
         )?;
         let mut names = OverlayDnsFiles::default();
-        names.write_record_files(&self.paths, &turn.state, None)?;
-        let (state, record) = (turn.state.clone(), Arc::clone(&turn.record));
-        Ok(AppliedNodeState { state, record, asked: None, file, names, known, looked: Instant::now() })
+        names.write_record_files(&self.paths, &pass.state, None)?;
+        let (state, record) = (pass.state.clone(), Arc::clone(&pass.record));
+        Ok(AppliedNodeState { state, record, requested: None, file, names, cache, last_scan: Instant::now() })
     }
 
     /// If the intent is unchanged, scans the kernel, and returns the scan's start time if everything that was applied
     /// is intact. Runs without the lock, so that containers starting or stopping do not wait; if one changes something
     /// meanwhile, the scan is repeated.
-    fn verify_kernel_matches_intent(&self, wanted: &NodeIntent) -> Option<Instant> {
-        let is_wanted = |applied: &&AppliedNodeState| applied.requested_intent() == wanted;
-        let of_applied = |applied: &AppliedNodeState| (applied.record.clone(), applied.known.unsettled.clone());
-        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_wanted).map(of_applied)?;
-        let began = Instant::now();
+    fn verify_kernel_matches_intent(&self, desired: &NodeIntent) -> Option<Instant> {
+        let is_desired = |applied: &&AppliedNodeState| applied.requested_intent() == desired;
+        let of_applied = |applied: &AppliedNodeState| (applied.record.clone(), applied.cache.unsettled.clone());
+        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_desired).map(of_applied)?;
+        let started = Instant::now();
         let state = State { node: Some(record), ..self.load_state_without_node().ok()? };
         let (_, ops) = self
             .diff_kernel_against_plan(
@@ -309,29 +314,29 @@ impl Net {
                 &mut Linux::new(&self.paths),
             )
             .ok()?;
-        ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(began)
+        ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(started)
     }
 
-    /// Returns the plan and the operations needed to reach it. Changes nothing, except that `vigil` assigns NSIDs.
+    /// Returns the plan and the operations needed to reach it. Changes nothing, except that `tracker` assigns NSIDs.
     pub(crate) fn diff_kernel_against_plan(
         &self,
         state: &State,
-        vigil: &mut ChangeTracker,
+        tracker: &mut ChangeTracker,
         linux: &mut Linux,
     ) -> Result<(Plan, Vec<Op>)> {
         let (desired, mut scope) = self.desired_plan(state, linux)?;
-        let round = vigil.start_scan(&self.paths, &desired);
-        let rest = round.plan_left_to_observe(&desired, &mut scope);
+        let scan = tracker.start_scan(&self.paths, &desired);
+        let rest = scan.plan_left_to_observe(&desired, &mut scope);
         let mut observed = observe::observe_kernel_state(linux, &scope, &rest, Plan::default())?;
-        round.fill_in_veth_peers(&mut observed, &rest);
+        scan.fill_in_veth_peers(&mut observed, &rest);
         preserve_container_routes(&mut observed, &rest);
-        // First: other routes may lead over those to subnets.
+        // Repair implicit state first, because other routes may depend on the subnet routes.
         let mut ops = Vec::new();
-        for (place, space) in observed.places.iter().filter(|(place, _)| !is_container_namespace(place)) {
-            ops.extend(implicit_state::plan_implicit_state_repairs(linux, place, space, &desired)?);
+        for (netns, space) in observed.namespaces.iter().filter(|(netns, _)| !is_container_namespace(netns)) {
+            ops.extend(implicit_state::plan_implicit_state_repairs(linux, netns, space, &desired)?);
         }
         ops.extend(diff::diff(&observed, &rest));
-        vigil.finish_scan(round, &desired, &ops);
+        tracker.finish_scan(scan, &desired, &ops);
         Ok((desired, ops))
     }
 
@@ -341,13 +346,13 @@ impl Net {
         &self,
         state: &State,
         is_unknown: bool,
-        vigil: &mut ChangeTracker,
+        tracker: &mut ChangeTracker,
         linux: &mut Linux,
         report: &mut NodeReport,
     ) -> Result<KernelCache> {
         neighbours::raise_table_limits();
         self.remove_dead_namespaces(linux)?;
-        let (plan, ops) = self.diff_kernel_against_plan(state, vigil, linux)?;
+        let (plan, ops) = self.diff_kernel_against_plan(state, tracker, linux)?;
         let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
         let failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
         let unsettled = failed.keys().flat_map(|part| parts.namespaces_in_domain(part, &ops)).collect();
@@ -355,7 +360,7 @@ impl Net {
         report.operations = ops.len();
         // Delete synchronously: other processes than the agent repair too, and would otherwise cut connections to
         // backends that it has added meanwhile.
-        StaleConnections::new(state, None, |place| is_unknown || ops_change_packet_rules(&ops, place))
+        StaleConnections::new(state, None, |netns| is_unknown || ops_change_packet_rules(&ops, netns))
             .with_all_udp_flows()
             .flush(linux);
         if ops_change_packet_rules(&ops, &NetnsId::Host) {
@@ -367,39 +372,45 @@ impl Net {
 
     /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
     /// namespaces that were just observed would only recur, and go into the report.
-    fn apply_plan_diff(&self, applied: &mut AppliedNodeState, turn: &mut ReconcilePass) -> Result<KernelCache> {
-        let ReconcilePass { state, record, linux, report, stale } = turn;
-        let KernelCache { plan, unsettled, .. } = std::mem::take(&mut applied.known);
+    fn apply_plan_diff(&self, applied: &mut AppliedNodeState, pass: &mut ReconcilePass) -> Result<KernelCache> {
+        let ReconcilePass { state, record, linux, report, stale } = pass;
+        let KernelCache { plan, unsettled, .. } = std::mem::take(&mut applied.cache);
         let plan = plan.map_or_else(|| self.desired_plan(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
         let lost =
             applied.record.intent.endpoints_that_stop_serving(&record.intent).filter(|lost| lost.service.is_some());
         let losing: BTreeSet<NetnsId> =
             lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
-        let is_unsettled = |(place, _): &(NetnsId, NetnsState)| unsettled.contains(place);
-        let (planned, known): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.places.into_iter().partition(is_unsettled);
-        let known = Plan { places: known };
+        let is_unsettled = |(netns, _): &(NetnsId, NetnsState)| unsettled.contains(netns);
+        let (planned, cached): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.namespaces.into_iter().partition(is_unsettled);
+        let cached = Plan { namespaces: cached };
         let (desired, mut scope) = self.desired_plan(state, linux)?;
-        scope.retain(|place, _| unsettled.contains(place) || known.places.get(place) != desired.places.get(place));
-        let is_touched = |(place, _): &(NetnsId, NetnsState)| scope.contains_key(place);
-        let (touched, mut places): (BTreeMap<_, _>, BTreeMap<_, _>) = desired.places.into_iter().partition(is_touched);
-        let touched = Plan { places: touched };
-        let mut observed = observe::observe_kernel_state(linux, &scope, &touched, known)?;
-        observed.places.iter_mut().for_each(|(place, space)| observe::keep_known_veth_peers(planned.get(place), space));
+        scope.retain(|netns, _| {
+            unsettled.contains(netns) || cached.namespaces.get(netns) != desired.namespaces.get(netns)
+        });
+        let is_touched = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
+        let (touched, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            desired.namespaces.into_iter().partition(is_touched);
+        let touched = Plan { namespaces: touched };
+        let mut observed = observe::observe_kernel_state(linux, &scope, &touched, cached)?;
+        observed
+            .namespaces
+            .iter_mut()
+            .for_each(|(netns, space)| observe::keep_known_veth_peers(planned.get(netns), space));
         preserve_container_routes(&mut observed, &touched);
         let ops = diff::diff(&observed, &touched);
         let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
         let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
-        // A backend that has drained goes without a change of rules. Where those come late, what was lost is not known any more.
-        let loses = |place: &NetnsId| {
-            losing.contains(place)
-                || ops_change_packet_rules(&ops, place) && (*place == NetnsId::Host || unsettled.contains(place))
+        // A drained backend is removed without a rule change. Where rule changes are applied late, the lost backends are no longer known.
+        let loses = |netns: &NetnsId| {
+            losing.contains(netns)
+                || ops_change_packet_rules(&ops, netns) && (*netns == NetnsId::Host || unsettled.contains(netns))
         };
         let mut misleading = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
-        misleading.extend(unsettled.iter().filter(|place| ops_change_packet_rules(&ops, place)).cloned());
+        misleading.extend(unsettled.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
         *stale = Some(StaleConnections::new(state, None, loses).with_udp_flows(misleading));
         let failing: Vec<BTreeSet<NetnsId>> =
             failed.keys().map(|part| parts.namespaces_in_domain(part, &ops)).collect();
-        if failing.iter().any(|places| places.is_disjoint(&unsettled))
+        if failing.iter().any(|namespaces| namespaces.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
         {
             return Err(error);
@@ -409,8 +420,8 @@ impl Net {
         if scope.contains_key(&NetnsId::Host) {
             self.allow_bridge_forwarding(state, linux);
         }
-        places.extend(touched.places);
-        Ok(KernelCache::new(Plan { places }, failing.into_iter().flatten().collect()))
+        namespaces.extend(touched.namespaces);
+        Ok(KernelCache::new(Plan { namespaces }, failing.into_iter().flatten().collect()))
     }
 
     /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
@@ -418,7 +429,7 @@ impl Net {
     pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
         let mut applied = self.lock_applied_state();
         let is_it = |applied: &&mut AppliedNodeState| {
-            applied.known.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record)
+            applied.cache.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record)
         };
         let Some(applied) = applied.as_mut().filter(is_it) else { return };
         let Some(mut ops) =
@@ -426,7 +437,7 @@ impl Net {
         else {
             return;
         };
-        applied.known.apply_partial_ops(&mut ops);
+        applied.cache.apply_partial_ops(&mut ops);
         applied.state = state;
         if let Err(failure) = apply::execute_until_error(linux, &ops) {
             tracing::debug!(%failure, "cannot update the balancers incrementally");
@@ -458,7 +469,7 @@ impl Net {
     }
 
     pub(crate) fn change_tracker(&self) -> MutexGuard<'_, ChangeTracker> {
-        self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops sending routing mesh clients to this node's own tasks, which are all about to stop. If this fails, the
@@ -467,14 +478,14 @@ impl Net {
         let Ok(Some(mut intent)) = self.last_requested_intent() else { return };
         let on_mesh =
             intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on_network(&mesh.id));
-        let own =
+        let local =
             on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
-        let own: Vec<_> =
-            own.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
-        if own.is_empty() || self.paths.is_lock_stalled() {
+        let local: Vec<_> =
+            local.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
+        if local.is_empty() || self.paths.is_lock_stalled() {
             return;
         }
-        intent.endpoints.extend(own);
+        intent.endpoints.extend(local);
         if let Err(failure) = self.apply_node(&intent) {
             tracing::debug!(%failure, "cannot drain local tasks; they will leave the mesh one by one");
         }
@@ -497,7 +508,7 @@ impl Net {
         self.remove_dead_namespaces(&linux)?;
         let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
         apply::execute_best_effort(&mut linux, &ops)?;
-        // A record that cannot be read keeps no node from leaving.
+        // An unreadable record must not prevent the node from leaving.
         connections::flush_mesh_connections(
             &State { node: self.load_node_record().ok().flatten(), ..state.clone() },
             &mut linux,
@@ -550,52 +561,55 @@ impl Net {
 
 /// Executes the operations of a partial plan.
 fn apply_partial_ops(
-    known: &mut KernelCache,
+    cache: &mut KernelCache,
     mut ops: Vec<Op>,
     excerpt: &PartialPlan,
-    turn: &mut ReconcilePass,
+    pass: &mut ReconcilePass,
 ) -> Result<()> {
-    known.apply_partial_ops(&mut ops);
-    apply::execute_until_error(&mut turn.linux, &ops)?;
-    let is_changed = |place: &NetnsId| {
-        *place != NetnsId::Host || excerpt.publishes_udp_port() && ops_change_packet_rules(&ops, place)
+    cache.apply_partial_ops(&mut ops);
+    apply::execute_until_error(&mut pass.linux, &ops)?;
+    let is_changed = |netns: &NetnsId| {
+        *netns != NetnsId::Host || excerpt.publishes_udp_port() && ops_change_packet_rules(&ops, netns)
     };
-    turn.stale = Some(
-        StaleConnections::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed)
+    pass.stale = Some(
+        StaleConnections::new(&pass.state, Some(excerpt.lost_endpoints()), is_changed)
             .with_udp_flows(excerpt.misrouted_udp_namespaces()),
     );
-    turn.report.operations = ops.len();
+    pass.report.operations = ops.len();
     Ok(())
 }
 
 /// The intent without its new encrypted overlays, if there are any and this kernel lacks IPsec.
 fn without_unsupported_encryption(
-    wanted: &NodeIntent,
-    known: Option<&NodeIntent>,
+    desired: &NodeIntent,
+    previous: Option<&NodeIntent>,
     linux: &mut Linux,
 ) -> (Option<NodeIntent>, Vec<NodeFailure>) {
-    let is_known = |id: &NetworkId| known.is_some_and(|known| known.networks.iter().any(|network| network.id == *id));
+    let is_known =
+        |id: &NetworkId| previous.is_some_and(|previous| previous.networks.iter().any(|network| network.id == *id));
     let is_new = |network: &OverlayIntent| network.encrypted && !is_known(&network.id);
-    if !wanted.networks.iter().any(is_new) {
+    if !desired.networks.iter().any(is_new) {
         return (None, Vec::new());
     }
     let Err(refusal) = linux.probe_ipsec() else { return (None, Vec::new()) };
-    let mut wanted = wanted.clone();
-    let failures = wanted.networks.extract_if(.., |network| is_new(network)).map(|network| {
+    let mut desired = desired.clone();
+    let failures = desired.networks.extract_if(.., |network| is_new(network)).map(|network| {
         let source = std::io::Error::new(refusal.kind(), refusal.to_string());
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
     let failures = failures.collect();
-    (Some(wanted.without_orphaned_members(None)), failures)
+    (Some(desired.without_orphaned_members(None)), failures)
 }
 
 /// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
 /// is recreated.
 fn preserve_container_routes(observed: &mut Plan, desired: &Plan) {
-    for (place, wanted) in &desired.places {
-        let Some(space) = observed.places.get_mut(place).filter(|_| is_container_namespace(place)) else { continue };
-        if wanted.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
-            space.routes.clone_from(&wanted.routes);
+    for (netns, planned) in &desired.namespaces {
+        let Some(space) = observed.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns)) else {
+            continue;
+        };
+        if planned.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
+            space.routes.clone_from(&planned.routes);
         }
     }
 }

@@ -84,8 +84,8 @@ impl OverlayDnsFiles {
     }
 }
 
-fn overlay_records(state: &State, residents: &EndpointIndex<'_>, network: &OverlayIntent) -> RecordFile {
-    let mut names = dns_records::overlay_records(residents, network, state.usable_ipv6_subnet(network));
+fn overlay_records(state: &State, endpoints: &EndpointIndex<'_>, network: &OverlayIntent) -> RecordFile {
+    let mut names = dns_records::overlay_records(endpoints, network, state.usable_ipv6_subnet(network));
     // Containers on an overlay reach the outside through this bridge.
     names.subnets.extend(state.gateway_bridge().map(dns_records::authoritative_subnets).unwrap_or_default());
     names

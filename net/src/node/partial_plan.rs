@@ -54,9 +54,9 @@ impl PartialPlan {
             .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
             .collect();
         let unchanged = unchanged_context_endpoints(&new.intent, &services, either());
-        let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
+        let side = |state: &State, record: &NodeRecord, side_endpoints: Vec<&Arc<OverlayEndpoint>>| {
             let mut endpoints = unchanged.clone();
-            endpoints.extend(own.into_iter().cloned());
+            endpoints.extend(side_endpoints.into_iter().cloned());
             State { node: Some(Arc::new(restrict_record_to_services(record, &services, endpoints))), ..state.clone() }
         };
         let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
@@ -80,7 +80,7 @@ impl PartialPlan {
     /// The operations to apply; `None` if something shared between services changes, as it is unknown here whether
     /// others still need it.
     pub(crate) fn operations(&self) -> Option<Vec<Op>> {
-        // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
+        // Connecting or disconnecting a container updates the host's rules, but not the balancers.
         let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
         let ops = diff::diff(
             &self.plan_affected_namespaces(&self.before, &at_host),
@@ -128,8 +128,8 @@ fn changed_container_endpoints<'a>(
             .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
             .map(|(_, record)| &**record)
     };
-    let legs = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
-    legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
+    let changed = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
+    changed.filter_map(|attached| intent.endpoint(&attached.network, attached.address.addr()))
 }
 
 /// The unchanged endpoints that belong in the partial plan: the other tasks of these services, and one remaining
@@ -142,24 +142,24 @@ fn unchanged_context_endpoints<'a>(
     let (keys, mut nodes): (BTreeSet<_>, BTreeSet<Ipv4Addr>) =
         changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
     nodes.remove(&intent.data_path_address);
-    let stays = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
+    let is_unchanged = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
     let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.for_service(network, Some(service)));
-    let mut kept: Endpoints = tasks.filter(stays).cloned().collect();
-    for task in kept.iter() {
+    let mut context: Endpoints = tasks.filter(is_unchanged).cloned().collect();
+    for task in context.iter() {
         nodes.remove(&task.node_address);
     }
-    // Nearly every node has a balancer, and those are few.
+    // Search the balancers first: nearly every node has one, and they are few.
     let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.for_service(&network.id, None));
     for endpoint in balancers.chain(intent.endpoints.iter()) {
         if nodes.is_empty() {
             break;
         }
-        if nodes.contains(&endpoint.node_address) && stays(&endpoint) {
+        if nodes.contains(&endpoint.node_address) && is_unchanged(&endpoint) {
             nodes.remove(&endpoint.node_address);
-            kept.insert(Arc::clone(endpoint));
+            context.insert(Arc::clone(endpoint));
         }
     }
-    kept
+    context
 }
 
 /// The record with these services and endpoints alone.
@@ -181,9 +181,9 @@ fn restrict_record_to_services(
 /// Converts an operation for use among all other services; `None` if it would affect them.
 fn to_partial_op(op: Op) -> Option<Op> {
     match op {
-        Op::SetFirewall { place, ruleset, before } => {
+        Op::SetFirewall { netns, ruleset, before } => {
             let before = before.filter(|before| before.has_same_structure(&ruleset))?;
-            Some(Op::AmendFirewall { place, before, ruleset, digest: None })
+            Some(Op::AmendFirewall { netns, before, ruleset, digest: None })
         }
         Op::AddAddress { .. }
         | Op::RemoveAddress { .. }

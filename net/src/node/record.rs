@@ -72,15 +72,17 @@ impl Net {
     ) -> Result<NodeRecord> {
         let (mut underlay_mtu, is_local) = underlay_link_mtu(linux, intent.data_path_address)?;
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
-        // An address that is gone for a moment, while a lease is renewed say, is no reason to make every tunnel anew.
-        if let Some(known) = before.filter(|known| !is_local && known.tunnel_address == intent.data_path_address) {
-            (tunnel_address, underlay_mtu) = (known.tunnel_address, known.underlay_mtu);
+        // Do not recreate every tunnel when the address disappears briefly, for example during a lease renewal.
+        if let Some(previous) =
+            before.filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
+        {
+            (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
         }
         // Nor is a missing route a reason to encrypt with another source address.
         let inner = || find_ipsec_source_address(&intent).or_else(|| before?.inner_address);
         let inner_address = if tunnel_address.is_unspecified() { inner() } else { None };
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
-        let held = before.and_then(|record| record.ingress_gateway_address);
+        let current_address = before.and_then(|record| record.ingress_gateway_address);
         Ok(NodeRecord {
             version: state::VERSION,
             marks: state::assign_service_marks(before, &intent.services),
@@ -88,7 +90,7 @@ impl Net {
             inner_address,
             underlay_mtu,
             ingress_gateway_address: match ingress {
-                Some(_) => Some(held.map_or_else(|| allocate_mesh_address(state), Ok)?),
+                Some(_) => Some(current_address.map_or_else(|| allocate_mesh_address(state), Ok)?),
                 None => None,
             },
             backend: self.select_balancer(before.map(|record| record.backend)),
@@ -151,7 +153,7 @@ pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<
     let socket = linux.route_socket(&NetnsId::Host)?;
     let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
     let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(failed)?;
-    let holder = addresses.iter().find(|(_, held)| held.addr() == address).map(|(index, _)| *index);
+    let holder = addresses.iter().find(|(_, assigned)| assigned.addr() == address).map(|(index, _)| *index);
     if let Some(mtu) = holder.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
         return Ok((mtu, true));
     }
@@ -173,7 +175,7 @@ mod tests {
     use crate::files::NetPaths;
 
     #[test]
-    fn what_was_chosen_stays_whatever_the_kernel_says_now() {
+    fn node_record_keeps_earlier_choices_regardless_of_kernel_state() {
         let directory = tempfile::tempdir().unwrap();
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
         let after = |before: Option<&NodeRecord>| {

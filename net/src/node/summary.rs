@@ -29,8 +29,11 @@ struct NodeSummary {
 impl Net {
     /// Writes the summary of the record that was just stored. The caller holds the lock.
     pub(super) fn write_node_summary(&self, node: &NodeRecord, state: &State) {
-        let legs = state.sandbox_records().filter_map(|record| node.ingress_endpoint(record));
-        let passed_over = legs.filter(|leg| !node.is_endpoint_serving(leg)).map(|leg| leg.address.addr()).collect();
+        let endpoints = state.sandbox_records().filter_map(|record| node.ingress_endpoint(record));
+        let passed_over = endpoints
+            .filter(|endpoint| !node.is_endpoint_serving(endpoint))
+            .map(|endpoint| endpoint.address.addr())
+            .collect();
         let brief = NodeSummary { of: self.node_file_stamps(), frame: Arc::new(node.without_members()), passed_over };
         if let Err(failure) = files::store_if_changed(&self.paths.node_summary_file(), &brief) {
             tracing::debug!(%failure, "cannot write the node summary; other processes will read the full record");
@@ -45,7 +48,10 @@ impl Net {
     /// The record without endpoints and services, if this container is known to serve no mesh clients.
     pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
         let tells = |brief: &NodeSummary| {
-            brief.frame.ingress_endpoint(record).is_none_or(|leg| brief.passed_over.contains(&leg.address.addr()))
+            brief
+                .frame
+                .ingress_endpoint(record)
+                .is_none_or(|endpoint| brief.passed_over.contains(&endpoint.address.addr()))
         };
         self.read_node_summary().filter(tells).map(|brief| brief.frame)
     }

@@ -40,53 +40,56 @@ pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> B
             .flat_map(|service| published_udp_ports(service))
             .collect()
     };
-    let mut places = BTreeSet::new();
+    let mut namespaces = BTreeSet::new();
     for service in before.services.iter().chain(after.services.iter()) {
         let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
-        let (had, has) = (published(before, service), published(after, service));
-        let takes_any = !network.ingress || !has.is_empty();
+        let (old_ports, new_ports) = (published(before, service), published(after, service));
+        let takes_any = !network.ingress || !new_ports.is_empty();
         let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
-        if had != has || moves || takes_any && has_serving_task(after, service) && !has_serving_task(before, service) {
-            places.insert(plan::balancer_namespace(network));
+        if old_ports != new_ports
+            || moves
+            || takes_any && has_serving_task(after, service) && !has_serving_task(before, service)
+        {
+            namespaces.insert(plan::balancer_namespace(network));
         }
-        if !had.is_subset(&has) {
-            places.insert(NetnsId::Host);
+        if !old_ports.is_subset(&new_ports) {
+            namespaces.insert(NetnsId::Host);
         }
     }
-    places
+    namespaces
 }
 
 /// Deletes the misrouted flows in these namespaces.
 pub(super) fn flush_misrouted_udp_flows(
     state: &State,
     node: &NodeRecord,
-    places: &BTreeSet<NetnsId>,
+    namespaces: &BTreeSet<NetnsId>,
     linux: &mut Linux,
 ) {
     let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
-        let place = plan::balancer_namespace(network);
-        if places.contains(&place) {
+        let netns = plan::balancer_namespace(network);
+        if namespaces.contains(&netns) {
             let masked = plan::masqueraded_sources(state, network);
-            linux.flush_conntrack(&place, |connection| {
+            linux.flush_conntrack(&netns, |connection| {
                 let is_by_port = mesh.contains(&Some(connection.destination));
                 let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
-                let has_way = |service: &ServiceIntent| match is_by_port {
+                let can_forward = |service: &ServiceIntent| match is_by_port {
                     true => published_udp_ports(service).any(|(port, _, masks)| {
-                        let appears_so = (masks || is_masked) == (connection.source != connection.answered_to);
+                        let appears_so = (masks || is_masked) == (connection.source != connection.reply_destination);
                         port == connection.destination_port && appears_so
                     }),
                     false => service.vip == network.canonical_ipv4(connection.destination),
                 };
                 connection.is_udp()
                     && match connection.is_dnat() {
-                        true => !find_service_of_connection(&node.intent, network, connection).is_some_and(has_way),
-                        false => !connection.is_answered,
+                        true => !find_service_of_connection(&node.intent, network, connection).is_some_and(can_forward),
+                        false => !connection.has_reply,
                     }
             });
         }
     }
-    if places.contains(&NetnsId::Host) && node.ingress_gateway_address.is_some() {
+    if namespaces.contains(&NetnsId::Host) && node.ingress_gateway_address.is_some() {
         let published: BTreeSet<UdpPort> =
             node.intent.services.iter().flat_map(|service| published_udp_ports(service)).collect();
         linux.flush_conntrack(&NetnsId::Host, |connection| {
@@ -98,7 +101,7 @@ pub(super) fn flush_misrouted_udp_flows(
             connection.is_udp()
                 && connection.is_dnat()
                 && !is_open(false)
-                && if mesh.contains(&Some(connection.answered_by)) {
+                && if mesh.contains(&Some(connection.reply_source)) {
                     !is_open(true)
                 } else {
                     is_forwarded_to_local_task(state, connection)
@@ -109,12 +112,12 @@ pub(super) fn flush_misrouted_udp_flows(
 
 /// Whether the host forwarded a mesh port's connection directly to a local task.
 fn is_forwarded_to_local_task(state: &State, connection: &Connection) -> bool {
-    let is_asked =
+    let matches_port =
         |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
-    let answers = |leg: &Endpoint| leg.addresses().any(|address| address == connection.answered_by);
+    let is_reply_source = |endpoint: &Endpoint| endpoint.addresses().any(|address| address == connection.reply_source);
     state.sandbox_records().any(|record| {
-        record.intent.endpoints.iter().flat_map(|leg| &leg.published).any(is_asked)
-            && record.sandbox.endpoints.iter().any(answers)
+        record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published).any(matches_port)
+            && record.sandbox.endpoints.iter().any(is_reply_source)
     })
 }
 
@@ -124,6 +127,6 @@ fn find_service_of_connection<'a>(
     network: &OverlayIntent,
     connection: &Connection,
 ) -> Option<&'a ServiceIntent> {
-    let backend = intent.endpoint(&network.id, network.canonical_ipv4(connection.answered_by)?)?;
+    let backend = intent.endpoint(&network.id, network.canonical_ipv4(connection.reply_source)?)?;
     intent.service(&network.id, backend.service.as_ref()?).map(AsRef::as_ref)
 }

@@ -28,7 +28,7 @@ use crate::state::{SandboxRecord, State};
 /// Sets of allowed sources, one per family: port, MAC address and IP address.
 const ALLOWED_IPV4_SOURCES_SET: &str = "own";
 const ALLOWED_IPV6_SOURCES_SET: &str = "own-ipv6";
-/// Port and MAC address alone.
+/// The set keyed by bridge port and MAC address only.
 const SENDERS: &str = "senders";
 /// The chain of each port's network.
 const NETWORKS: &str = "networks";
@@ -43,16 +43,16 @@ const UNMATCHED_SOURCES_CHAIN: &str = "others";
 /// Runs before NAT and before the bridge's MAC learning.
 const ANTISPOOF_PRIORITY: i32 = -300;
 
-/// Adds the rules to those namespaces of a plan in which there are bridges of ours.
+/// Adds the rules to the plan's namespaces that contain skep's bridges.
 pub(crate) fn add_antispoof_rules(state: &State, plan: &mut Plan) {
     if !state.kernel.guards_bridges {
         return;
     }
-    if let Some(host) = plan.places.get_mut(&NetnsId::Host) {
+    if let Some(host) = plan.namespaces.get_mut(&NetnsId::Host) {
         host.guard = host_antispoof_table(state);
     }
     for network in state.node.iter().flat_map(|node| &node.intent.networks) {
-        if let Some(space) = plan.places.get_mut(&state.overlay_namespace(&network.id)) {
+        if let Some(space) = plan.namespaces.get_mut(&state.overlay_namespace(&network.id)) {
             space.guard = Some(overlay_antispoof_table(state, network));
         }
     }
@@ -91,56 +91,62 @@ impl BridgeMember {
 
 /// The containers on a network.
 fn container_bridge_members(state: &State, network: &NetworkId) -> Vec<BridgeMember> {
-    let of = |record: &SandboxRecord| {
-        let legs = record.sandbox.endpoints.iter().filter(|leg| leg.network == *network && leg.parent.is_none());
-        let port = |leg: &Endpoint| names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str());
-        legs.map(|leg| BridgeMember::new(Some(port(leg)), leg.mac, leg.addresses())).collect::<Vec<_>>()
+    let members_of = |record: &SandboxRecord| {
+        let attached = record
+            .sandbox
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.network == *network && endpoint.parent.is_none());
+        let port = |endpoint: &Endpoint| names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str());
+        attached
+            .map(|endpoint| BridgeMember::new(Some(port(endpoint)), endpoint.mac, endpoint.addresses()))
+            .collect::<Vec<_>>()
     };
-    state.sandbox_records().flat_map(of).collect()
+    state.sandbox_records().flat_map(members_of).collect()
 }
 
 /// The host's rules; none while its bridges have no members.
 fn host_antispoof_table(state: &State) -> Option<Firewall> {
-    let mut residents = Vec::new();
+    let mut members = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
-    let (mut chains, mut apart) = (Vec::new(), Vec::new());
+    let (mut chains, mut isolated_ports) = (Vec::new(), Vec::new());
     for network in state.bridge_networks_in_use() {
         let chain = format!("on-{}", bridge_name(network));
         let unseen = drop_icc_bypass(state, network);
-        let here = container_bridge_members(state, &network.id)
+        let network_members = container_bridge_members(state, &network.id)
             .into_iter()
             .chain(mesh_bridge_member(state, network))
             .chain(gateway_bridge_member(network));
-        for resident in here {
-            let port = resident.port.as_deref().map(ruleset::link_key);
-            apart.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
+        for member in network_members {
+            let port = member.port.as_deref().map(ruleset::link_key);
+            isolated_ports.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
             networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
-            residents.push(resident);
+            members.push(member);
         }
         chains.push(Chain::regular_chain(chain, unseen.into_iter().chain(drop_spoofed_on_bridge(network)).collect()));
     }
-    if residents.is_empty() {
+    if members.is_empty() {
         return None;
     }
-    let mut maps = allowed_source_sets(&residents);
+    let mut maps = allowed_source_sets(&members);
     maps.extend([
         networks,
-        build_deduplicated_set(MACS, &[Key::Mac], residents.iter().map(|resident| resident.mac.0.to_vec())),
+        build_deduplicated_set(MACS, &[Key::Mac], members.iter().map(|member| member.mac.0.to_vec())),
         build_deduplicated_set(
             ADDRESSES,
             &[Key::Address],
-            residents.iter().flat_map(|resident| resident.address_keys(Family::Ipv4)),
+            members.iter().flat_map(|member| member.address_keys(Family::Ipv4)),
         ),
         build_deduplicated_set(
             ADDRESSES_IPV6,
             &[Key::Ipv6Address],
-            residents.iter().flat_map(|resident| resident.address_keys(Family::Ipv6)),
+            members.iter().flat_map(|member| member.address_keys(Family::Ipv6)),
         ),
     ]);
     let by_port = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
-    // What is from its sender's own IPv6 address does not get to its network's chain.
-    let tagged = (!apart.is_empty()).then(|| {
-        maps.push(build_deduplicated_set(ISOLATED_PORTS_SET, &[Key::Link], apart.into_iter()));
+    // A frame with its sender's assigned IPv6 address never reaches its network's chain.
+    let tagged = (!isolated_ports.is_empty()).then(|| {
+        maps.push(build_deduplicated_set(ISOLATED_PORTS_SET, &[Key::Link], isolated_ports.into_iter()));
         concat_rule([
             source_match::match_other_ethertypes(true),
             vec![ruleset::load_incoming_link(), E::InSet { set: ISOLATED_PORTS_SET.to_owned() }],
@@ -181,15 +187,17 @@ fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
     drop_spoofed_frames(|claim| {
         let in_set = |set: &str| vec![claim.load_address_expression(0), E::InSet { set: set.to_owned() }];
-        let within = |subnet: IpNet, set| {
+        let in_subnet = |subnet: IpNet, set| {
             concat_rule([ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet), in_set(set)])
         };
         match claim.family() {
-            Some(Family::Ipv4) => network.subnet.map(|subnet| within(subnet.into(), ADDRESSES)).into_iter().collect(),
+            Some(Family::Ipv4) => {
+                network.subnet.map(|subnet| in_subnet(subnet.into(), ADDRESSES)).into_iter().collect()
+            }
             Some(Family::Ipv6) => {
-                let own =
-                    ipv6.map(|subnet| [subnet, ipv6::LINK_LOCAL.into()].map(|subnet| within(subnet, ADDRESSES_IPV6)));
-                own.into_iter().flatten().collect()
+                let subnet_rules = ipv6
+                    .map(|subnet| [subnet, ipv6::LINK_LOCAL.into()].map(|subnet| in_subnet(subnet, ADDRESSES_IPV6)));
+                subnet_rules.into_iter().flatten().collect()
             }
             None => vec![in_set(MACS)],
         }
@@ -240,11 +248,11 @@ fn ipsec_mark_chain() -> Chain {
 }
 
 /// Builds the sets of allowed sources.
-fn allowed_source_sets(residents: &[BridgeMember]) -> Vec<Map> {
+fn allowed_source_sets(members: &[BridgeMember]) -> Vec<Map> {
     let with_addresses = |name, key, family| {
-        let keys = residents.iter().filter_map(|resident| Some((resident, resident.port_and_mac_key()?)));
-        let keys = keys.flat_map(|(resident, sender)| {
-            resident.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
+        let keys = members.iter().filter_map(|member| Some((member, member.port_and_mac_key()?)));
+        let keys = keys.flat_map(|(member, sender)| {
+            member.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
         });
         build_deduplicated_set(name, &[Key::Link, Key::Mac, key], keys)
     };
@@ -252,7 +260,7 @@ fn allowed_source_sets(residents: &[BridgeMember]) -> Vec<Map> {
         build_deduplicated_set(
             SENDERS,
             &[Key::Link, Key::Mac],
-            residents.iter().filter_map(BridgeMember::port_and_mac_key),
+            members.iter().filter_map(BridgeMember::port_and_mac_key),
         ),
         with_addresses(ALLOWED_IPV4_SOURCES_SET, Key::Address, Family::Ipv4),
         with_addresses(ALLOWED_IPV6_SOURCES_SET, Key::Ipv6Address, Family::Ipv6),
@@ -269,35 +277,35 @@ fn load_port_and_source_mac() -> Rule {
     vec![ruleset::load_incoming_link(), SourceField::Mac.load_address_expression(4)]
 }
 
-/// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `look`. A network's
+/// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `spoof_check`. A network's
 /// load balancer may send from any source address.
-fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
-    let accept_own = |is_made: Rule, claim: SourceField| {
-        let own =
+fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, spoof_check: &Rule) -> Chain {
+    let accept_assigned = |frame_match: Rule, claim: SourceField| {
+        let allowed_set =
             if claim.family() == Some(Family::Ipv6) { ALLOWED_IPV6_SOURCES_SET } else { ALLOWED_IPV4_SOURCES_SET };
         concat_rule([
-            is_made,
+            frame_match,
             load_port_and_source_mac(),
-            vec![claim.load_address_expression(6), E::InSet { set: own.to_owned() }],
+            vec![claim.load_address_expression(6), E::InSet { set: allowed_set.to_owned() }],
             ruleset::accept_packet(),
         ])
     };
-    let is_own = |claim: SourceField| accept_own(claim.match_frames(), claim);
+    let accept_claim = |claim: SourceField| accept_assigned(claim.match_frames(), claim);
     let mut rules =
         vec![concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept_packet()])];
     rules.extend(
         balancer.map(|port| concat_rule([ruleset::match_incoming_link(&port, true), ruleset::accept_packet()])),
     );
-    rules.push(accept_own(source_match::match_untagged_ipv4(), SourceField::Ipv4));
+    rules.push(accept_assigned(source_match::match_untagged_ipv4(), SourceField::Ipv4));
     rules.extend(
         source_match::match_double_vlan_tagged()
             .chain(forbidden)
             .map(|frame| concat_rule([frame, ruleset::drop_packet()])),
     );
-    rules.extend([SourceField::Arp, SourceField::Advertisement].map(is_own));
+    rules.extend([SourceField::Arp, SourceField::Advertisement].map(accept_claim));
     // Checked whatever its source, since it advertises another address.
-    rules.push(concat_rule([SourceField::Advertisement.match_frames(), look.clone()]));
-    rules.extend([is_own(SourceField::Ipv6), look.clone()]);
+    rules.push(concat_rule([SourceField::Advertisement.match_frames(), spoof_check.clone()]));
+    rules.extend([accept_claim(SourceField::Ipv6), spoof_check.clone()]);
     Chain::base_chain("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
 }
 
@@ -311,8 +319,8 @@ fn drop_spoofed_frames(is_taken: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule>
             }
             _ => claim.match_frames(),
         };
-        let taken = is_taken(claim).into_iter();
-        taken.map(|taken| concat_rule([is_strange.clone(), taken, ruleset::drop_packet()])).collect::<Vec<Rule>>()
+        let in_use = is_taken(claim).into_iter();
+        in_use.map(|in_use| concat_rule([is_strange.clone(), in_use, ruleset::drop_packet()])).collect::<Vec<Rule>>()
     };
     claims.into_iter().flat_map(drop).collect()
 }

@@ -67,8 +67,8 @@ pub(crate) struct BalancerConfig {
     /// The network's subnets.
     pub(crate) subnets: Vec<Ipv4Net>,
     /// The SNAT source address.
-    pub(crate) own: Ipv4Addr,
-    /// The link over which published ports arrive, if they do.
+    pub(crate) snat_address: Ipv4Addr,
+    /// The link on which traffic to published ports arrives, if any.
     pub(crate) entry: Option<String>,
     /// The client networks that are SNATed to `own`; `None` means all.
     pub(crate) masked: Option<Vec<IpNet>>,
@@ -138,7 +138,7 @@ impl LoadBalancer for IpvsBalancer {
             Balance::RoundRobin => !balancing.delays_reuse,
             Balance::LeastConnections => true,
         };
-        // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
+        // Only a connection's first packet traverses the NAT rules, and it still has its mark then.
         let mut ruleset = nat_ruleset(balancing, AddressMapping::Ipv4, Some(ruleset::match_marked_packet));
         ruleset.maps.extend(build_service_lookup_maps(
             balancing,
@@ -148,7 +148,7 @@ impl LoadBalancer for IpvsBalancer {
             mark,
             is_marked,
         ));
-        let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { word: 0 }];
+        let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { register: 0 }];
         let mut rules = vec![concat_rule([ruleset::match_protocol(PortProtocol::Udp), ruleset::accept_packet()])];
         rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, set));
         ruleset.chains.push(Chain::base_chain("mark", "filter", Hook::Prerouting, -150, rules));
@@ -190,9 +190,9 @@ fn nat_ruleset(balancing: &BalancerConfig, notation: AddressMapping, by_ipvs: Op
 
 /// The prerouting chains that choose a backend for each connection and DNAT to it.
 ///
-/// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
-/// each service the kernel would, for each change, look through all maps for a name, and check all chains again
-/// (`nf_tables_newrule` in net/netfilter/nf_tables_api.c: it does so for any rule that looks something up or translates).
+/// A service's chain only marks the connection with one of its slots, and a single map holds the backends of all slots. With one map per
+/// service, every change would make the kernel search all maps by name and revalidate all chains (`nf_tables_newrule` in
+/// net/netfilter/nf_tables_api.c does so for any rule with a lookup or NAT).
 fn dnat_chains(
     balancing: &BalancerConfig,
     notation: AddressMapping,
@@ -216,12 +216,12 @@ fn dnat_chains(
         let choose = match by_source {
             true => vec![
                 ruleset::load_source(family),
-                E::Hash { words: ruleset::address_word_count(family), modulus, offset },
+                E::Hash { registers: ruleset::address_word_count(family), modulus, offset },
             ],
             false => vec![E::NumberGenerator { modulus, offset }],
         };
         let mut rules = idle_timeout_rules(service);
-        rules.push(concat_rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
+        rules.push(concat_rule([choose, vec![E::SetConnectionMark { register: 0 }]]));
         chains.push(Chain::regular_chain(service_chain_name(service), rules));
     }
     maps.push(slots);
@@ -231,20 +231,21 @@ fn dnat_chains(
         service_lookup_rules(balancing, TO_CHAINS, family, vmap),
     ));
     let slot = || vec![ruleset::load_connection_mark()];
-    let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
-    // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
+    let dnat_to_backend = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
+    // A packet may see the rules from before a change and the map from after it. If its slot is gone, it uses the service's first slot.
     let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
     let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| concat_rule([by_ipvs(), ruleset::accept_packet()])));
     enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
-    enter.extend([concat_rule([slot(), lead()]), concat_rule([slot(), first, lead()])]);
+    enter.extend([concat_rule([slot(), dnat_to_backend()]), concat_rule([slot(), first, dnat_to_backend()])]);
     chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, enter));
     chains
 }
 
 /// Rules that set a service's conntrack idle timeout. SCTP is omitted, as a kernel may lack conntrack for it.
 fn idle_timeout_rules(service: &VirtualService) -> Vec<Rule> {
-    let of = |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| IdleTimeout { protocol, seconds });
-    let all = service.idle_seconds.into_iter().flat_map(of);
+    let timeouts_for =
+        |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| IdleTimeout { protocol, seconds });
+    let all = service.idle_seconds.into_iter().flat_map(timeouts_for);
     all.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
 }
 
@@ -259,11 +260,16 @@ fn snat_rules(
         AddressMapping::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
         AddressMapping::Ipv6(subnet) => vec![subnet.into()],
     };
-    let own = notation.map_address(balancing.own);
-    let masked = |who: Rule| {
+    let snat_address = notation.map_address(balancing.snat_address);
+    let masked = |client_match: Rule| {
         let each = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
         each.map(|(subnet, balanced)| {
-            concat_rule([ruleset::match_destination_subnet(subnet), who.clone(), balanced, ruleset::snat(own)])
+            concat_rule([
+                ruleset::match_destination_subnet(subnet),
+                client_match.clone(),
+                balanced,
+                ruleset::snat(snat_address),
+            ])
         })
         .collect::<Vec<Rule>>()
     };
@@ -295,9 +301,9 @@ const HASH_BUCKETS: u32 = 256;
 
 /// The backend of each bucket, by rendezvous hashing, so that all nodes agree.
 fn rendezvous_buckets(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
-    let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed_hash(&(place, backend.octets()));
+    let score = |bucket: u32, backend: &Ipv4Addr| Digest::mixed_hash(&(bucket, backend.octets()));
     (0..HASH_BUCKETS)
-        .filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend)))
+        .filter_map(|bucket| backends.iter().copied().max_by_key(|backend| score(bucket, backend)))
         .collect()
 }
 
@@ -330,18 +336,18 @@ fn match_transports() -> Rule {
     vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
 }
 
-/// The rules that look up a packet's service in these maps; `with` supplies the action for each map.
+/// The rules that look up a packet's service in these maps; `lookup` supplies the action for each map.
 fn service_lookup_rules(
     balancing: &BalancerConfig,
     names: ServiceMapNames,
     family: Family,
-    with: impl Fn(&str) -> Rule,
+    lookup: impl Fn(&str) -> Rule,
 ) -> Vec<Rule> {
     let mut rules =
-        vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
+        vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], lookup(names.addresses)])];
     if let Some(entry) = &balancing.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, with(names.ports)]));
+        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, lookup(names.ports)]));
     }
     rules
 }
@@ -364,7 +370,7 @@ pub(crate) mod tests {
         });
         let balancing = BalancerConfig {
             subnets: vec!["10.0.0.0/8".parse().unwrap()],
-            own: Ipv4Addr::new(10, 0, 0, 1),
+            snat_address: Ipv4Addr::new(10, 0, 0, 1),
             entry: None,
             masked: None,
             services: services.collect(),
@@ -376,7 +382,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_client_keeps_its_backend_while_others_come_and_go() {
+    fn source_hash_keeps_client_backend_when_another_backend_is_removed() {
         let all: Vec<Ipv4Addr> = (1..=10).map(|last| Ipv4Addr::new(10, 0, 0, last)).collect();
         let (before, after) = (rendezvous_buckets(&all), rendezvous_buckets(&all[..9]));
         assert_eq!((before.len(), after.len(), rendezvous_buckets(&[]).len()), (256, 256, 0));

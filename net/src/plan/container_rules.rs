@@ -27,18 +27,18 @@ impl ContainerRules {
         record: &Arc<SandboxRecord>,
         others: impl Iterator<Item = Arc<SandboxRecord>>,
     ) -> Option<Self> {
-        let has_own_mac = record.intent.endpoints.iter().any(|leg| leg.mac.is_some());
-        if !record.first || !record.intent.ports.is_empty() || has_own_mac || serves_mesh_clients(state, record) {
+        let has_custom_mac = record.intent.endpoints.iter().any(|endpoint| endpoint.mac.is_some());
+        if !record.first || !record.intent.ports.is_empty() || has_custom_mac || serves_mesh_clients(state, record) {
             return None;
         }
         let mut few = state.without_containers();
         let mut others = others.filter(|other| other.intent.id != record.intent.id);
-        for leg in record.sandbox.endpoints.iter().filter(|leg| !leg.overlay) {
+        for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| !endpoint.overlay) {
             // A bridge's rules are created with its first container.
-            let network = state.networks.get(&leg.network).filter(|network| network.is_bridged())?;
+            let network = state.networks.get(&endpoint.network).filter(|network| network.is_bridged())?;
             while !few.is_network_in_use(network) {
                 let other = others.next()?;
-                if other.sandbox.endpoints.iter().any(|theirs| theirs.network == leg.network) {
+                if other.sandbox.endpoints.iter().any(|theirs| theirs.network == endpoint.network) {
                     few.sandboxes.insert(other.intent.id.clone(), other);
                 }
             }
@@ -64,24 +64,24 @@ fn serves_mesh_clients(state: &State, record: &SandboxRecord) -> bool {
     state
         .node
         .as_ref()
-        .is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.is_endpoint_serving(leg)))
+        .is_some_and(|node| node.ingress_endpoint(record).is_some_and(|endpoint| node.is_endpoint_serving(endpoint)))
 }
 
 /// The anti-spoofing rules of the bridges that a container is on.
 fn antispoof_plan(state: &State, record: &SandboxRecord) -> Plan {
     let mut plan = Plan::default();
-    for leg in &record.sandbox.endpoints {
-        plan.namespace_mut(&outer_veth_namespace(state, leg));
+    for endpoint in &record.sandbox.endpoints {
+        plan.namespace_mut(&outer_veth_namespace(state, endpoint));
     }
     add_antispoof_rules(state, &mut plan);
     plan
 }
 
 fn firewall_delta_ops(from: &Plan, to: &Plan) -> Vec<Op> {
-    let rules = |plan: &Plan, place| plan.places.get(place)?.guard.as_ref()?.ruleset.clone();
-    let amend = |place| {
-        let (before, ruleset) = rules(from, place).zip(rules(to, place))?;
-        Some(Op::AmendFirewall { place: NetnsId::clone(place), before, ruleset, digest: None })
+    let rules = |plan: &Plan, netns| plan.namespaces.get(netns)?.guard.as_ref()?.ruleset.clone();
+    let delta_op = |netns| {
+        let (before, ruleset) = rules(from, netns).zip(rules(to, netns))?;
+        Some(Op::AmendFirewall { netns: NetnsId::clone(netns), before, ruleset, digest: None })
     };
-    to.places.keys().filter_map(amend).collect()
+    to.namespaces.keys().filter_map(delta_op).collect()
 }

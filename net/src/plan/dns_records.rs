@@ -21,7 +21,7 @@ pub(crate) fn bridge_records(state: &State, network: &NetworkDefinition) -> Reco
         return file;
     }
     file.subnets = authoritative_subnets(network);
-    add_container_records(&mut file, state, |leg| leg.network == network.id);
+    add_container_records(&mut file, state, |endpoint| endpoint.network == network.id);
     file
 }
 
@@ -31,17 +31,18 @@ pub(crate) fn standalone_container_records(state: &State, network: &NetworkId) -
     let node = state.node.as_ref()?;
     let mut file = RecordFile::new(&node.overlay_network(network)?.name);
     // A standalone container may be missing from the intent; a task is in it before it starts.
-    let is_single =
-        |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_none_or(|it| it.service.is_none());
-    add_container_records(&mut file, state, |leg| leg.network == *network && is_single(leg));
+    let is_standalone = |endpoint: &Endpoint| {
+        node.intent.endpoint(network, endpoint.address.addr()).is_none_or(|it| it.service.is_none())
+    };
+    add_container_records(&mut file, state, |endpoint| endpoint.network == *network && is_standalone(endpoint));
     (!file.records.is_empty()).then_some(file)
 }
 
-fn add_container_records(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
+fn add_container_records(file: &mut RecordFile, state: &State, include: impl Fn(&Endpoint) -> bool) {
     for record in state.sandbox_records() {
-        for leg in record.sandbox.endpoints.iter().filter(|leg| is_meant(leg)) {
-            let names = || std::iter::once(&record.intent.name).chain(&leg.aliases);
-            leg.addresses().for_each(|address| file.add_name_and_aliases(names(), address));
+        for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| include(endpoint)) {
+            let names = || std::iter::once(&record.intent.name).chain(&endpoint.aliases);
+            endpoint.addresses().for_each(|address| file.add_name_and_aliases(names(), address));
         }
     }
 }
@@ -50,14 +51,14 @@ fn add_container_records(file: &mut RecordFile, state: &State, is_meant: impl Fn
 /// address.
 pub(crate) fn authoritative_subnets(network: &NetworkDefinition) -> Vec<IpNet> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
-    let own = network.subnet.map(IpNet::from).into_iter().chain(ipv6);
-    own.filter(|_| network.parent.is_none()).collect()
+    let subnets = network.subnet.map(IpNet::from).into_iter().chain(ipv6);
+    subnets.filter(|_| network.parent.is_none()).collect()
 }
 
 /// DNS records of an overlay's services and tasks. The ingress network has none: it is not for traffic between
 /// containers.
 pub(crate) fn overlay_records(
-    residents: &EndpointIndex<'_>,
+    endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     ipv6_subnet: Option<Ipv6Net>,
 ) -> RecordFile {
@@ -74,14 +75,14 @@ pub(crate) fn overlay_records(
             file.add_name_and_aliases(names, ipv6::embed_ipv4(subnet, address));
         }
     };
-    for endpoint in residents.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
+    for endpoint in endpoint_index.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
         add(&mut file, &endpoint.names, endpoint.address);
     }
-    for service in residents.services(&network.id) {
+    for service in endpoint_index.services(&network.id) {
         let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
         let of_tasks: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
         names.iter().chain(&of_tasks).for_each(|name| file.add_name_without_address(name));
-        for task in residents.tasks(service).iter().filter(|task| task.serving) {
+        for task in endpoint_index.tasks(service).iter().filter(|task| task.serving) {
             of_tasks.chunks(1).for_each(|name| add(&mut file, name, task.address));
             if service.vip.is_none() {
                 add(&mut file, &names, task.address);
@@ -94,6 +95,6 @@ pub(crate) fn overlay_records(
 
 /// Whether a name belongs to a service on the network, even if it currently resolves to no address.
 pub(crate) fn is_service_name(services: &Services, network: &NetworkId, name: &str) -> bool {
-    let is_own = |name: &str| services.has_name(network, name);
-    is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)
+    let is_service = |name: &str| services.has_name(network, name);
+    is_service(name) || name.strip_prefix("tasks.").is_some_and(is_service)
 }

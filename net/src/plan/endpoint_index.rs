@@ -22,11 +22,11 @@ impl<'a> EndpointIndex<'a> {
 
     /// Indexes only the services on a network that have a task on this node.
     pub(crate) fn for_services_with_local_tasks(intent: &'a NodeIntent, network: &NetworkId) -> Self {
-        let here =
+        let local =
             intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
-        let here: BTreeSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
-        let tasks = here.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
-        let services = here.iter().filter_map(|service| intent.service(network, service));
+        let local: BTreeSet<&ServiceId> = local.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let tasks = local.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
+        let services = local.iter().filter_map(|service| intent.service(network, service));
         Self::from_members(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
     }
 
@@ -34,17 +34,17 @@ impl<'a> EndpointIndex<'a> {
         endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
         services: impl Iterator<Item = &'a ServiceIntent>,
     ) -> Self {
-        let mut residents = Self::default();
+        let mut index = Self::default();
         for endpoint in endpoints {
-            residents.endpoints.entry(&endpoint.network).or_default().push(endpoint);
+            index.endpoints.entry(&endpoint.network).or_default().push(endpoint);
             if let Some(service) = &endpoint.service {
-                residents.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
+                index.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
             }
         }
         for service in services {
-            residents.services.entry(&service.network).or_default().push(service);
+            index.services.entry(&service.network).or_default().push(service);
         }
-        residents
+        index
     }
 
     /// All endpoints on a network.

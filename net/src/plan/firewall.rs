@@ -23,18 +23,18 @@ use crate::ports;
 use crate::state::options::GatewayMode;
 use crate::state::{SandboxRecord, State};
 
-/// The set of this machine's bridges.
+/// The set of this host's bridges.
 pub(super) const BRIDGES: &str = "bridges";
 /// The chain that sees incoming packets before NAT.
 pub(crate) const GUARD: &str = "guard";
-/// Published on every address: protocol and port.
+/// The map of ports published on every address, keyed by protocol and port.
 const PORTS: &str = "ports";
-/// Published on one address.
+/// The map of ports published on a specific address.
 const ADDRESS_PORTS: &str = "address-ports";
 /// The keys of the two port maps: older kernels cannot use a map as a set.
 const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
-/// Published, and reached at the containers' own addresses.
+/// The set of published ports that are reachable directly at container addresses.
 const DIRECT_ACCESS_PORTS_SET: &str = "open";
 /// The address of systemd-resolved's stub resolver (systemd-resolved.service(8)).
 const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -94,16 +94,16 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     let has_near =
         mesh.is_some() && state.sandbox_records().any(|record| mesh::ingress_endpoint(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
-    let residents = node
+    let endpoint_index = node
         .and_then(|node| Some(EndpointIndex::for_services_with_local_tasks(&node.intent, &node.ingress_network()?.id)));
-    let near = residents
-        .map(|residents| local_ingress::services_with_local_tasks(state, &residents, family))
+    let local_services = endpoint_index
+        .map(|endpoint_index| local_ingress::services_with_local_tasks(state, &endpoint_index, family))
         .unwrap_or_default();
     let [mut any, mut one] = published_port_maps(state, family);
     let mut chains = Vec::new();
     // Added even while there is no local task, so that the first one changes only its own entries.
     if let Some(mesh) = mesh {
-        let (leading, choosing) = local_ingress::build_local_dnat_chains(&near, family, mesh, &any);
+        let (leading, choosing) = local_ingress::build_local_dnat_chains(&local_services, family, mesh, &any);
         maps.extend(leading);
         chains = choosing;
         add_mesh_ports(state, mesh, &mut any, &mut one);
@@ -111,16 +111,16 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     maps.extend([set_of_map_keys(&any, PUBLISHED), set_of_map_keys(&one, ADDRESS_PUBLISHED)]);
     maps.extend([any, one].into_iter().chain(direct_access_ports(state, networks, family)));
     let publish = dnat_rules(family, mesh.is_some(), None);
-    // A service has its port before it has a task, and the node has to find the registry for that one's image.
+    // Exempt the stub resolver: a service may publish port 53 before it has a task, and the node needs DNS to pull that task's image.
     let to_stub =
         || concat_rule([ruleset::match_destination_subnet(STUB_RESOLVER), ruleset::match_destination_port(53)]);
     let mut publish_local = dnat_rules(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
-    let treatment = match family {
+    let kernel_settings = match family {
         Family::Ipv4 => state.kernel.ipv4,
         Family::Ipv6 => state.kernel.ipv6,
     };
-    if family == Family::Ipv6 && treatment.filters_bridged {
-        // No answer would get back: better refused at once, as clients then try 127.0.0.1.
+    if family == Family::Ipv6 && kernel_settings.filters_bridged {
+        // No reply could get back, so let the connection be refused immediately: clients then try 127.0.0.1.
         publish_local.insert(
             0,
             concat_rule([ruleset::match_destination_subnet(loopback_subnet(family)), ruleset::accept_packet()]),
@@ -136,7 +136,7 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
             "filter",
             Hook::Forward,
             0,
-            forward_rules(networks, family, treatment.forwards_for_us),
+            forward_rules(networks, family, kernel_settings.forwards_for_us),
         ),
         Chain::base_chain("strays", "filter", Hook::Input, 0, drop_invalid_segments(family)),
     ]);
@@ -170,8 +170,8 @@ fn drop_invalid_segments(family: Family) -> Vec<Rule> {
 }
 
 /// Loads the key `protocol . port`.
-fn load_port_key(word: u32) -> Rule {
-    vec![ruleset::load_protocol(word), ruleset::load_destination_port(word + 1)]
+fn load_port_key(register: u32) -> Rule {
+    vec![ruleset::load_protocol(register), ruleset::load_destination_port(register + 1)]
 }
 
 /// Where the host enters the routing mesh.
@@ -183,18 +183,18 @@ fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
 }
 
 /// DNAT rules from published ports to containers. Ports bound to one address come first; the others skip packets that
-/// match `spared`.
+/// match `exempt`.
 ///
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
 /// therefore the fallback for all mesh ports, whatever the state of their tasks.
-fn dnat_rules(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> {
+fn dnat_rules(family: Family, has_mesh: bool, exempt: Option<Rule>) -> Vec<Rule> {
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
         concat_rule([ruleset::destination_is_local(false), ruleset::accept_packet()]),
         concat_rule([address, load_port_key(ruleset::address_word_count(family)), into(ADDRESS_PORTS)]),
     ];
-    rules.extend(spared.map(|spared| concat_rule([spared, ruleset::accept_packet()])));
+    rules.extend(exempt.map(|exempt| concat_rule([exempt, ruleset::accept_packet()])));
     rules.extend(has_mesh.then(|| {
         concat_rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])
     }));
@@ -206,9 +206,10 @@ fn dnat_rules(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule>
 /// would reject the packet. (For ::1 the kernel rejects first.) Also drops packets from that range, which the kernel
 /// accepts from our bridges (`route_localnet`). Containers on an isolated network reach none of the host's addresses.
 fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
-    let own = loopback_subnet(Family::Ipv4);
-    let from_outside =
-        |is_own| concat_rule([is_own, ruleset::match_incoming_link("lo", false), ruleset::drop_packet()]);
+    let loopback = loopback_subnet(Family::Ipv4);
+    let from_outside = |loopback_match| {
+        concat_rule([loopback_match, ruleset::match_incoming_link("lo", false), ruleset::drop_packet()])
+    };
     let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
     let isolated = isolated.map(|network| {
         concat_rule([
@@ -217,9 +218,11 @@ fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
             ruleset::drop_packet(),
         ])
     });
-    // Frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10) are taken up at its port, past all rules for frames.
+    // Frames to the addresses that bridges never forward (IEEE 802.1D, table 7-10) are delivered locally at the bridge port, bypassing all
+    // bridge rules.
     let by_port = concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, true), ruleset::drop_packet()]);
-    let of_loopback = [ruleset::match_destination_subnet(own), ruleset::match_source_subnet(own)].map(from_outside);
+    let of_loopback =
+        [ruleset::match_destination_subnet(loopback), ruleset::match_source_subnet(loopback)].map(from_outside);
     of_loopback.into_iter().chain([by_port]).chain(isolated).collect()
 }
 
@@ -262,15 +265,17 @@ fn allows_direct_access(network: &NetworkDefinition, family: Family) -> bool {
     network.gateway_mode(family) == GatewayMode::Routed || network.trusted_links().next().is_some()
 }
 
-/// The published ports of such networks, if there are any.
+/// The published ports of the networks that allow direct access, if any.
 fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: Family) -> Option<Map> {
     let open: BTreeSet<&NetworkId> =
         networks.iter().filter(|network| allows_direct_access(network, family)).map(|network| &network.id).collect();
     let address = if family == Family::Ipv4 { Key::Address } else { Key::Ipv6Address };
     let of_record = |record: &SandboxRecord| {
-        let legs = record.sandbox.endpoints.iter().filter(|leg| open.contains(&leg.network));
-        let addresses: Vec<IpAddr> =
-            legs.flat_map(Endpoint::addresses).filter(|address| Family::from_address(*address) == family).collect();
+        let endpoints = record.sandbox.endpoints.iter().filter(|endpoint| open.contains(&endpoint.network));
+        let addresses: Vec<IpAddr> = endpoints
+            .flat_map(Endpoint::addresses)
+            .filter(|address| Family::from_address(*address) == family)
+            .collect();
         let is_published = |port: &&PortMapping| port.host_ip.is_none_or(|host| Family::from_address(host) == family);
         let ports = record.intent.ports.iter().filter(is_published);
         let keys = ports.flat_map(|port| {
@@ -286,7 +291,8 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
 
 /// Adds the routing mesh ports that no container has published, forwarding them to `mesh`.
 fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
-    let mut taken: BTreeSet<Vec<u8>> = any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
+    let mut used_keys: BTreeSet<Vec<u8>> =
+        any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
     let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     for port in services.flat_map(|service| &service.ports) {
         let number = ruleset::port_key(port.protocol, port.published);
@@ -295,7 +301,7 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
             Some(address) if !address.is_unspecified() => (&mut *one, [ruleset::octets(address), number].concat()),
             _ => (&mut *any, number),
         };
-        if taken.insert(key.clone()) {
+        if used_keys.insert(key.clone()) {
             map.elements.push((key, ruleset::address_and_port(mesh, port.published)));
         }
     }
@@ -316,8 +322,8 @@ pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
         let holder = holders.iter().find(|record| {
             record.sandbox.ports.iter().any(|bound| {
                 let at = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                let is_there = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == at.is_ipv6();
-                (is_there || bound.host_ip == at)
+                let covers_family = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == at.is_ipv6();
+                (covers_family || bound.host_ip == at)
                     && (bound.host_port, bound.protocol) == (port.published, port.protocol)
             })
         });
@@ -341,15 +347,15 @@ fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let masquerade = || vec![E::Masquerade];
     let is_translated = network.masquerade && !network.internal && network.gateway_mode(family) != GatewayMode::Routed;
     let mut rules = vec![
-        // To a container from the container or a neighbour, by way of a published port: the answer
-        // has to come back here to be translated, not go to the neighbour directly.
+        // Hairpin traffic to a published port, from the container itself or a neighbour: the reply must return through the host to be
+        // translated, not go to the neighbour directly.
         concat_rule([
             ruleset::match_source_subnet(subnet),
             ruleset::match_outgoing_link(&name, true),
             ruleset::is_dnat(),
             masquerade(),
         ]),
-        // From 127.0.0.1 on this machine: that address means the container itself over there.
+        // Traffic from the host's 127.0.0.1: inside the container, that address means the container itself.
         concat_rule([
             ruleset::match_source_subnet(loopback_subnet(family)),
             ruleset::match_outgoing_link(&name, true),
@@ -357,11 +363,11 @@ fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
         ]),
     ];
     if is_translated {
-        let own = network.snat_source_address(family).map_or_else(masquerade, ruleset::snat);
+        let source_nat = network.snat_source_address(family).map_or_else(masquerade, ruleset::snat);
         rules.push(concat_rule([
             ruleset::match_source_subnet(subnet),
             ruleset::match_outgoing_link(&name, false),
-            own,
+            source_nat,
         ]));
     }
     rules
@@ -385,7 +391,7 @@ fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule>
         .collect();
     match network.gateway_mode(family) {
         GatewayMode::Nat | GatewayMode::Isolated => {}
-        // Other networks of this machine are kept apart all the same.
+        // The host's other networks stay isolated nevertheless.
         GatewayMode::Unprotected => {
             let from_elsewhere = vec![ruleset::load_incoming_link(), E::NotInSet { set: BRIDGES.to_owned() }];
             rules.push(concat_rule([from_elsewhere, to_network(), ruleset::accept_packet()]));
@@ -415,7 +421,7 @@ fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_for_us: b
             ruleset::drop_packet(),
         ]));
     }
-    // Most packets are of connections whose first packet was let through below: they cost no look at their links.
+    // Most packets belong to connections that the rules below have already accepted, and skip the interface checks.
     rules.push(concat_rule([ruleset::match_established(), ruleset::accept_packet()]));
     rules.push(concat_rule([to_bridges(), ruleset::is_dnat(), ruleset::accept_packet()]));
     for network in networks.iter().filter(|network| network.icc) {

@@ -23,38 +23,44 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 /// these ports are in no other map: a per-element update must fail on such a table.
 pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
-/// A service with tasks here.
+/// A service with tasks on this node.
 pub(super) struct LocalService<'a> {
     pub(super) service: &'a ServiceIntent,
     /// The serving tasks, by ingress network address.
     pub(super) tasks: BTreeMap<Ipv4Addr, &'a SandboxRecord>,
     /// The number of serving tasks on other nodes.
-    pub(super) elsewhere: usize,
+    pub(super) remote_tasks: usize,
 }
 
 /// The services whose clients can bypass this node's balancer, for this address family.
 pub(super) fn services_with_local_tasks<'a>(
     state: &'a State,
-    residents: &EndpointIndex<'a>,
+    endpoint_index: &EndpointIndex<'a>,
     family: Family,
 ) -> Vec<LocalService<'a>> {
     let Some((node, ingress)) = state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?))) else {
         return Vec::new();
     };
     let on_mesh = |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
-    let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.sandbox_records().filter_map(on_mesh).collect();
-    if here.is_empty() || !ingress.keeps_source {
+    let local_records: BTreeMap<Ipv4Addr, &SandboxRecord> = state.sandbox_records().filter_map(on_mesh).collect();
+    if local_records.is_empty() || !ingress.keeps_source {
         return Vec::new();
     }
-    let services = residents.services(&ingress.id).iter().filter(|service| can_bypass_balancer(service, family));
-    services.filter_map(|service| collect_local_service_tasks(node, residents, service, &here, family)).collect()
+    let services = endpoint_index.services(&ingress.id).iter().filter(|service| can_bypass_balancer(service, family));
+    services
+        .filter_map(|service| collect_local_service_tasks(node, endpoint_index, service, &local_records, family))
+        .collect()
 }
 
 /// The tasks that the host forwards to directly and the balancer skips, by ingress network address.
-pub(super) fn tasks_served_by_host(state: &State, residents: &EndpointIndex<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
-    let near = services_with_local_tasks(state, residents, family).into_iter();
+pub(super) fn tasks_served_by_host(
+    state: &State,
+    endpoint_index: &EndpointIndex<'_>,
+    family: Family,
+) -> BTreeSet<Ipv4Addr> {
+    let local = services_with_local_tasks(state, endpoint_index, family).into_iter();
     // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
-    near.filter(|near| near.elsewhere > 0).flat_map(|near| near.tasks.into_keys()).collect()
+    local.filter(|local| local.remote_tasks > 0).flat_map(|local| local.tasks.into_keys()).collect()
 }
 
 /// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
@@ -68,32 +74,33 @@ fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
 
 fn collect_local_service_tasks<'a>(
     node: &'a NodeRecord,
-    residents: &EndpointIndex<'a>,
+    endpoint_index: &EndpointIndex<'a>,
     service: &'a ServiceIntent,
-    here: &BTreeMap<Ipv4Addr, &'a SandboxRecord>,
+    local_records: &BTreeMap<Ipv4Addr, &'a SandboxRecord>,
     family: Family,
 ) -> Option<LocalService<'a>> {
-    let mut near = LocalService { service, tasks: BTreeMap::new(), elsewhere: 0 };
-    for task in residents.tasks(service).iter().filter(|task| task.serving) {
+    let mut local = LocalService { service, tasks: BTreeMap::new(), remote_tasks: 0 };
+    for task in endpoint_index.tasks(service).iter().filter(|task| task.serving) {
         if task.node_address != node.intent.data_path_address {
-            near.elsewhere += 1;
+            local.remote_tasks += 1;
             continue;
         }
-        let record = *here.get(&task.address)?;
-        // One that was made with other ports is reached at those, which only its own rules know.
+        let record = *local_records.get(&task.address)?;
+        // A task created with different ports is reachable only at those, which only its own rules know.
         let is_open = |port| dnat_target(record, port, family).is_some();
         if !service.ports.iter().all(is_open) {
             return None;
         }
-        near.tasks.insert(task.address, record);
+        local.tasks.insert(task.address, record);
     }
-    (!near.tasks.is_empty()).then_some(near)
+    (!local.tasks.is_empty()).then_some(local)
 }
 
 /// The DNAT target at which the host reaches a task for a published port.
 fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<(IpAddr, u16)> {
-    let is_it = |own: &&PublishedPort| (own.protocol, own.published) == (port.protocol, port.published);
-    let target = record.intent.endpoints.iter().flat_map(|leg| &leg.published).find(is_it)?.target;
+    let is_same_port =
+        |task_port: &&PublishedPort| (task_port.protocol, task_port.published) == (port.protocol, port.published);
+    let target = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published).find(is_same_port)?.target;
     let address = match family {
         Family::Ipv4 => ports::published_ipv4_address(&record.sandbox)?.into(),
         Family::Ipv6 => ports::published_ipv6_address(&record.sandbox.endpoints)?.into(),
@@ -103,11 +110,12 @@ fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> 
 
 /// The subnets of the tasks' own overlays. Replies to an external client with such an address would be routed into the
 /// overlay, so that client goes through the load balancer, whose return route works for any source.
-fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
-    let legs = near.tasks.iter().flat_map(|(on_mesh, record)| {
-        record.sandbox.endpoints.iter().filter(move |leg| leg.overlay && leg.address.addr() != *on_mesh)
+fn task_overlay_subnets(local: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
+    let endpoints = local.tasks.iter().flat_map(|(on_mesh, record)| {
+        record.sandbox.endpoints.iter().filter(move |endpoint| endpoint.overlay && endpoint.address.addr() != *on_mesh)
     });
-    legs.flat_map(mesh::endpoint_subnets)
+    endpoints
+        .flat_map(mesh::endpoint_subnets)
         .filter(|subnet| Family::from_address(subnet.addr()) == family)
         .map(|subnet| subnet.trunc())
         .collect()
@@ -116,7 +124,7 @@ fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpN
 /// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh` is the
 /// balancer. Ports in `of_containers` are skipped.
 pub(super) fn build_local_dnat_chains(
-    near: &[LocalService<'_>],
+    local: &[LocalService<'_>],
     family: Family,
     mesh: IpAddr,
     of_containers: &Map,
@@ -124,17 +132,17 @@ pub(super) fn build_local_dnat_chains(
     let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
     let (mut maps, mut chains) =
         (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
-    let taken: BTreeSet<&Vec<u8>> = of_containers.elements.iter().map(|(key, _)| key).collect();
-    for (near, port) in near.iter().flat_map(|near| near.service.ports.iter().map(move |port| (near, port))) {
+    let used_keys: BTreeSet<&Vec<u8>> = of_containers.elements.iter().map(|(key, _)| key).collect();
+    for (local, port) in local.iter().flat_map(|local| local.service.ports.iter().map(move |port| (local, port))) {
         let key = ruleset::port_key(port.protocol, port.published);
-        if taken.contains(&key) {
+        if used_keys.contains(&key) {
             continue;
         }
         let name = format!("{}-{}", port.protocol, port.published);
-        let doors = near.tasks.values().filter_map(|record| dnat_target(record, port, family));
-        let others = std::iter::repeat_n((mesh, port.published), near.elsewhere);
+        let task_targets = local.tasks.values().filter_map(|record| dnat_target(record, port, family));
+        let others = std::iter::repeat_n((mesh, port.published), local.remote_tasks);
         let mut numbered = Map::new(format!("__{name}"), &[Key::Number], data);
-        for (number, (address, port)) in (0_u32..).zip(doors.chain(others)) {
+        for (number, (address, port)) in (0_u32..).zip(task_targets.chain(others)) {
             numbered.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
         }
         let modulus = u32::try_from(numbered.elements.len()).unwrap_or(u32::MAX);
@@ -142,11 +150,11 @@ pub(super) fn build_local_dnat_chains(
         let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(numbered);
-        let around =
+        let via_mesh =
             |subnet| ruleset::concat_rule([ruleset::match_source_subnet(subnet), ruleset::dnat(mesh, port.published)]);
         chains.push(Chain::regular_chain(
             name,
-            task_overlay_subnets(near, family).into_iter().map(around).chain([choose]).collect(),
+            task_overlay_subnets(local, family).into_iter().map(via_mesh).chain([choose]).collect(),
         ));
     }
     (maps, chains)

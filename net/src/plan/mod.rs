@@ -1,7 +1,7 @@
 //! Computes the desired kernel network state (the plan) from the stored records. Pure: no kernel or file access.
 //!
-//! Called by `net` with the whole state. Each function adds to a plan what belongs to one thing (a
-//! sandbox, the node), and to a scope where to look for what there is of it already.
+//! Called by `net` with the whole state. Each function adds the desired state of one object (a sandbox, the node) to a plan, and adds to a
+//! scope the locations at which to observe its current state.
 
 pub(crate) mod antispoof;
 pub(crate) mod balance;
@@ -38,11 +38,11 @@ use crate::model::{Link, LinkKind, NetnsId, NetnsScope, Plan, PortMode, Route, S
 
 /// One end of a veth pair to be planned.
 struct VethEnd<'a> {
-    place: NetnsId,
+    netns: NetnsId,
     name: &'a str,
 }
 
-/// Plans a veth pair: the outer end a bridge's port, the inner end the namespace's own.
+/// Plans a veth pair: the outer end is a bridge port, the inner end is the namespace's interface.
 fn plan_veth_pair(
     plan: &mut Plan,
     outer: &VethEnd<'_>,
@@ -52,36 +52,36 @@ fn plan_veth_pair(
     mtu: u32,
     mode: PortMode,
 ) {
-    let peer_of = |end: &VethEnd<'_>| Some((end.place.clone(), end.name.to_owned()));
+    let peer_of = |end: &VethEnd<'_>| Some((end.netns.clone(), end.name.to_owned()));
     let port = Link {
         mtu: Some(mtu),
         master: Some(bridge.to_owned()),
         port: mode,
         ..Link::new(LinkKind::Veth { peer: peer_of(inner), outer: true })
     };
-    let own =
+    let inner_link =
         Link { mac: Some(mac), mtu: Some(mtu), ..Link::new(LinkKind::Veth { peer: peer_of(outer), outer: false }) };
-    plan.namespace_mut(&outer.place).links.insert(outer.name.to_owned(), port);
-    plan.namespace_mut(&inner.place).links.insert(inner.name.to_owned(), own);
+    plan.namespace_mut(&outer.netns).links.insert(outer.name.to_owned(), port);
+    plan.namespace_mut(&inner.netns).links.insert(inner.name.to_owned(), inner_link);
 }
 
 /// Plans the loopback, and disables IPv6 unless a link needs it: unplanned addresses would bypass the rules.
-fn plan_namespace_defaults(plan: &mut Plan, place: &NetnsId) {
-    let space = plan.namespace_mut(place);
+fn plan_namespace_defaults(plan: &mut Plan, netns: &NetnsId) {
+    let space = plan.namespace_mut(netns);
     space.links.insert("lo".to_owned(), Link::new(LinkKind::Loopback));
     space.sysctls.insert("net/ipv6/conf/default/disable_ipv6".to_owned(), "1".to_owned());
 }
 
 /// On-link routes to an overlay's other subnets: all are reached over the same link.
-fn routes_to_other_subnets(network: &OverlayIntent, own: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
-    let others = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&own));
+fn routes_to_other_subnets(network: &OverlayIntent, address: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
+    let others = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&address));
     others.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
 }
 
 /// Adds a link of a shared namespace to the scope.
-pub(crate) fn add_link_to_scope(scope: &mut Scope, place: &NetnsId, link: &str) {
+pub(crate) fn add_link_to_scope(scope: &mut Scope, netns: &NetnsId, link: &str) {
     let fresh = || NetnsScope::Links { names: BTreeSet::new(), firewall: false };
-    if let NetnsScope::Links { names, .. } = scope.entry(place.clone()).or_insert_with(fresh) {
+    if let NetnsScope::Links { names, .. } = scope.entry(netns.clone()).or_insert_with(fresh) {
         names.insert(link.to_owned());
     }
 }

@@ -27,12 +27,17 @@ pub(crate) fn plan_node(
     plan: &mut Plan,
     scope: &mut Scope,
 ) -> Result<()> {
-    plan.namespace_mut(&NetnsId::Host).sealing = Some(desired_ipsec_state(state.node.as_deref()));
+    plan.namespace_mut(&NetnsId::Host).ipsec = Some(desired_ipsec_state(state.node.as_deref()));
     add_overlays_to_plan(state, |_| true, plan, scope);
     for record in state.sandbox_records().filter(|record| present.contains(&record.intent.id)) {
-        if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay_network(&leg.network).is_ok()) {
+        if record
+            .sandbox
+            .endpoints
+            .iter()
+            .all(|endpoint| !endpoint.overlay || state.overlay_network(&endpoint.network).is_ok())
+        {
             plan_sandbox(state, record, plan, scope)?;
-            // Others are made once, at connect: the container may have changed its own since.
+            // Other sysctls are set only once, at connect: the container may have changed them since.
             let space = plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
             space.sysctls.retain(|name, _| mesh::is_sysctl_required_by_mesh(name) || name.ends_with("/disable_ipv6"));
         }
@@ -44,17 +49,17 @@ pub(crate) fn plan_node(
 pub(crate) fn plan_overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
     let mut plan = Plan::default();
     add_overlays_to_plan(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
-    plan.places.remove(&NetnsId::Host);
+    plan.namespaces.remove(&NetnsId::Host);
     plan
 }
 
-fn add_overlays_to_plan(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
+fn add_overlays_to_plan(state: &State, include: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
     let Some(node) = &state.node else { return };
-    let residents = EndpointIndex::new(&node.intent);
-    for network in node.intent.networks.iter().filter(|network| is_meant(&network.id)) {
-        plan_overlay(state, node, &residents, network, plan, scope);
+    let endpoint_index = EndpointIndex::new(&node.intent);
+    for network in node.intent.networks.iter().filter(|network| include(&network.id)) {
+        plan_overlay(state, node, &endpoint_index, network, plan, scope);
         if network.lb_address.is_some() {
-            plan_balancer(state, &residents, network, plan, scope);
+            plan_balancer(state, &endpoint_index, network, plan, scope);
         }
     }
 }
@@ -64,10 +69,10 @@ fn desired_ipsec_state(node: Option<&NodeRecord>) -> IpsecState {
     let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
     match node.filter(encrypts) {
         Some(NodeRecord { intent, inner_address, .. }) => {
-            let own = intent.data_path_address;
+            let local_address = intent.data_path_address;
             xfrm::desired_ipsec_state(
-                own,
-                inner_address.unwrap_or(own),
+                local_address,
+                inner_address.unwrap_or(local_address),
                 intent.data_path_port,
                 intent.sealed.as_deref(),
             )
@@ -80,32 +85,33 @@ fn desired_ipsec_state(node: Option<&NodeRecord>) -> IpsecState {
 fn plan_overlay(
     state: &State,
     node: &NodeRecord,
-    residents: &EndpointIndex<'_>,
+    endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     plan: &mut Plan,
     scope: &mut Scope,
 ) {
-    let place = state.overlay_namespace(&network.id);
-    scope.insert(place.clone(), NetnsScope::Whole);
-    plan_namespace_defaults(plan, &place);
+    let netns = state.overlay_namespace(&network.id);
+    scope.insert(netns.clone(), NetnsScope::Whole);
+    plan_namespace_defaults(plan, &netns);
     let mtu = node.overlay_mtu(network);
-    let space = plan.namespace_mut(&place);
-    // By the sender's MAC address, the mesh's tasks know over which balancer a client came in.
-    let own = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
-    let bridge = Link { mac: Some(names::mac_of(own)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
+    let space = plan.namespace_mut(&netns);
+    // The source MAC address tells a mesh task through which balancer a client came in.
+    let bridge_address = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
+    let bridge = Link { mac: Some(names::mac_of(bridge_address)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
     let tunnel = LinkKind::Vxlan {
         vni: network.vni,
         port: node.intent.data_path_port,
         local: node.tunnel_address,
-        sealed: network.encrypted,
+        encrypted: network.encrypted,
     };
     let tunnel = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(tunnel) };
     space.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);
     space.links.insert(names::OVERLAY_VXLAN.to_owned(), tunnel);
-    let gateways =
-        Ipv4Net::new(own, network.subnet.prefix_len()).into_iter().chain(network.more_subnets.iter().copied());
+    let gateways = Ipv4Net::new(bridge_address, network.subnet.prefix_len())
+        .into_iter()
+        .chain(network.more_subnets.iter().copied());
     space.addresses.extend(gateways.map(|address| (names::OVERLAY_BRIDGE.to_owned(), address.into())));
-    // There are no rules here for its frames, and looking for some takes a twentieth of the mesh's speed.
+    // This namespace has no rules for bridged frames, and calling netfilter for them costs 5% of the mesh's throughput.
     for family in ["ip", "ip6", "arp"] {
         space.sysctls.insert(format!("net/bridge/bridge-nf-call-{family}tables"), "0".to_owned());
     }
@@ -116,7 +122,7 @@ fn plan_overlay(
             space.sysctls.insert(format!("net/ipv6/conf/{}/{setting}", names::OVERLAY_VXLAN), value.to_owned());
         }
     }
-    for endpoint in residents.endpoints(&network.id) {
+    for endpoint in endpoint_index.endpoints(&network.id) {
         if endpoint.node_address == node.intent.data_path_address {
             continue;
         }
@@ -140,42 +146,43 @@ pub(crate) fn balancer_namespace(network: &OverlayIntent) -> NetnsId {
 /// bridge.
 fn plan_balancer(
     state: &State,
-    residents: &EndpointIndex<'_>,
+    endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     plan: &mut Plan,
     scope: &mut Scope,
 ) {
-    let (Some(own), Some(node)) = (network.lb_address, &state.node) else { return };
-    let place = balancer_namespace(network);
-    scope.insert(place.clone(), NetnsScope::Whole);
-    plan_namespace_defaults(plan, &place);
+    let (Some(balancer_address), Some(node)) = (network.lb_address, &state.node) else { return };
+    let netns = balancer_namespace(network);
+    scope.insert(netns.clone(), NetnsScope::Whole);
+    plan_namespace_defaults(plan, &netns);
     let link = if network.ingress { names::OVERLAY_BRIDGE } else { "eth0" };
     if !network.ingress {
         let port = names::outer_veth_name("balancer", network.id.as_str());
-        let outer = VethEnd { place: state.overlay_namespace(&network.id), name: &port };
-        let inner = VethEnd { place: place.clone(), name: link };
+        let outer = VethEnd { netns: state.overlay_namespace(&network.id), name: &port };
+        let inner = VethEnd { netns: netns.clone(), name: link };
         plan_veth_pair(
             plan,
             &outer,
             names::OVERLAY_BRIDGE,
             &inner,
-            names::mac_of(own),
+            names::mac_of(balancer_address),
             node.overlay_mtu(network),
             PortMode::default(),
         );
-        let length = network.subnet_containing(own).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
-        let address = Ipv4Net::new(own, length).map(|address| (link.to_owned(), address.into()));
-        let space = plan.namespace_mut(&place);
+        let length =
+            network.subnet_containing(balancer_address).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
+        let address = Ipv4Net::new(balancer_address, length).map(|address| (link.to_owned(), address.into()));
+        let space = plan.namespace_mut(&netns);
         space.addresses.extend(address);
-        space.routes.extend(routes_to_other_subnets(network, own, link));
+        space.routes.extend(routes_to_other_subnets(network, balancer_address, link));
     }
-    let space = plan.namespace_mut(&place);
-    let balance = |family| balancer_config(state, node, residents, network, family);
+    let space = plan.namespace_mut(&netns);
+    let balance = |family| balancer_config(state, node, endpoint_index, network, family);
     let balancing = balance(Family::Ipv4);
     for service in &balancing.services {
         space.addresses.extend(service.vip.map(|vip| (link.to_owned(), Ipv4Net::from(vip).into())));
     }
-    // In and out over one link, and only what has an address here is answered for.
+    // Packets enter and leave on the same link, and this namespace responds only for its own addresses.
     space.sysctls.insert(format!("net/ipv4/conf/{link}/send_redirects"), "0".to_owned());
     for (name, value) in [
         ("net/ipv4/ip_forward", "1"),
@@ -184,8 +191,8 @@ fn plan_balancer(
         ("net/ipv4/conf/all/arp_ignore", "1"),
         // Other nodes test their checksums by the ICMP errors sent from here, and treat silence as a fault.
         ("net/ipv4/icmp_ratelimit", "0"),
-        // A task refuses many a next client at a port that it has in TIME_WAIT: for a minute, and as long as its timer is late. No
-        // longer than that, as each connection that has ended holds a port meanwhile.
+        // A task often rejects a new client on a port that it has in TIME_WAIT, which lasts a minute plus timer slack. Wait no longer than
+        // that, since each closed connection holds a port meanwhile.
         ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "66"),
         // A segment outside of the window would not be translated, and this namespace would answer it with a reset.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
@@ -196,8 +203,8 @@ fn plan_balancer(
     if let Some(subnet) =
         state.usable_ipv6_subnet(network).filter(|_| !network.ingress || state.mesh_ipv6_address().is_some())
     {
-        for address in balancing.services.iter().filter_map(|service| service.vip).chain([own]) {
-            let length = if address == own { subnet.prefix_len() } else { 128 };
+        for address in balancing.services.iter().filter_map(|service| service.vip).chain([balancer_address]) {
+            let length = if address == balancer_address { subnet.prefix_len() } else { 128 };
             let address = Ipv6Net::new(ipv6::embed_ipv4(subnet, address), length).unwrap_or_default();
             space.addresses.insert((link.to_owned(), address.into()));
         }
@@ -208,18 +215,18 @@ fn plan_balancer(
         add_ipv6_balancing(&balance(Family::Ipv6), subnet, space);
     }
     if network.ingress {
-        plan_mesh_gateway_endpoint(state, node, &place, plan, scope);
+        plan_mesh_gateway_endpoint(state, node, &netns, plan, scope);
     }
 }
 
 /// Plans the mesh's endpoint on the gateway bridge, to which the host sends traffic for published ports.
-fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
+fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, netns: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
     let Some((gateway_bridge, address)) = state.gateway_bridge().zip(node.ingress_gateway_address) else { return };
     plan_bridge(state, gateway_bridge, plan, scope);
     let port = names::outer_veth_name("ingress", gateway_bridge.id.as_str());
     add_link_to_scope(scope, &NetnsId::Host, &port);
-    let outer = VethEnd { place: NetnsId::Host, name: &port };
-    let inner = VethEnd { place: place.clone(), name: MESH_ENTRY };
+    let outer = VethEnd { netns: NetnsId::Host, name: &port };
+    let inner = VethEnd { netns: netns.clone(), name: MESH_ENTRY };
     let mtu = bridge_mtu(state, gateway_bridge);
     plan_veth_pair(
         plan,
@@ -230,7 +237,7 @@ fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, place: &NetnsId,
         mtu,
         bridge_port_mode(state, gateway_bridge),
     );
-    let space = plan.namespace_mut(place);
+    let space = plan.namespace_mut(netns);
     if let Some(subnet) = gateway_bridge.subnet
         && let Ok(address) = Ipv4Net::new(address, subnet.prefix_len())
     {
@@ -256,20 +263,23 @@ const MESH_ENTRY: &str = "eth1";
 fn balancer_config(
     state: &State,
     node: &NodeRecord,
-    residents: &EndpointIndex<'_>,
+    endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     family: Family,
 ) -> BalancerConfig {
-    let left_to_host =
-        if network.ingress { local_ingress::tasks_served_by_host(state, residents, family) } else { BTreeSet::new() };
+    let left_to_host = if network.ingress {
+        local_ingress::tasks_served_by_host(state, endpoint_index, family)
+    } else {
+        BTreeSet::new()
+    };
     let mut services = Vec::new();
-    for service in residents.services(&network.id) {
+    for service in endpoint_index.services(&network.id) {
         let Some(mark) = node.service_firewall_mark(service) else { continue };
         if service.vip.is_none() && service.ports.is_empty() {
             continue;
         }
-        // What neither serves nor ends what it has is not there: its node is down, say.
-        let tasks = residents.tasks(service).iter().filter(|task| task.serving || task.draining);
+        // Omit tasks that are neither serving nor draining, for example because their node is down.
+        let tasks = endpoint_index.tasks(service).iter().filter(|task| task.serving || task.draining);
         services.push(VirtualService {
             mark,
             vip: service.vip,
@@ -290,7 +300,7 @@ fn balancer_config(
     services.sort_by_key(|service| service.mark);
     BalancerConfig {
         subnets: network.subnets().map(|(subnet, _)| subnet).collect(),
-        own: network.lb_address.unwrap_or(network.gateway),
+        snat_address: network.lb_address.unwrap_or(network.gateway),
         entry: network.ingress.then(|| MESH_ENTRY.to_owned()),
         masked: masqueraded_sources(state, network),
         services,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use skep_common::PortProtocol;
 
-use super::tests::{HERE, THERE, local, network_id, overlay};
+use super::tests::{HERE, REMOTE_ADDRESS, local, network_id, overlay};
 use super::*;
 use crate::files::NetPaths;
 use crate::kernel::nft::Data;
@@ -66,7 +66,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
             network.more_subnets = vec![format!("10.1.{third}.1/24").parse().unwrap()];
         }
         for last in 4..10 {
-            let node_address = [HERE, THERE, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
+            let node_address = [HERE, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
             let service = SERVICES.get(usize::from(choices.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
             if choices.mostly(3) {
                 intent.endpoints.insert(OverlayEndpoint {
@@ -106,7 +106,7 @@ fn treatment(choices: &mut Choices<'_>) -> FamilySettings {
     FamilySettings { filters_bridged: choices.mostly(2), forwards_for_us: choices.mostly(2) }
 }
 
-/// A valid state of everything on a node; `before` is the one it follows.
+/// Generates a valid node state; `before` is the preceding state.
 fn state_of(octets: &[u8], before: Option<&State>) -> State {
     let mut choices = Choices(octets.iter());
     let mut networks = [local("one", "172.17.0.0/16"), local(names::GATEWAY_BRIDGE, "172.18.0.0/16")];
@@ -140,14 +140,14 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
         let mut sandbox = SandboxIntent::new(SandboxId::new(format!("{number:012}")).unwrap(), format!("c{number}"));
         for (third, name) in (0..).zip(OVERLAYS) {
             if choices.mostly(2) && state.overlay_network(&network_id(name)).is_ok() {
-                let mut leg = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
+                let mut endpoint = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
                 let has_more =
                     state.overlay_network(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
-                leg.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 4 + number));
+                endpoint.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 4 + number));
                 let (target, protocol) = (80, PortProtocol::Tcp);
                 let port = |published| PublishedPort { host_ip: None, published, target, protocol, masquerade: false };
-                leg.published = (8080..8083).map(port).collect();
-                sandbox.endpoints.push(leg);
+                endpoint.published = (8080..8083).map(port).collect();
+                sandbox.endpoints.push(endpoint);
             }
         }
         if choices.mostly(2) {
@@ -183,8 +183,8 @@ fn plan_of(state: &State) -> Plan {
     add_host_firewall_to_scope(&mut scope);
     plan.namespace_mut(&NetnsId::Host).firewall = host_firewall(state);
     plan.namespace_mut(&NetnsId::Host).firewall_ipv6 = host_firewall_ipv6(state);
-    for place in plan.places.keys() {
-        assert!(scope.contains_key(place), "{place} is planned and not looked at");
+    for netns in plan.namespaces.keys() {
+        assert!(scope.contains_key(netns), "{netns} is planned and not looked at");
     }
     plan
 }
@@ -193,20 +193,20 @@ fn plan_of(state: &State) -> Plan {
 fn contradictions(plan: &Plan) -> Vec<String> {
     let mut found = Vec::new();
     let mut identifiers = BTreeMap::new();
-    for (place, space) in &plan.places {
-        let mut check = |holds: bool, what: String| {
+    for (netns, space) in &plan.namespaces {
+        let mut check = |holds: bool, message: String| {
             if !holds {
-                found.push(format!("{place}: {what}"));
+                found.push(format!("{netns}: {message}"));
             }
         };
-        let is_there = |link: &String| space.links.contains_key(link);
+        let exists = |link: &String| space.links.contains_key(link);
         for (name, link) in &space.links {
-            check(link.master.as_ref().is_none_or(is_there), format!("{name} is a port of nothing"));
+            check(link.master.as_ref().is_none_or(exists), format!("{name} is a port of nothing"));
             match &link.kind {
                 LinkKind::Veth { peer: Some((other, peer)), outer } => {
-                    let end = plan.places.get(other).and_then(|space| space.links.get(peer));
-                    let back = Some((place.clone(), name.clone()));
-                    let fits = end.is_some_and(|end| end.kind == LinkKind::Veth { peer: back, outer: !outer });
+                    let end = plan.namespaces.get(other).and_then(|space| space.links.get(peer));
+                    let expected_peer = Some((netns.clone(), name.clone()));
+                    let fits = end.is_some_and(|end| end.kind == LinkKind::Veth { peer: expected_peer, outer: !outer });
                     check(fits, format!("{name} has no other end"));
                     check(end.is_none_or(|end| end.mtu == link.mtu), format!("{name} has two MTUs"));
                 }
@@ -216,36 +216,37 @@ fn contradictions(plan: &Plan) -> Vec<String> {
                 _ => {}
             }
         }
-        let on = space.addresses.iter().map(|(link, _)| link).chain(space.routes.iter().map(|route| &route.link));
-        let on = on.chain(space.neighbours.keys().map(|(link, _)| link));
-        for link in on.chain(space.forwarding.keys().map(|(link, _)| link)) {
-            check(is_there(link), format!("something is on {link}"));
+        let used_links =
+            space.addresses.iter().map(|(link, _)| link).chain(space.routes.iter().map(|route| &route.link));
+        let used_links = used_links.chain(space.neighbours.keys().map(|(link, _)| link));
+        for link in used_links.chain(space.forwarding.keys().map(|(link, _)| link)) {
+            check(exists(link), format!("something is on {link}"));
         }
-        let mut held: Vec<IpAddr> = space.addresses.iter().map(|(_, address)| address.addr()).collect();
-        held.sort();
-        held.dedup();
-        check(held.len() == space.addresses.len(), "an address is there twice".to_owned());
+        let mut assigned: Vec<IpAddr> = space.addresses.iter().map(|(_, address)| address.addr()).collect();
+        assigned.sort();
+        assigned.dedup();
+        check(assigned.len() == space.addresses.len(), "an address is there twice".to_owned());
         for map in space.firewall_ipv6.iter().flat_map(|table| &table.ruleset).flat_map(|ruleset| &ruleset.maps) {
             check(map.data != Data::Ipv6AddressAndPort, format!("the values of {} are too long for RHEL 8", map.name));
         }
         for family in Family::ALL {
-            let is_way_out = |route: &&Route| {
+            let is_default_route = |route: &&Route| {
                 route.destination.prefix_len() == 0 && Family::from_address(route.destination.addr()) == family
             };
-            check(space.routes.iter().filter(is_way_out).count() <= 1, "there are two ways out".to_owned());
+            check(space.routes.iter().filter(is_default_route).count() <= 1, "there are two ways out".to_owned());
         }
     }
     found
 }
 
 /// Two states of one node that differ in some endpoints, services and containers, which are taken from `other`.
-fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
-    let (whole, mut kept) = (state_of(octets, None), Choices(kept.iter()));
-    let (record, other) = (whole.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
+fn neighbouring(octets: &[u8], other: &[u8], retention: &[u8]) -> (State, State) {
+    let (full, mut retention) = (state_of(octets, None), Choices(retention.iter()));
+    let (record, other) = (full.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
     let mut intent = NodeIntent::clone(&record.intent);
-    intent.endpoints.retain(|_| kept.mostly(6));
-    intent.endpoints.extend(other.endpoints.iter().filter(|_| !kept.mostly(6)).cloned());
-    intent.services.retain(|_| kept.mostly(6));
+    intent.endpoints.retain(|_| retention.mostly(6));
+    intent.endpoints.extend(other.endpoints.iter().filter(|_| !retention.mostly(6)).cloned());
+    intent.services.retain(|_| retention.mostly(6));
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
     let new: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new);
@@ -254,11 +255,12 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     assert_eq!(intent.validate_changes_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
     let marks = state::assign_service_marks(Some(&record), &intent.services);
     let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
-    let mut states = (whole.clone(), State { node, ..whole });
-    // Networks that come with their first container are no matter of backends.
-    let is_kept = |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|leg| leg.network == network_id("one"));
+    let mut states = (full.clone(), State { node, ..full });
+    // Keep these containers: a network that appears with its first container is not a backend change.
+    let must_keep =
+        |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"));
     for state in [&mut states.0, &mut states.1] {
-        state.sandboxes.retain(|_, record| is_kept(record) || kept.mostly(4));
+        state.sandboxes.retain(|_, record| must_keep(record) || retention.mostly(4));
     }
     states
 }
@@ -269,21 +271,22 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
     let excerpt = PartialPlan::from_state_change(before, after).unwrap();
     for network in &after.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
-            let residents = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
-            dns_records::overlay_records(&residents, network, state.usable_ipv6_subnet(network))
+            let endpoint_index = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
+            dns_records::overlay_records(&endpoint_index, network, state.usable_ipv6_subnet(network))
         };
         let services = &after.node.as_ref().unwrap().intent.services;
-        let stays = |name: &str| dns_records::is_service_name(services, &network.id, name);
+        let should_keep = |name: &str| dns_records::is_service_name(services, &network.id, name);
         let mut file = names(before);
-        file.replace_records(&names(&excerpt.before), &names(&excerpt.after), stays);
+        file.replace_records(&names(&excerpt.before), &names(&excerpt.after), should_keep);
         assert_eq!(file, names(after));
     }
     let Some(ops) = excerpt.operations() else { return false };
-    // The containers have come and gone by themselves.
+    // The containers were connected and disconnected separately.
     let mut model = Model(plan_of(&State { node: before.node.clone(), ..after.clone() }));
     let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
-    if let Some((now, then)) = model.0.places.get_mut(&mesh).zip(plan_of(before).places.remove(&mesh)) {
-        (now.firewall, now.firewall_ipv6, now.services) = (then.firewall, then.firewall_ipv6, then.services);
+    if let Some((now, previous)) = model.0.namespaces.get_mut(&mesh).zip(plan_of(before).namespaces.remove(&mesh)) {
+        (now.firewall, now.firewall_ipv6, now.services) =
+            (previous.firewall, previous.firewall_ipv6, previous.services);
     }
     apply::execute_until_error(&mut model, &ops).unwrap();
     assert_eq!(diff(&model.0, &plan_of(after)), vec![]);
@@ -291,7 +294,7 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
 }
 
 #[test]
-fn an_excerpt_reaches_the_whole_plan() {
+fn incremental_node_update_matches_full_network_plan() {
     let followed = std::cell::Cell::new(0);
     let many = || proptest::collection::vec(any::<u8>(), 320);
     proptest!(ProptestConfig::with_cases(512), |(octets in many(), other in many(), kept in many())| {
@@ -302,7 +305,7 @@ fn an_excerpt_reaches_the_whole_plan() {
 }
 
 /// Asserts that adding and removing a container's own rules matches the full plan. Returns whether it has such rules.
-fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> bool {
+fn comes_and_goes_by_its_share(connected: &State, record: &Arc<SandboxRecord>) -> bool {
     let shared = |state: &State| {
         let mut plan = Plan::default();
         for network in &state.node.as_ref().unwrap().intent.networks {
@@ -313,13 +316,14 @@ fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> boo
         add_antispoof_rules(state, &mut plan);
         plan
     };
-    let Some(share) = ContainerRules::for_container(with, record, with.sandboxes.values().cloned()) else {
+    let Some(share) = ContainerRules::for_container(connected, record, connected.sandboxes.values().cloned()) else {
         return false;
     };
-    let mut without = with.clone();
-    without.sandboxes.remove(&record.intent.id);
-    let mut model = Model(shared(&without));
-    for (ops, reached) in [(share.ops_to_add_container(), with), (share.ops_to_remove_container(), &without)] {
+    let mut disconnected = connected.clone();
+    disconnected.sandboxes.remove(&record.intent.id);
+    let mut model = Model(shared(&disconnected));
+    for (ops, reached) in [(share.ops_to_add_container(), connected), (share.ops_to_remove_container(), &disconnected)]
+    {
         apply::execute_until_error(&mut model, &ops).unwrap();
         assert_eq!(diff(&model.0, &shared(reached)), vec![]);
     }
@@ -327,7 +331,7 @@ fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> boo
 }
 
 #[test]
-fn a_containers_share_reaches_the_whole_plan() {
+fn per_container_firewall_delta_matches_full_network_plan() {
     let followed = std::cell::Cell::new(0);
     proptest!(ProptestConfig::with_cases(256), |(octets in proptest::collection::vec(any::<u8>(), 320))| {
         let mut state = state_of(&octets, None);
@@ -346,7 +350,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn a_plan_is_stable_and_does_not_contradict_itself(octets in octets()) {
+    fn network_plan_is_deterministic_and_consistent(octets in octets()) {
         let state = state_of(&octets, None);
         let plan = plan_of(&state);
         prop_assert_eq!(contradictions(&plan), Vec::<String>::new());
@@ -355,7 +359,7 @@ proptest! {
     }
 
     #[test]
-    fn one_intent_after_another_is_reached(from in octets(), to in octets()) {
+    fn applying_diffs_converges_to_each_successive_network_plan(from in octets(), to in octets()) {
         let before = state_of(&from, None);
         let after = state_of(&to, Some(&before));
         let (from, to) = (plan_of(&before), plan_of(&after));
@@ -371,17 +375,17 @@ proptest! {
     }
 
     #[test]
-    fn who_is_on_no_network_is_nothing_to_others(octets in octets()) {
+    fn container_without_network_does_not_affect_other_namespaces(octets in octets()) {
         let state = state_of(&octets, None);
         let mut others = state.clone();
         others.sandboxes.retain(|_, record| !record.sandbox.endpoints.is_empty());
         let (mut plan, others) = (plan_of(&state), plan_of(&others));
-        plan.places.retain(|place, _| others.places.contains_key(place));
+        plan.namespaces.retain(|place, _| others.namespaces.contains_key(place));
         prop_assert_eq!(plan, others);
     }
 
     #[test]
-    fn doing_the_same_again_keeps_what_containers_have(octets in octets()) {
+    fn resolving_same_sandboxes_again_changes_nothing(octets in octets()) {
         let state = state_of(&octets, None);
         let again = state_of(&octets, Some(&state));
         prop_assert_eq!(&again.sandboxes, &state.sandboxes);

@@ -1,7 +1,6 @@
 //! Resolves a container's requested networking into concrete addresses, interface names, gateway and ports.
 //!
-//! Called by `connect` under the lock. Invariant: what the container had before, it keeps, so that
-//! doing it again changes nothing.
+//! Called by `connect` under the lock. Invariant: a container keeps its earlier allocations, so resolving it again changes nothing.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -47,42 +46,47 @@ pub(crate) fn resolve_sandbox(
     intent: &SandboxIntent,
     previous: Option<&SandboxRecord>,
 ) -> Result<Sandbox> {
-    let mut wanted = intent.endpoints.clone();
+    let mut desired = intent.endpoints.clone();
     if needs_gateway_bridge(state, intent)? {
         let gateway_bridge = state.gateway_bridge();
         let id = gateway_bridge.map(|network| network.id.clone());
-        wanted.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
+        desired.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
     }
-    wanted.retain(|endpoint| !uses_null_driver(state, endpoint));
-    // As docker's tasks have them: their own networks, then the mesh, then the way out.
-    wanted.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
+    desired.retain(|endpoint| !uses_null_driver(state, endpoint));
+    // Docker's interface order for tasks: their own networks, then ingress, then the gateway bridge.
+    desired.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
     let mut endpoints: Vec<Endpoint> = Vec::new();
-    for endpoint in &wanted {
-        let before = previous
-            .and_then(|record| record.sandbox.endpoints.iter().find(|leg| leg.network == *endpoint.network.id()));
+    for endpoint in &desired {
+        let before = previous.and_then(|record| {
+            record.sandbox.endpoints.iter().find(|attached| attached.network == *endpoint.network.id())
+        });
         endpoints.push(resolve_endpoint(state, endpoint, before)?);
     }
     reject_overlapping_subnets(state, &endpoints)?;
     reject_duplicate_interfaces(intent, &endpoints)?;
-    choose_ipv6_gateway(state, &wanted, &mut endpoints);
+    choose_ipv6_gateway(state, &desired, &mut endpoints);
     assign_interface_names(state, &mut endpoints, previous);
-    choose_ipv4_gateway(state, &wanted, &mut endpoints);
-    let way_out =
-        endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.has_default_route()));
-    let way_out = way_out.and_then(|leg| state.networks.get(&leg.network));
+    choose_ipv4_gateway(state, &desired, &mut endpoints);
+    let egress = endpoints
+        .iter()
+        .find(|attached| attached.default_route)
+        .or_else(|| endpoints.iter().find(|attached| attached.has_default_route()));
+    let egress = egress.and_then(|attached| state.networks.get(&attached.network));
     let binding =
-        way_out.and_then(NetworkDefinition::default_host_binding).or_else(|| host_binding_if_ipv4_only(&endpoints));
-    // There, clients ask the container itself.
+        egress.and_then(NetworkDefinition::default_host_binding).or_else(|| host_binding_if_ipv4_only(&endpoints));
+    // In routed mode, clients connect to the container directly.
     let is_routed = |host: IpAddr| {
-        way_out.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
+        egress.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
     };
-    let held = previous.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
+    let previous_ports = previous.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     Ok(Sandbox {
         id: intent.id.clone(),
         name: intent.name.clone(),
         namespace: paths.namespace_file(&names::sandbox_netns_name(&intent.id)),
-        // On a link of the host, all of a container's ports are reached at its own address.
-        ports: match endpoints.iter().any(|leg| leg.parent.is_some()) && !endpoints.iter().any(Endpoint::is_bridged) {
+        // On a macvlan or ipvlan network, all of a container's ports are reachable at its own address.
+        ports: match endpoints.iter().any(|attached| attached.parent.is_some())
+            && !endpoints.iter().any(Endpoint::is_bridged)
+        {
             true => Vec::new(),
             false => {
                 let families = published_port_families(&endpoints);
@@ -92,7 +96,7 @@ pub(crate) fn resolve_sandbox(
                     &with_default_binding(&intent.ports, binding),
                     &families,
                     is_routed,
-                    held,
+                    previous_ports,
                 )?
             }
         },
@@ -101,18 +105,19 @@ pub(crate) fn resolve_sandbox(
     })
 }
 
-/// The families of the addresses at which published ports are reached; IPv4, where there are none yet.
+/// The address families on which published ports are reachable; IPv4 if there are no addresses yet.
 fn published_port_families(endpoints: &[Endpoint]) -> Vec<Family> {
     let has_ipv6 = ports::published_ipv6_address(endpoints).is_some();
-    let has_ipv4 = !has_ipv6 || endpoints.iter().any(|leg| leg.is_bridged() && leg.ipv4().is_some());
+    let has_ipv4 = !has_ipv6 || endpoints.iter().any(|endpoint| endpoint.is_bridged() && endpoint.ipv4().is_some());
     Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
 }
 
 /// Returns 0.0.0.0 if only IPv4 has a default route. An internal network admits no clients that are DNATed to it over
 /// IPv6; without such rules they are proxied instead ([`crate::Doors`]).
 fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
-    let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
-    let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
+    let over_ipv4 = endpoints.iter().any(|endpoint| endpoint.is_bridged() && endpoint.default_route);
+    let over_ipv6 =
+        endpoints.iter().filter_map(|endpoint| endpoint.ipv6.as_ref()).any(|endpoint| endpoint.default_route);
     (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
@@ -124,21 +129,22 @@ fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<P
 /// Rejects endpoints with overlapping subnets: the kernel would route the traffic of one through the other.
 fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<()> {
     let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
-    for leg in endpoints {
-        let subnets: Vec<Ipv4Net> = match state.overlay_network(&leg.network) {
-            Ok(network) if leg.overlay => network.subnets().map(|(subnet, _)| subnet).collect(),
-            _ => leg.ipv4().map(|address| address.trunc()).into_iter().collect(),
+    for endpoint in endpoints {
+        let subnets: Vec<Ipv4Net> = match state.overlay_network(&endpoint.network) {
+            Ok(network) if endpoint.overlay => network.subnets().map(|(subnet, _)| subnet).collect(),
+            _ => endpoint.ipv4().map(|address| address.trunc()).into_iter().collect(),
         };
         for subnet in subnets {
-            let own = (leg, subnet);
+            let current = (endpoint, subnet);
             if let Some(other) = reached.iter().find(|(_, other)| ipam::subnets_overlap(&subnet, other)).copied() {
-                // The swarm's are named as what to change: they are one command, this machine's may be in use.
-                let swarms_first = other.0.overlay && !leg.overlay;
-                let ((_, subnet), (other, taken)) = if swarms_first { (other, own) } else { (own, other) };
-                let said = format!("network {} ({taken})", other.network_name);
-                return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: said });
+                // Name the swarm network's subnet as the one to change: that takes one command, while the local network may be in use.
+                let swarms_first = other.0.overlay && !endpoint.overlay;
+                let ((_, subnet), (other, other_subnet)) =
+                    if swarms_first { (other, current) } else { (current, other) };
+                let description = format!("network {} ({other_subnet})", other.network_name);
+                return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: description });
             }
-            reached.push(own);
+            reached.push(current);
         }
     }
     Ok(())
@@ -146,9 +152,9 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
 
 /// Rejects a requested interface name that another endpoint already has.
 fn reject_duplicate_interfaces(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
-    let mut taken = BTreeSet::new();
-    let mut names = endpoints.iter().map(|leg| leg.interface.as_str()).filter(|name| !name.is_empty());
-    match names.find(|name| !taken.insert(*name)) {
+    let mut seen = BTreeSet::new();
+    let mut names = endpoints.iter().map(|endpoint| endpoint.interface.as_str()).filter(|name| !name.is_empty());
+    match names.find(|name| !seen.insert(*name)) {
         Some(name) => Err(Error::InvalidIntent {
             subject: format!("container {}", intent.name),
             reason: format!("two of its interfaces cannot be called {name}"),
@@ -210,8 +216,9 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
             let (subnet, address) = allocate_local_address(state, network, intent, before)?;
             parent.clone_from(&network.parent);
             ipv6 = resolve_endpoint_ipv6(state, network, intent, before)?;
-            let mtu =
-                before.filter(|_| network.mtu.is_none()).map_or_else(|| endpoint_mtu(state, network), |leg| leg.mtu);
+            let mtu = before
+                .filter(|_| network.mtu.is_none())
+                .map_or_else(|| endpoint_mtu(state, network), |endpoint| endpoint.mtu);
             (network.name.clone(), false, subnet, address, network.gateway, mtu)
         }
     };
@@ -246,10 +253,14 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
 
 /// Rejects a MAC address that is in use: a bridge would forward to whichever container sent a frame last.
 fn reject_duplicate_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
-    let mut legs =
-        state.sandbox_records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
-    let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
-    Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
+    let mut endpoints = state
+        .sandbox_records()
+        .flat_map(|record| record.sandbox.endpoints.iter().map(move |endpoint| (record, endpoint)));
+    let Some((other, endpoint)) = endpoints.find(|(_, endpoint)| endpoint.network == *network && endpoint.mac == mac)
+    else {
+        return Ok(());
+    };
+    Err(Error::MacTaken { mac, network: endpoint.network_name.clone(), container: other.intent.name.clone() })
 }
 
 /// Returns the allocated address's subnet, its gateway, and the address.
@@ -285,8 +296,8 @@ fn allocate_local_address(
     };
     let mut used = state.used_addresses(network);
     used.extend(network.reserved.values());
-    let had = before.map(|leg| leg.address.addr()).filter(|address| !used.contains(address));
-    match intent.address.or(had) {
+    let previous = before.map(|endpoint| endpoint.address.addr()).filter(|address| !used.contains(address));
+    match intent.address.or(previous) {
         Some(address) if !ipam::is_host_address(&subnet, address) => {
             unavailable(address, &format!("it is not a host address in {subnet}"))
         }
@@ -316,8 +327,8 @@ fn resolve_endpoint_ipv6(
     };
     let mut used = state.used_ipv6_addresses(network);
     used.extend(pool.reserved.values());
-    let had = before.and_then(|leg| leg.ipv6.as_ref()).map(|leg| leg.address.addr());
-    let address = match intent.ipv6_address.or(had.filter(|address| !used.contains(address))) {
+    let previous = before.and_then(|endpoint| endpoint.ipv6.as_ref()).map(|endpoint| endpoint.address.addr());
+    let address = match intent.ipv6_address.or(previous.filter(|address| !used.contains(address))) {
         Some(address) if !ipv6::is_host_address(&subnet, address) => {
             return unavailable(address, format!("it is not a host address in {subnet}"));
         }
@@ -334,46 +345,49 @@ fn resolve_endpoint_ipv6(
 
 /// Assigns eth0, eth1, … in order, or the network's own prefix; an existing endpoint keeps its name.
 fn assign_interface_names(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
-    let mut taken: BTreeSet<String> = endpoints.iter().map(|leg| leg.interface.clone()).collect();
-    // A name that went with its leg in this very change is not given away: the old link goes first,
-    // but a program in the container may still hold on to the name.
-    taken.extend(previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|leg| leg.interface.clone()));
-    for leg in endpoints.iter_mut().filter(|leg| leg.interface.is_empty()) {
-        let prefix = interface_prefix(state.networks.get(&leg.network));
+    let mut used: BTreeSet<String> = endpoints.iter().map(|endpoint| endpoint.interface.clone()).collect();
+    // Do not reuse the name of an endpoint removed in this same change: its link is deleted first, but a process in the container may still
+    // refer to the name.
+    used.extend(
+        previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|endpoint| endpoint.interface.clone()),
+    );
+    for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.interface.is_empty()) {
+        let prefix = interface_prefix(state.networks.get(&endpoint.network));
         let mut names = (0..).map(|number| format!("{prefix}{number}"));
-        leg.interface = names.find(|name| !taken.contains(name)).unwrap_or_default();
-        taken.insert(leg.interface.clone());
+        endpoint.interface = names.find(|name| !used.contains(name)).unwrap_or_default();
+        used.insert(endpoint.interface.clone());
     }
 }
 
-fn choose_ipv4_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
-    if let Some(leg) = default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv4().is_some()) {
-        leg.default_route = true;
+fn choose_ipv4_gateway(state: &State, intents: &[EndpointIntent], endpoints: &mut [Endpoint]) {
+    if let Some(endpoint) = default_route_endpoint(state, intents, endpoints, |endpoint| endpoint.ipv4().is_some()) {
+        endpoint.default_route = true;
     }
 }
 
 /// Chooses the default route among the endpoints that have IPv6.
-fn choose_ipv6_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
-    if let Some(leg) =
-        default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv6.is_some()).and_then(|leg| leg.ipv6.as_mut())
+fn choose_ipv6_gateway(state: &State, intents: &[EndpointIntent], endpoints: &mut [Endpoint]) {
+    if let Some(endpoint) = default_route_endpoint(state, intents, endpoints, |endpoint| endpoint.ipv6.is_some())
+        .and_then(|endpoint| endpoint.ipv6.as_mut())
     {
-        leg.default_route = true;
+        endpoint.default_route = true;
     }
 }
 
 /// The highest-priority endpoint with external access.
 fn default_route_endpoint<'a>(
     state: &State,
-    wanted: &[EndpointIntent],
+    intents: &[EndpointIntent],
     endpoints: &'a mut [Endpoint],
     is_fit: impl Fn(&Endpoint) -> bool,
 ) -> Option<&'a mut Endpoint> {
-    let leads_out =
-        |leg: &Endpoint| !leg.overlay && state.networks.get(&leg.network).is_some_and(|network| !network.internal);
+    let has_egress = |endpoint: &Endpoint| {
+        !endpoint.overlay && state.networks.get(&endpoint.network).is_some_and(|network| !network.internal)
+    };
     let mut best: Option<(i32, usize)> = None;
-    for (index, (intent, leg)) in wanted.iter().zip(endpoints.iter()).enumerate() {
+    for (index, (intent, endpoint)) in intents.iter().zip(endpoints.iter()).enumerate() {
         let is_better = best.is_none_or(|(priority, _)| intent.gateway_priority > priority);
-        if leads_out(leg) && is_fit(leg) && is_better {
+        if has_egress(endpoint) && is_fit(endpoint) && is_better {
             best = Some((intent.gateway_priority, index));
         }
     }

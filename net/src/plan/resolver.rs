@@ -17,21 +17,22 @@ const AFTER_NAT: i32 = -99;
 const BEFORE_TRACKING: i32 = -300;
 
 /// The chains that redirect DNS queries to the resolver's ports.
-pub(super) fn dns_redirect_chains(ports: DnsPorts, way: DnsRedirect) -> Vec<Chain> {
+pub(super) fn dns_redirect_chains(ports: DnsPorts, mode: DnsRedirect) -> Vec<Chain> {
     let resolver = RESOLVER.into();
-    let each = |is_resolver: Rule, lead: &dyn Fn(u16) -> Rule| {
-        let of = |(protocol, port)| concat_rule([is_resolver.clone(), ruleset::match_protocol(protocol), lead(port)]);
+    let each = |is_resolver: Rule, redirect: &dyn Fn(u16) -> Rule| {
+        let of =
+            |(protocol, port)| concat_rule([is_resolver.clone(), ruleset::match_protocol(protocol), redirect(port)]);
         [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(of).to_vec()
     };
-    match way {
+    match mode {
         DnsRedirect::Translated => {
-            let lead = |port| concat_rule([ruleset::match_destination_port(PORT), ruleset::dnat(resolver, port)]);
+            let redirect = |port| concat_rule([ruleset::match_destination_port(PORT), ruleset::dnat(resolver, port)]);
             vec![Chain::base_chain(
                 "dns",
                 "nat",
                 Hook::Output,
                 -100,
-                each(ruleset::match_destination_subnet(resolver), &lead),
+                each(ruleset::match_destination_subnet(resolver), &redirect),
             )]
         }
         DnsRedirect::Stateless => {

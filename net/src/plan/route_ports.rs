@@ -32,7 +32,7 @@ pub(super) struct RoutePortRules {
 pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
     let target = record.sandbox.route_target(ingress);
     let not_routed = || {
-        let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, word: 0 };
+        let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, register: 0 };
         let is_highest = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
         concat_rule([is_highest, ruleset::match_incoming_link(&ingress.interface, true)])
     };
@@ -60,7 +60,7 @@ impl Sandbox {
     /// /etc/hosts: some servers listen only there.
     pub fn route_target(&self, ingress: &Endpoint) -> Ipv4Addr {
         let others = || self.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
-        let own_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
-        own_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+        let user_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
+        user_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
     }
 }

@@ -30,23 +30,23 @@ const DEFAULT_MTU: u32 = 1500;
 
 /// Adds a sandbox: namespace, endpoints, bridges, rules.
 pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
-    let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
+    let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     add_sandbox_to_scope(state, record, scope);
-    plan_namespace_defaults(plan, &place);
-    let space = plan.namespace_mut(&place);
-    // As docker: an unprivileged server may listen on port 80, and ping works without privilege.
+    plan_namespace_defaults(plan, &netns);
+    let space = plan.namespace_mut(&netns);
+    // As in Docker: an unprivileged server may listen on port 80, and ping works without privileges.
     space.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
     space.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
-    let given = record
+    let requested = record
         .intent
         .sysctls
         .iter()
         .filter_map(|(name, value)| Some((crate::model::sysctl_name::sysctl_name_to_path(name)?, value.clone())));
-    space.sysctls.extend(given);
+    space.sysctls.extend(requested);
     for endpoint in &record.sandbox.endpoints {
-        plan_endpoint(state, &record.intent.id, endpoint, &place, plan, scope)?;
+        plan_endpoint(state, &record.intent.id, endpoint, &netns, plan, scope)?;
     }
-    let space = plan.namespace_mut(&place);
+    let space = plan.namespace_mut(&netns);
     plan_endpoint_options(record, space);
     space.firewall = sandbox_firewall(state, record);
     space.firewall_ipv6 = sandbox_firewall_ipv6(state, record);
@@ -57,63 +57,67 @@ pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Pla
 /// Enables forwarding in a new sandbox if the host is to forward, unless its sysctls say otherwise. Under Docker it
 /// inherits that; here the first sandboxes are created before the host forwards.
 pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan) {
-    let host_forwards = plan.places.get(&NetnsId::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
-    let own = &mut plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id))).sysctls;
+    let host_forwards = plan.namespaces.get(&NetnsId::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
+    let sandbox_sysctls =
+        &mut plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id))).sysctls;
     let settings = [FORWARDING, "net/ipv4/conf/all/forwarding", "net/ipv4/conf/default/forwarding"];
-    if host_forwards && !settings.into_iter().any(|name| own.contains_key(name)) {
-        own.insert(FORWARDING.to_owned(), "1".to_owned());
+    if host_forwards && !settings.into_iter().any(|name| sandbox_sysctls.contains_key(name)) {
+        sandbox_sysctls.insert(FORWARDING.to_owned(), "1".to_owned());
     }
 }
 
 /// Its endpoints, each as requested and as resolved.
 fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
-    let legs = &record.sandbox.endpoints;
-    let found = move |asked: &EndpointIntent| legs.iter().find(|leg| leg.network == *asked.network.id());
-    record.intent.endpoints.iter().filter_map(move |asked| Some((asked, found(asked)?)))
+    let endpoints = &record.sandbox.endpoints;
+    let found =
+        move |requested: &EndpointIntent| endpoints.iter().find(|endpoint| endpoint.network == *requested.network.id());
+    record.intent.endpoints.iter().filter_map(move |requested| Some((requested, found(requested)?)))
 }
 
 /// An endpoint's link-local addresses, with each family's prefix length (RFC 3927, RFC 4291).
-fn link_local_addresses(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
+fn link_local_addresses(requested: &EndpointIntent, endpoint: &Endpoint) -> Vec<(String, IpNet)> {
     let with_length = |address: &IpAddr| IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).ok();
-    asked.link_local.iter().filter_map(with_length).map(|address| (leg.interface.clone(), address)).collect()
+    requested.link_local.iter().filter_map(with_length).map(|address| (endpoint.interface.clone(), address)).collect()
 }
 
 /// Adds the per-endpoint link-local addresses and sysctls.
 fn plan_endpoint_options(record: &SandboxRecord, space: &mut NetnsState) {
-    for (asked, leg) in endpoints_with_intents(record) {
-        if asked.link_local.iter().any(IpAddr::is_ipv6) {
-            enable_ipv6(&leg.interface, space);
+    for (requested, endpoint) in endpoints_with_intents(record) {
+        if requested.link_local.iter().any(IpAddr::is_ipv6) {
+            enable_ipv6(&endpoint.interface, space);
         }
-        space.addresses.extend(link_local_addresses(asked, leg));
-        let path = |name: &String| sysctl::link_sysctl_path(name, &leg.interface);
-        space.sysctls.extend(asked.sysctls.iter().filter_map(|(name, value)| Some((path(name)?, value.clone()))));
+        space.addresses.extend(link_local_addresses(requested, endpoint));
+        let path = |name: &String| sysctl::link_sysctl_path(name, &endpoint.interface);
+        space.sysctls.extend(requested.sysctls.iter().filter_map(|(name, value)| Some((path(name)?, value.clone()))));
     }
 }
 
 /// Adds a record's namespace and the outer ends of its veths to the scope.
 pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope: &mut Scope) {
-    let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
+    let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     let fresh = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
-    if let NetnsScope::Sandbox { names, addresses } = scope.entry(place).or_insert_with(fresh) {
-        for leg in &record.sandbox.endpoints {
-            names.insert(leg.interface.clone());
-            addresses.extend(leg.ipv4().map(|address| (leg.interface.clone(), address.into())));
-            addresses.extend(leg.ipv6.iter().map(|ipv6| (leg.interface.clone(), ipv6.address.into())));
+    if let NetnsScope::Sandbox { names, addresses } = scope.entry(netns).or_insert_with(fresh) {
+        for endpoint in &record.sandbox.endpoints {
+            names.insert(endpoint.interface.clone());
+            addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
+            addresses.extend(endpoint.ipv6.iter().map(|ipv6| (endpoint.interface.clone(), ipv6.address.into())));
         }
-        addresses.extend(endpoints_with_intents(record).flat_map(|(asked, leg)| link_local_addresses(asked, leg)));
+        addresses.extend(
+            endpoints_with_intents(record).flat_map(|(requested, endpoint)| link_local_addresses(requested, endpoint)),
+        );
     }
-    for leg in record.sandbox.endpoints.iter().filter(|leg| leg.parent.is_none()) {
+    for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none()) {
         add_link_to_scope(
             scope,
-            &outer_veth_namespace(state, leg),
-            &names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str()),
+            &outer_veth_namespace(state, endpoint),
+            &names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str()),
         );
     }
 }
 
 /// The namespace that holds the outer end of an endpoint's veth pair.
-pub(super) fn outer_veth_namespace(state: &State, leg: &Endpoint) -> NetnsId {
-    if leg.overlay { state.overlay_namespace(&leg.network) } else { NetnsId::Host }
+pub(super) fn outer_veth_namespace(state: &State, endpoint: &Endpoint) -> NetnsId {
+    if endpoint.overlay { state.overlay_namespace(&endpoint.network) } else { NetnsId::Host }
 }
 
 fn plan_endpoint(
@@ -148,7 +152,7 @@ fn plan_endpoint(
             plan.namespace_mut(&NetnsId::Host).links.insert(parent.link.clone(), Link::new(LinkKind::Vlan(vlan)));
         }
         let space = plan.namespace_mut(inside);
-        // On an ipvlan, it is the parent's.
+        // An ipvlan link uses its parent's MAC address.
         let mac = Some(endpoint.mac).filter(|_| parent.sharing.driver() == NetworkDriver::Macvlan);
         let link = Link { mac, mtu: Some(endpoint.mtu), ..Link::new(LinkKind::Shared(parent.clone())) };
         space.links.insert(endpoint.interface.clone(), link);
@@ -156,7 +160,7 @@ fn plan_endpoint(
     }
     let (bridge_name, mode, mtu) = if endpoint.overlay {
         let network = state.overlay_network(&endpoint.network)?;
-        // The underlay's may have changed since the container joined.
+        // The underlay's MTU may have changed since the container joined.
         let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.overlay_mtu(network));
         plan.namespace_mut(inside).routes.extend(routes_to_other_subnets(
             network,
@@ -170,11 +174,11 @@ fn plan_endpoint(
         (bridge_name(network), bridge_port_mode(state, network), endpoint.mtu)
     };
     let port = names::outer_veth_name(id.as_str(), endpoint.network.as_str());
-    let outer = VethEnd { place: outer_veth_namespace(state, endpoint), name: &port };
-    let inner = VethEnd { place: inside.clone(), name: &endpoint.interface };
+    let outer = VethEnd { netns: outer_veth_namespace(state, endpoint), name: &port };
+    let inner = VethEnd { netns: inside.clone(), name: &endpoint.interface };
     plan_veth_pair(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
     if !endpoint.overlay {
-        // Some frames end at the port itself, and the host would take their sender for its router.
+        // Some frames are delivered at the bridge port itself, and the host would accept their sender as an IPv6 router.
         plan.namespace_mut(&NetnsId::Host).sysctls.insert(disable_ipv6_sysctl(&port), "1".to_owned());
     }
     Ok(())
@@ -183,12 +187,12 @@ fn plan_endpoint(
 /// Whether an endpoint announces its addresses (gratuitous ARP, unsolicited NA). A previous holder may have had another
 /// MAC address, which neighbours would keep using for half a minute. On overlays the managers distribute the mapping,
 /// and on the gateway bridge the MAC address follows from the IPv4 address.
-pub(crate) fn should_announce_addresses(state: &State, leg: &Endpoint) -> bool {
-    let is_on_gateway_bridge = || state.gateway_bridge().is_some_and(|bridge| bridge.id == leg.network);
-    !leg.overlay && (leg.ipv6.is_some() || !is_on_gateway_bridge())
+pub(crate) fn should_announce_addresses(state: &State, endpoint: &Endpoint) -> bool {
+    let is_on_gateway_bridge = || state.gateway_bridge().is_some_and(|bridge| bridge.id == endpoint.network);
+    !endpoint.overlay && (endpoint.ipv6.is_some() || !is_on_gateway_bridge())
 }
 
-/// The setting that is 1 for a link without IPv6.
+/// The sysctl that disables IPv6 on a link when set to 1.
 pub(crate) fn disable_ipv6_sysctl(link: &str) -> String {
     format!("net/ipv6/conf/{link}/disable_ipv6")
 }
@@ -228,14 +232,14 @@ pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
 pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     // Packets that are still too large are fragmented on the way out, or their sender is notified.
     let fit = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
-    network.mtu.unwrap_or_else(|| state.way_out_mtu.map_or(DEFAULT_MTU, fit))
+    network.mtu.unwrap_or_else(|| state.egress_mtu.map_or(DEFAULT_MTU, fit))
 }
 
 /// MTU of a local network's bridge: every container on it must accept host packets of that size.
 pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
-    let legs = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-    let least = || legs.filter(|leg| leg.network == network.id).map(|leg| leg.mtu).min();
-    network.mtu.or_else(least).unwrap_or(DEFAULT_MTU)
+    let endpoints = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+    let smallest = || endpoints.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.mtu).min();
+    network.mtu.or_else(smallest).unwrap_or(DEFAULT_MTU)
 }
 
 /// How a local network's bridge treats its ports.
@@ -257,7 +261,7 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
         return;
     }
     let Some(mac) = network.bridge_mac() else { return };
-    // A fixed MAC address: a bridge's own changes with its ports, and neighbours would lose it.
+    // Use a fixed MAC address: a bridge's default address changes with its ports, which would invalidate neighbour caches.
     let link = Link { mac: Some(mac), mtu: Some(bridge_mtu(state, network)), ..Link::new(LinkKind::Bridge) };
     host.links.insert(name.clone(), link);
     if let (Some(subnet), Some(gateway)) = (network.subnet, network.gateway) {
@@ -266,19 +270,19 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
         host.addresses.extend(address.map(|address| (name.clone(), address.into())));
         host.sysctls.insert(FORWARDING.to_owned(), "1".to_owned());
         host.sysctls.insert(format!("net/ipv4/conf/{name}/forwarding"), "1".to_owned());
-        // Replies to connections that this machine made to 127.0.0.1 come in over the bridge.
+        // Replies to this host's connections to 127.0.0.1 arrive over the bridge.
         host.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), "1".to_owned());
     }
     let is_without_ipv6 = match network.ipv6 {
         Some(_) => !network.host_has_gateway_address(Family::Ipv6),
-        // One on which the host has no address may be a bridge of its owner's.
+        // A bridge on which the host has no address may be managed by the host's owner.
         None => {
             network.host_has_gateway_address(Family::Ipv4)
                 || network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated
         }
     };
     if is_without_ipv6 {
-        // It would give itself an address, at which containers reach this machine, and take one of them for its router.
+        // Otherwise the bridge would get a link-local address at which containers reach the host, and accept a container as its router.
         host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "1".to_owned());
     }
     let ipv6 = network.ipv6.as_ref().filter(|_| network.host_has_gateway_address(Family::Ipv6));
@@ -288,7 +292,7 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
     host.sysctls.insert(FORWARDING_IPV6.to_owned(), "1".to_owned());
     host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "0".to_owned());
     host.sysctls.insert(format!("net/ipv6/conf/{name}/accept_ra"), "0".to_owned());
-    // The same for ::1. Where bridged frames are translated, the kernel refuses them as if they had come from outside.
+    // The equivalent of `route_localnet` for ::1. If bridged frames are NATed, the kernel rejects them as if they came from outside.
     if !state.kernel.ipv6.filters_bridged {
         let destination = Ipv6Net::from(Ipv6Addr::LOCALHOST).into();
         host.routes.insert(Route { destination, gateway: None, link: name });
@@ -299,11 +303,13 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
 pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset::default();
     let on_mesh = mesh::ingress_endpoint(state, record);
-    // The mesh has all connections tracked anyway, and then NAT is the cheaper: it sees only their first packets.
-    let way = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
-    ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::dns_redirect_chains(ports, way)));
-    if let Some(leg) = on_mesh {
-        mesh::add_task_ingress_rules(record, leg, plan_route_ports(state, record, leg), &mut ruleset);
+    // On the mesh all connections are tracked anyway, which makes NAT cheaper: it handles only their first packets.
+    let redirect_mode = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
+    ruleset
+        .chains
+        .extend(record.intent.dns.into_iter().flat_map(|ports| resolver::dns_redirect_chains(ports, redirect_mode)));
+    if let Some(endpoint) = on_mesh {
+        mesh::add_task_ingress_rules(record, endpoint, plan_route_ports(state, record, endpoint), &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }

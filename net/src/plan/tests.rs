@@ -27,7 +27,7 @@ use crate::plan::resolve;
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State};
 
 pub(super) const HERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-pub(super) const THERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
+pub(super) const REMOTE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 
 pub(super) fn network_id(name: &str) -> NetworkId {
     NetworkId::new(format!("{name}0000000000000000")).unwrap()
@@ -98,8 +98,8 @@ fn node_intent() -> NodeIntent {
     intent.networks = vec![overlay("ingress", 0, true), overlay("app", 1, false)];
     intent.endpoints.extend([
         task("app", [10, 0, 1, 4], HERE, true),
-        task("app", [10, 0, 1, 5], THERE, true),
-        task("app", [10, 0, 1, 6], THERE, false),
+        task("app", [10, 0, 1, 5], REMOTE_ADDRESS, true),
+        task("app", [10, 0, 1, 6], REMOTE_ADDRESS, false),
         task("ingress", [10, 0, 0, 4], HERE, true),
     ]);
     let service = |network: &str, vip, ports| ServiceIntent {
@@ -142,7 +142,7 @@ fn state_with(backend: Backend) -> State {
         sandboxes: BTreeMap::new(),
         node: Some(Arc::new(node)),
         kernel: Kernel::default(),
-        way_out_mtu: None,
+        egress_mtu: None,
         ports_elsewhere: false,
         alone: false,
     }
@@ -152,11 +152,11 @@ fn record_of(state: &mut State) -> &mut NodeRecord {
     Arc::make_mut(state.node.as_mut().unwrap())
 }
 
-fn sandbox_on(legs: &[NetworkRef]) -> SandboxIntent {
+fn sandbox_on(networks: &[NetworkRef]) -> SandboxIntent {
     let mut intent = SandboxIntent::new(SandboxId::new("c0ffee00c0ffee00").unwrap(), "c");
-    for leg in legs {
-        let mut endpoint = EndpointIntent::new(leg.clone());
-        if let NetworkRef::Overlay(id) = leg {
+    for network in networks {
+        let mut endpoint = EndpointIntent::new(network.clone());
+        if let NetworkRef::Overlay(id) = network {
             let third = u8::from(*id == network_id("app"));
             endpoint.address = Some(Ipv4Addr::new(10, 0, third, 4));
             if *id == network_id("ingress") {
@@ -197,20 +197,20 @@ fn planned(state: &State) -> Plan {
 }
 
 #[test]
-fn only_endpoints_elsewhere_have_forwarding_and_neighbours() {
+fn only_remote_overlay_endpoints_get_fdb_and_neighbour_entries() {
     let plan = planned(&state_with(Backend::Nftables));
-    let space = &plan.places[&NetnsId::Named("1-app0000000".to_owned())];
+    let space = &plan.namespaces[&NetnsId::Named("1-app0000000".to_owned())];
     let addresses: Vec<IpAddr> = space.neighbours.keys().map(|(_, address)| *address).collect();
     assert_eq!(addresses, [IpAddr::from([10, 0, 1, 5]), IpAddr::from([10, 0, 1, 6])]);
-    assert!(space.forwarding.values().all(|node| *node == THERE));
+    assert!(space.forwarding.values().all(|node| *node == REMOTE_ADDRESS));
     assert_eq!(space.links["vxlan0"].mtu, Some(1450));
-    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, sealed: false });
+    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, encrypted: false });
 }
 
 #[test]
-fn ipvs_gives_a_draining_backend_no_weight() {
+fn ipvs_gives_draining_backend_zero_weight() {
     let plan = planned(&state_with(Backend::Ipvs));
-    let space = &plan.places[&NetnsId::Named("lb_app000000".to_owned())];
+    let space = &plan.namespaces[&NetnsId::Named("lb_app000000".to_owned())];
     let weights: Vec<u32> = space.services[&0x100].values().copied().collect();
     assert_eq!(weights, [1, 1, 0]);
     assert_eq!(space.sysctls["net/ipv4/vs/conn_reuse_mode"], "1");
@@ -218,9 +218,9 @@ fn ipvs_gives_a_draining_backend_no_weight() {
 }
 
 #[test]
-fn nftables_counts_over_serving_backends_only() {
+fn nftables_balances_over_serving_backends_only() {
     let plan = planned(&state_with(Backend::Nftables));
-    let space = &plan.places[&NetnsId::Named("lb_app000000".to_owned())];
+    let space = &plan.namespaces[&NetnsId::Named("lb_app000000".to_owned())];
     let ruleset = space.firewall.clone().unwrap().ruleset.unwrap();
     let numbered = ruleset.maps.iter().find(|map| map.name == "backends").unwrap();
     assert_eq!(numbered.elements.len(), 2);
@@ -228,30 +228,30 @@ fn nftables_counts_over_serving_backends_only() {
 }
 
 #[test]
-fn the_mesh_stands_on_both_networks() {
+fn ingress_namespace_attaches_to_overlay_and_gateway_bridge() {
     let plan = planned(&state_with(Backend::Nftables));
-    let mesh = &plan.places[&NetnsId::Named("ingress_sbox".to_owned())];
+    let mesh = &plan.namespaces[&NetnsId::Named("ingress_sbox".to_owned())];
     assert!(mesh.routes.contains(&Route::default(Ipv4Addr::new(172, 18, 0, 1), "eth1")));
     let port = names::outer_veth_name("ingress", network_id(names::GATEWAY_BRIDGE).as_str());
-    assert!(plan.places[&NetnsId::Host].links[&port].port.isolated);
-    // Tasks know by its MAC address who it is.
+    assert!(plan.namespaces[&NetnsId::Host].links[&port].port.isolated);
+    // Tasks identify the balancer by its MAC address.
     assert_eq!(mesh.links["br0"].mac, Some(names::mac_of(Ipv4Addr::new(10, 0, 0, 2))));
     assert!(mesh.links.contains_key("vxlan0") && !mesh.links.contains_key("eth0"));
-    assert!(!plan.places.contains_key(&NetnsId::Named("1-ingress000".to_owned())));
+    assert!(!plan.namespaces.contains_key(&NetnsId::Named("1-ingress000".to_owned())));
 }
 
 #[test]
-fn a_task_has_its_networks_then_the_mesh_then_the_way_out() {
+fn task_interfaces_are_ordered_overlay_ingress_gateway_bridge() {
     let state = state_with(Backend::Nftables);
     let intent = sandbox_on(&[NetworkRef::Overlay(network_id("ingress")), NetworkRef::Overlay(network_id("app"))]);
     let record = resolved(&state, &intent);
-    let legs: Vec<(&str, &str, bool)> = record
+    let interfaces: Vec<(&str, &str, bool)> = record
         .sandbox
         .endpoints
         .iter()
-        .map(|leg| (leg.interface.as_str(), leg.network_name.as_str(), leg.default_route))
+        .map(|endpoint| (endpoint.interface.as_str(), endpoint.network_name.as_str(), endpoint.default_route))
         .collect();
-    assert_eq!(legs, [("eth0", "app", false), ("eth1", "ingress", false), ("eth2", "skep_gwbridge", true)]);
+    assert_eq!(interfaces, [("eth0", "app", false), ("eth1", "ingress", false), ("eth2", "skep_gwbridge", true)]);
     // The mesh has .2 already.
     assert_eq!(record.sandbox.endpoints[2].address.to_string(), "172.18.0.3/16");
     let rules = sandbox_firewall(&state, &record).unwrap().ruleset.unwrap();
@@ -259,7 +259,7 @@ fn a_task_has_its_networks_then_the_mesh_then_the_way_out() {
     assert_eq!((count("mesh"), count("mesh-in"), count("mesh-out")), (2, 3, 3));
 }
 
-/// The octets of what a table chooses from, one after the other.
+/// The raw values of the backends that a table chooses from, in order.
 fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
     let ruleset = firewall.unwrap().ruleset.unwrap();
     let choices =
@@ -268,20 +268,20 @@ fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer() {
+fn host_dnats_to_local_tasks_and_balancer_handles_remote_tasks() {
     let mut state = state_with(Backend::Nftables);
-    let there = task("ingress", [10, 0, 0, 5], THERE, true);
-    record_of(&mut state).intent.endpoints.insert(there);
+    let remote_task = task("ingress", [10, 0, 0, 5], REMOTE_ADDRESS, true);
+    record_of(&mut state).intent.endpoints.insert(remote_task);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     state.sandboxes.insert(record.intent.id.clone(), record.into());
     let mesh = NetnsId::Named("ingress_sbox".to_owned());
-    let balanced = |state: &State| choices(planned(state).places[&mesh].firewall.clone());
+    let balanced = |state: &State| choices(planned(state).namespaces[&mesh].firewall.clone());
     assert_eq!(choices(host_firewall(&state)), [[172, 18, 0, 3, 0, 80, 0, 0], [172, 18, 0, 2, 0x1f, 0x90, 0, 0]]);
     assert_eq!(balanced(&state), [[10, 0, 0, 5]]);
     let node = record_of(&mut state);
     node.backend = Backend::Ipvs;
-    assert_eq!(planned(&state).places[&mesh].services[&0x101].values().copied().collect::<Vec<u32>>(), [0, 1]);
-    // Who is to appear as the balancer has to pass it.
+    assert_eq!(planned(&state).namespaces[&mesh].services[&0x101].values().copied().collect::<Vec<u32>>(), [0, 1]);
+    // Clients that are masqueraded as the balancer must pass through it.
     let node = record_of(&mut state);
     node.backend = Backend::Nftables;
     node.intent.services.change(|it| it.network == network_id("ingress"), |it| it.ports[0].masquerade = true);
@@ -290,18 +290,18 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
 }
 
 #[test]
-fn a_port_on_all_addresses_of_one_family_is_on_none_of_the_other() {
+fn mesh_port_on_ipv6_wildcard_is_not_published_on_ipv4() {
     for (address, is_published) in [("0.0.0.0", true), ("::", false)] {
         let mut state = state_with(Backend::Nftables);
-        let everywhere = host_firewall(&state);
+        let unrestricted = host_firewall(&state);
         let at = address.parse().ok();
         record_of(&mut state).intent.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].host_ip = at);
-        assert_eq!(host_firewall(&state) == everywhere, is_published, "{address}");
+        assert_eq!(host_firewall(&state) == unrestricted, is_published, "{address}");
     }
 }
 
 #[test]
-fn a_task_is_reached_at_the_ports_it_was_made_with() {
+fn task_ingress_rules_keep_original_ports_after_service_update() {
     let mut state = state_with(Backend::Nftables);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     let before = sandbox_firewall(&state, &record);
@@ -339,7 +339,7 @@ fn a_route_gives_no_external_access_to_internal_networks() {
 }
 
 #[test]
-fn legs_with_addresses_in_common_are_refused() {
+fn container_endpoints_with_overlapping_subnets_are_rejected() {
     let mut state = state_with(Backend::Nftables);
     let node = record_of(&mut state);
     node.intent.networks[1].subnet = "172.18.7.0/24".parse().unwrap();
@@ -357,7 +357,7 @@ fn legs_with_addresses_in_common_are_refused() {
 }
 
 #[test]
-fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
+fn multi_subnet_overlay_gets_routes_between_its_subnets() {
     let mut state = state_with(Backend::Nftables);
     let node = record_of(&mut state);
     node.intent.networks[1].more_subnets = vec!["10.7.0.1/24".parse().unwrap()];
@@ -368,10 +368,10 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
     assert_eq!(record.sandbox.endpoints[0].address.to_string(), "10.7.0.4/24");
     state.sandboxes.insert(record.intent.id.clone(), record.into());
     let plan = planned(&state);
-    let space = |name: &str| &plan.places[&NetnsId::Named(name.to_owned())];
-    let way = |to: &str| Route { destination: to.parse().unwrap(), gateway: None, link: "eth0".to_owned() };
-    assert!(space("c0ffee00c0ff").routes.contains(&way("10.0.1.0/24")));
-    assert!(space("lb_app000000").routes.contains(&way("10.7.0.0/24")));
+    let space = |name: &str| &plan.namespaces[&NetnsId::Named(name.to_owned())];
+    let route_to = |to: &str| Route { destination: to.parse().unwrap(), gateway: None, link: "eth0".to_owned() };
+    assert!(space("c0ffee00c0ff").routes.contains(&route_to("10.0.1.0/24")));
+    assert!(space("lb_app000000").routes.contains(&route_to("10.7.0.0/24")));
     assert!(space("1-app0000000").addresses.contains(&("br0".to_owned(), "10.7.0.1/24".parse().unwrap())));
 }
 
@@ -382,20 +382,20 @@ fn is_for_ipvs(firewall: &Option<Firewall>) -> bool {
 }
 
 #[test]
-fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
+fn service_with_idle_timeout_is_balanced_by_nftables_on_both_backends() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
         let mut state = state_with(backend);
         record_of(&mut state)
             .intent
             .services
             .change(|it| it.network == network_id("app"), |it| it.idle_seconds = Some(600));
-        let balancer = |state: &State| planned(state).places[&NetnsId::Named("lb_app000000".to_owned())].clone();
+        let balancer = |state: &State| planned(state).namespaces[&NetnsId::Named("lb_app000000".to_owned())].clone();
         let time_outs = |firewall: &Option<Firewall>| {
             let ruleset = firewall.clone().unwrap().ruleset.unwrap();
             assert!(ruleset.without_idle_timeouts().idle_timeouts().is_empty());
             ruleset.idle_timeouts().len()
         };
-        // As if the kernel had refused one.
+        // As if the kernel had rejected an idle timeout.
         let untimed = balancer(&state);
         assert_eq!((time_outs(&untimed.firewall), is_for_ipvs(&untimed.firewall)), (0, backend == Backend::Ipvs));
         state.kernel.delays_reuse = true;
@@ -408,14 +408,14 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
 }
 
 #[test]
-fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
+fn source_hash_picks_same_backend_on_ipvs_and_nftables_nodes() {
     let chosen = [Backend::Ipvs, Backend::Nftables].map(|backend| {
         let mut state = state_with(backend);
         record_of(&mut state)
             .intent
             .services
             .change(|it| it.network == network_id("app"), |it| it.balance = Balance::Source);
-        let balancer = planned(&state).places[&NetnsId::Named("lb_app000000".to_owned())].clone();
+        let balancer = planned(&state).namespaces[&NetnsId::Named("lb_app000000".to_owned())].clone();
         assert!(!is_for_ipvs(&balancer.firewall));
         choices(balancer.firewall)
     });
@@ -424,12 +424,12 @@ fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
 }
 
 #[test]
-fn the_gateway_is_the_leg_of_highest_priority() {
+fn default_route_uses_endpoint_with_highest_gateway_priority() {
     let state = state_with(Backend::Nftables);
     let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one")), NetworkRef::Local(network_id("two"))]);
     let default = |intent: &SandboxIntent| {
         let record = resolved(&state, intent);
-        record.sandbox.endpoints.iter().find(|leg| leg.default_route).unwrap().network_name.clone()
+        record.sandbox.endpoints.iter().find(|endpoint| endpoint.default_route).unwrap().network_name.clone()
     };
     assert_eq!(default(&intent), "one");
     intent.endpoints[1].gateway_priority = 5;
@@ -437,16 +437,16 @@ fn the_gateway_is_the_leg_of_highest_priority() {
 }
 
 #[test]
-fn a_mac_address_that_other_nodes_would_not_know_is_refused() {
+fn custom_mac_address_on_overlay_is_rejected() {
     let (state, paths) = (state_with(Backend::Nftables), NetPaths::new("/nowhere", "/nowhere"));
     let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
-    intent.endpoints[0].mac = Some(names::mac_of(THERE));
+    intent.endpoints[0].mac = Some(names::mac_of(REMOTE_ADDRESS));
     let refused = resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap_err();
     assert!(refused.to_string().contains("leave out --mac-address"), "{refused}");
 }
 
 #[test]
-fn an_address_is_given_once() {
+fn container_address_is_never_allocated_twice() {
     let mut state = state_with(Backend::Nftables);
     let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one"))]);
     let first = resolved(&state, &intent);
@@ -463,7 +463,7 @@ fn an_address_is_given_once() {
 }
 
 #[test]
-fn ports_and_names_are_known_as_long_as_any_service_has_them() {
+fn service_index_keeps_ports_and_names_while_any_service_uses_them() {
     let (mut services, ingress) = (node_intent().services, network_id("ingress"));
     let web = Arc::clone(services.iter().find(|it| it.network == ingress).unwrap());
     let other =
@@ -483,7 +483,7 @@ fn ports_and_names_are_known_as_long_as_any_service_has_them() {
 }
 
 #[test]
-fn marks_stay_with_their_services() {
+fn service_firewall_marks_are_stable_across_updates() {
     let mut state = state_with(Backend::Nftables);
     let record = record_of(&mut state);
     assert_eq!(record.marks.values().copied().collect::<BTreeSet<u32>>(), BTreeSet::from([0x100, 0x101]));
@@ -499,18 +499,18 @@ fn marks_stay_with_their_services() {
 }
 
 #[test]
-fn names_lead_to_services_and_serving_tasks() {
+fn overlay_dns_records_resolve_to_vips_and_serving_tasks() {
     let state = state_with(Backend::Nftables);
     let record = state.node.as_ref().unwrap();
-    let residents = EndpointIndex::new(&record.intent);
-    let names = dns_records::overlay_records(&residents, &record.intent.networks[1], None);
+    let endpoint_index = EndpointIndex::new(&record.intent);
+    let names = dns_records::overlay_records(&endpoint_index, &record.intent.networks[1], None);
     let addresses = |name: &str| names.get(name).map(|answer| answer.addresses.clone());
     assert_eq!(addresses("web"), Some(vec![IpAddr::from([10, 0, 1, 9])]));
     assert_eq!(addresses("www"), addresses("web"));
     assert_eq!(addresses("tasks.web"), Some(vec![IpAddr::from([10, 0, 1, 4]), IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.5"), Some(vec![IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.6"), None);
-    assert!(dns_records::overlay_records(&residents, &record.intent.networks[0], None).records.is_empty());
+    assert!(dns_records::overlay_records(&endpoint_index, &record.intent.networks[0], None).records.is_empty());
     let mut record = NodeRecord::clone(record);
     record.intent.services.change(|it| it.network == network_id("app"), |it| it.vip = None);
     let names = dns_records::overlay_records(&EndpointIndex::new(&record.intent), &record.intent.networks[1], None);
@@ -519,7 +519,7 @@ fn names_lead_to_services_and_serving_tasks() {
 }
 
 #[test]
-fn the_hosts_table_goes_with_the_last_user() {
+fn host_nftables_table_is_removed_when_unused() {
     let mut state = state_with(Backend::Nftables);
     assert!(host_firewall(&state).is_some());
     state.node = None;
@@ -527,7 +527,7 @@ fn the_hosts_table_goes_with_the_last_user() {
 }
 
 #[test]
-fn strangers_are_kept_out_where_everybody_is_known_by_his_address() {
+fn overlay_peer_filter_applies_only_if_no_node_is_behind_nat() {
     let mut state = state_with(Backend::Nftables);
     let keeps_out = |state: &State| {
         let ruleset = host_firewall(state).unwrap().ruleset.unwrap();
@@ -539,42 +539,45 @@ fn strangers_are_kept_out_where_everybody_is_known_by_his_address() {
 }
 
 #[test]
-fn a_narrow_way_out_leaves_room_for_ipv6() {
+fn endpoint_mtu_follows_uplink_between_1280_and_1500() {
     let mut state = state_with(Backend::Nftables);
     let network = local("app", "172.20.0.0/16");
-    let mut mtu = |way_out| {
-        state.way_out_mtu = Some(way_out);
+    let mut mtu = |uplink_mtu| {
+        state.egress_mtu = Some(uplink_mtu);
         endpoint_mtu(&state, &network)
     };
     assert_eq!([mtu(576), mtu(1400), mtu(9000)], [1280, 1400, 1500]);
 }
 
 #[test]
-fn strays_are_left_out() {
+fn node_intent_drops_endpoints_and_services_of_unknown_networks() {
     let mut intent = node_intent();
     let count = intent.endpoints.len();
-    intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], THERE, true));
+    intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], REMOTE_ADDRESS, true));
     intent.services.change(|it| it.network == network_id("app"), |it| it.network = network_id("elsewhere"));
-    let kept = intent.without_orphaned_members(Some(&node_intent()));
-    kept.validate().unwrap();
-    assert_eq!((kept.endpoints.len(), kept.services.len()), (count, 1));
-    // Who was known on a network that is gone is one, too.
+    let pruned = intent.without_orphaned_members(Some(&node_intent()));
+    pruned.validate().unwrap();
+    assert_eq!((pruned.endpoints.len(), pruned.services.len()), (count, 1));
+    // Members of a network that has been removed are orphans too.
     intent.networks.truncate(1);
-    assert_eq!(intent.without_orphaned_members(Some(&kept)).endpoints.len(), 1);
+    assert_eq!(intent.without_orphaned_members(Some(&pruned)).endpoints.len(), 1);
 }
 
 #[test]
-fn an_address_is_found_with_the_service_that_has_it_now() {
+fn overlay_endpoint_is_indexed_under_its_current_service() {
     let (mut endpoints, app) = (node_intent().endpoints, network_id("app"));
-    endpoints
-        .insert(OverlayEndpoint { service: None, ..OverlayEndpoint::clone(&task("app", [10, 0, 1, 4], THERE, true)) });
+    endpoints.insert(OverlayEndpoint {
+        service: None,
+        ..OverlayEndpoint::clone(&task("app", [10, 0, 1, 4], REMOTE_ADDRESS, true))
+    });
     endpoints.remove(&(app.clone(), Ipv4Addr::new(10, 0, 1, 6)));
-    let of = |service| endpoints.for_service(&app, service).map(|it| it.address.octets()[3]).collect::<Vec<u8>>();
-    assert_eq!([of(None), of(Some(&ServiceId::new("web").unwrap()))], [[4], [5]]);
+    let addresses_of =
+        |service| endpoints.for_service(&app, service).map(|it| it.address.octets()[3]).collect::<Vec<u8>>();
+    assert_eq!([addresses_of(None), addresses_of(Some(&ServiceId::new("web").unwrap()))], [[4], [5]]);
 }
 
 #[test]
-fn contradictions_are_refused() {
+fn inconsistent_node_intent_is_rejected() {
     let refused = |change: &dyn Fn(&mut NodeIntent)| {
         let mut intent = node_intent();
         change(&mut intent);
@@ -595,21 +598,24 @@ fn contradictions_are_refused() {
     };
     assert!(refused(&published("app")).contains("ingress"));
     assert!(refused(&published("ingress")).contains("published twice"));
-    let more = |subnet: &str| vec![subnet.parse().unwrap()];
-    assert!(refused(&|intent| intent.networks[1].more_subnets = more("10.0.1.129/25")).contains("overlap"));
-    assert!(refused(&|intent| intent.networks[0].more_subnets = more("10.9.0.1/24")).contains("more than one subnet"));
+    let extra_subnets = |subnet: &str| vec![subnet.parse().unwrap()];
+    assert!(refused(&|intent| intent.networks[1].more_subnets = extra_subnets("10.0.1.129/25")).contains("overlap"));
+    assert!(
+        refused(&|intent| intent.networks[0].more_subnets = extra_subnets("10.9.0.1/24"))
+            .contains("more than one subnet")
+    );
     let mut sandbox = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     sandbox.sysctls.insert("kernel.hostname".to_owned(), "x".to_owned());
     assert!(sandbox.validate().unwrap_err().to_string().contains("kernel.hostname"));
 }
 
 #[test]
-fn clients_over_ipv6_are_not_led_into_an_internal_network() {
+fn ports_are_not_published_over_ipv6_of_internal_network() {
     let published_on = |internal: bool| -> Vec<String> {
         let mut state = State { ports_elsewhere: true, ..state_with(Backend::Nftables) };
         let pool = Ipv6Pool { subnet: "fd00:9::/64".parse().ok(), ..Ipv6Pool::default() };
-        let back = NetworkDefinition { internal, ipv6: Some(pool), ..local("two", "172.19.0.0/16") };
-        state.networks.insert(back.id.clone(), back);
+        let second_network = NetworkDefinition { internal, ipv6: Some(pool), ..local("two", "172.19.0.0/16") };
+        state.networks.insert(second_network.id.clone(), second_network);
         let mut intent = sandbox_on(&[NetworkRef::Local(network_id("one")), NetworkRef::Local(network_id("two"))]);
         let port = PortMapping { host_ip: None, host_port: Some(81), container_port: 80, protocol: PortProtocol::Tcp };
         intent.ports = vec![port];
@@ -620,21 +626,21 @@ fn clients_over_ipv6_are_not_led_into_an_internal_network() {
 }
 
 #[test]
-fn behind_a_translation_packets_are_sealed_by_the_address_that_they_have_here() {
+fn ipsec_behind_nat_uses_local_address() {
     let (mut state, inner) = (state_with(Backend::Nftables), Ipv4Addr::new(172, 31, 0, 5));
     let key = NumberedEspKey { number: 1, seal: Seal::default() };
     let intent = &mut record_of(&mut state).intent;
     intent.networks.iter_mut().for_each(|network| network.encrypted = true);
     intent.sealed =
         Some(vec![EncryptedPeer { node: Ipv4Addr::new(198, 51, 100, 2), outgoing: key, incoming: vec![key] }]);
-    let sealing = |state: &State| planned(state).places[&NetnsId::Host].sealing.clone().unwrap();
-    let direct = sealing(&state);
+    let ipsec = |state: &State| planned(state).namespaces[&NetnsId::Host].ipsec.clone().unwrap();
+    let direct = ipsec(&state);
     record_of(&mut state).inner_address = Some(inner);
-    let translated = sealing(&state);
-    assert!(translated.associations.keys().all(|way| way.from == inner || way.to == inner));
-    assert!(translated.policies.keys().any(|course| course.from == inner));
+    let translated = ipsec(&state);
+    assert!(translated.associations.keys().all(|association| association.from == inner || association.to == inner));
+    assert!(translated.policies.keys().any(|selector| selector.from == inner));
     assert!(translated.policies.values().eq(direct.policies.values()), "the others know it by the same number");
     let plan = planned(&state);
-    let mut links = plan.places.values().flat_map(|space| space.links.values());
-    assert!(!links.any(|link| matches!(link.kind, LinkKind::Vxlan { sealed: false, .. })));
+    let mut links = plan.namespaces.values().flat_map(|space| space.links.values());
+    assert!(!links.any(|link| matches!(link.kind, LinkKind::Vxlan { encrypted: false, .. })));
 }

@@ -43,19 +43,19 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     let mut rules = Vec::new();
     if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
         let of_container = || concat_rule([is_frame(), ruleset::match_incoming_link_in_set(BRIDGES)]);
-        // It would leave with its node's address.
+        // A container's VXLAN packet would leave with its node's source address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
         guard.rules.push(concat_rule([of_container(), to_nodes, ruleset::drop_packet()]));
         // It may have any source and destination address.
         rules.push(concat_rule([of_container(), ruleset::drop_packet()]));
     }
-    // Where addresses are translated between the nodes, they may arrive from others than they are known by.
+    // With NAT between the nodes, packets may arrive from addresses other than the nodes' known ones.
     if intent.untranslated {
         let identifiers = overlays.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
         ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
         let is_ours = || concat_rule([is_frame(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
-        // Other nodes do not know this one's other addresses, and let their containers send there.
+        // Other nodes do not know this node's other addresses, so they let their containers send to them.
         let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         rules.extend(
             [from_others, to_others].map(|is_strange| concat_rule([is_ours(), is_strange, ruleset::drop_packet()])),

@@ -32,9 +32,9 @@ impl Ipv6Listeners {
     /// Listens on the ports published on all host addresses. `None` if there are none, or none can be bound: IPv6 is
     /// unavailable, or another process holds them.
     pub fn open(published: &[HostPort]) -> Option<Self> {
-        let everywhere = published.iter().filter(|(address, _, _)| address.is_unspecified());
-        let wanted: BTreeSet<(u16, PortProtocol)> = everywhere.map(|(_, port, protocol)| (*port, *protocol)).collect();
-        let sockets: Vec<Socket> = wanted
+        let wildcard = published.iter().filter(|(address, _, _)| address.is_unspecified());
+        let ports: BTreeSet<(u16, PortProtocol)> = wildcard.map(|(_, port, protocol)| (*port, *protocol)).collect();
+        let sockets: Vec<Socket> = ports
             .into_iter()
             .take(LISTENERS_MAX)
             .filter_map(|(port, protocol)| {
@@ -99,26 +99,26 @@ mod tests {
     use super::*;
     use crate::ports::reservation::tests::sockets;
 
-    fn has_client(doors: &Ipv6Listeners, timeout: PollTimeout) -> bool {
-        poll(&mut [PollFd::new(doors.as_fd(), PollFlags::POLLIN)], timeout).unwrap() > 0
+    fn has_client(listeners: &Ipv6Listeners, timeout: PollTimeout) -> bool {
+        poll(&mut [PollFd::new(listeners.as_fd(), PollFlags::POLLIN)], timeout).unwrap() > 0
     }
 
     #[test]
-    fn a_client_over_ipv6_is_noticed_and_the_port_is_free_again() {
+    fn ipv6_listener_detects_client_and_releases_port() {
         let (ours, _datagrams) = sockets();
         let port = ours.local_addr().unwrap().port();
-        let everywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let published = [(everywhere, port, PortProtocol::Tcp), (everywhere, port, PortProtocol::Udp)];
-        let doors = Ipv6Listeners::open(&published).unwrap();
-        assert_eq!(doors.sockets().len(), 2);
-        assert!(!has_client(&doors, PollTimeout::ZERO));
-        let copy = doors.sockets()[0].try_clone_to_owned().unwrap();
+        let wildcard = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let published = [(wildcard, port, PortProtocol::Tcp), (wildcard, port, PortProtocol::Udp)];
+        let listeners = Ipv6Listeners::open(&published).unwrap();
+        assert_eq!(listeners.sockets().len(), 2);
+        assert!(!has_client(&listeners, PollTimeout::ZERO));
+        let copy = listeners.sockets()[0].try_clone_to_owned().unwrap();
         let client = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap();
-        assert!(has_client(&doors, PollTimeout::NONE));
-        drop((client, doors));
+        assert!(has_client(&listeners, PollTimeout::NONE));
+        drop((client, listeners));
         assert!(listen_on_ipv6_port(port, PortProtocol::Tcp).unwrap().is_some());
         drop(copy);
-        // On one address only, it is not for everybody.
+        // A port published on one specific address gets no IPv6 listener.
         assert!(Ipv6Listeners::open(&[(Ipv4Addr::LOCALHOST.into(), port, PortProtocol::Tcp)]).is_none());
     }
 }

@@ -20,7 +20,7 @@ use crate::model::names;
 use crate::model::results::{BoundPort, Endpoint, Sandbox};
 use crate::state::State;
 
-/// Ports that are given out when none is asked for: the kernel's own ephemeral range.
+/// The ports allocated when none is requested: the kernel's ephemeral range.
 const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32768..=60999;
 
 /// The ephemeral ports, from an offset that depends on the container: it gets the same port at its next start, and does
@@ -37,22 +37,23 @@ fn take_first_free_port<T>(
     protocol: PortProtocol,
     take: impl Fn(u16) -> Result<T>,
 ) -> Result<T> {
-    let is_final = |taken: &Result<T>| !matches!(taken, Err(Error::PortAllocated { .. } | Error::PortForeign { .. }));
+    let is_final = |result: &Result<T>| !matches!(result, Err(Error::PortAllocated { .. } | Error::PortForeign { .. }));
     ports.find_map(|port| Some(take(port)).filter(is_final)).unwrap_or(Err(Error::PortsExhausted { protocol }))
 }
 
 /// The address of a sandbox at which its published ports are reached from the host.
 pub(crate) fn published_ipv4_address(sandbox: &Sandbox) -> Option<Ipv4Addr> {
-    let mut local = sandbox.endpoints.iter().filter(|leg| leg.is_bridged() && leg.ipv4().is_some());
+    let mut local = sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged() && endpoint.ipv4().is_some());
     let first = local.clone().next();
-    local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
+    local.find(|endpoint| endpoint.default_route).or(first).map(|endpoint| endpoint.address.addr())
 }
 
-/// The same for IPv6, which not every network has.
+/// The IPv6 address at which a sandbox's published ports are reached; not every network has IPv6.
 pub(crate) fn published_ipv6_address(endpoints: &[Endpoint]) -> Option<Ipv6Addr> {
-    let mut local = endpoints.iter().filter(|leg| leg.is_bridged()).filter_map(|leg| leg.ipv6.as_ref());
+    let mut local =
+        endpoints.iter().filter(|endpoint| endpoint.is_bridged()).filter_map(|endpoint| endpoint.ipv6.as_ref());
     let first = local.clone().next();
-    local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
+    local.find(|endpoint| endpoint.default_route).or(first).map(|endpoint| endpoint.address.addr())
 }
 
 /// Allocates host ports for a sandbox's mappings, except on addresses for which `is_routed` is true. The sandbox keeps
@@ -69,26 +70,29 @@ pub(crate) fn allocate_host_ports(
     for mapping in mappings {
         let mut hosts = host_addresses_for_mapping(intent, mapping, families)?;
         hosts.retain(|host| !is_routed(*host));
-        let held = previous.iter().filter(|old| {
+        let existing = previous.iter().filter(|old| {
             hosts.contains(&old.host_ip)
                 && old.container_port == mapping.container_port
                 && old.protocol == mapping.protocol
                 && mapping.host_port.is_none_or(|port| port == old.host_port)
                 && !bound.contains(old)
         });
-        let held: Vec<&BoundPort> = held.collect();
+        let existing: Vec<&BoundPort> = existing.collect();
         let others = bound.clone();
-        let on = |host: IpAddr, port: u16| match held.iter().find(|old| old.host_ip == host && old.host_port == port) {
-            Some(held) => Ok(BoundPort::clone(held)),
-            None => check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &others, previous),
-        };
-        let on_all = |port: u16| hosts.iter().map(|host| on(*host, port)).collect::<Result<Vec<BoundPort>>>();
-        let own = held.first().map(|held| held.host_port);
+        let allocate_on =
+            |host: IpAddr, port: u16| match existing.iter().find(|old| old.host_ip == host && old.host_port == port) {
+                Some(existing) => Ok(BoundPort::clone(existing)),
+                None => check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &others, previous),
+            };
+        let on_all = |port: u16| hosts.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
+        let previous_port = existing.first().map(|existing| existing.host_port);
         bound.extend(match mapping.host_port {
             Some(port) => on_all(port)?,
-            None => {
-                take_first_free_port(own.into_iter().chain(ephemeral_ports_for(&intent.id)), mapping.protocol, on_all)?
-            }
+            None => take_first_free_port(
+                previous_port.into_iter().chain(ephemeral_ports_for(&intent.id)),
+                mapping.protocol,
+                on_all,
+            )?,
         });
     }
     Ok(bound)
@@ -128,28 +132,28 @@ fn to_bound_port(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> Boun
 fn check_port_available(
     state: &State,
     id: &SandboxId,
-    wanted: BoundPort,
+    requested: BoundPort,
     bound: &[BoundPort],
-    had: &[BoundPort],
+    previous: &[BoundPort],
 ) -> Result<BoundPort> {
-    let (host_ip, port) = (wanted.host_ip, wanted.host_port);
-    if bound.iter().any(|other| ports_conflict(other, &wanted)) {
+    let (host_ip, port) = (requested.host_ip, requested.host_port);
+    if bound.iter().any(|other| ports_conflict(other, &requested)) {
         return Err(Error::PortAllocated { host_ip, port, owner: "this container".to_owned() });
     }
-    if let Some(owner) = find_port_owner(state, id, &wanted) {
+    if let Some(owner) = find_port_owner(state, id, &requested) {
         return Err(Error::PortAllocated { host_ip, port, owner });
     }
-    // Its own shim holds what it had, and listens there over IPv6, too.
-    let is_own = had.iter().any(|old| (old.host_port, old.protocol) == (port, wanted.protocol));
-    if !state.ports_elsewhere && !is_own {
-        check_port_bindable(&wanted).map_err(|source| to_port_bind_error(&wanted, source))?;
+    // The container's shim still holds its previous ports, and listens on them over IPv6 too.
+    let is_reused = previous.iter().any(|old| (old.host_port, old.protocol) == (port, requested.protocol));
+    if !state.ports_elsewhere && !is_reused {
+        check_port_bindable(&requested).map_err(|source| to_port_bind_error(&requested, source))?;
     }
-    Ok(wanted)
+    Ok(requested)
 }
 
 /// Converts a failure to bind a port into an error.
-pub(crate) fn to_port_bind_error(wanted: &BoundPort, source: io::Error) -> Error {
-    let BoundPort { host_ip, host_port: port, protocol, .. } = *wanted;
+pub(crate) fn to_port_bind_error(requested: &BoundPort, source: io::Error) -> Error {
+    let BoundPort { host_ip, host_port: port, protocol, .. } = *requested;
     match source.kind() {
         io::ErrorKind::AddrNotAvailable => Error::HostAddressMissing { host_ip, source },
         io::ErrorKind::PermissionDenied => Error::PortPrivileged { port, source },
@@ -174,7 +178,7 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
                 && !chosen.contains(&(host_ip, old.host_port, protocol))
         };
         let port = match previous.iter().find(is_held) {
-            Some(held) => held.host_port,
+            Some(existing) => existing.host_port,
             None => {
                 let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let is_chosen = |port| chosen.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
@@ -199,11 +203,11 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
 }
 
 /// Checks that a port is free on the real host.
-fn check_rootless_port(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
-    if let Some(owner) = find_port_owner(state, id, wanted) {
-        return Err(Error::PortAllocated { host_ip: wanted.host_ip, port: wanted.host_port, owner });
+fn check_rootless_port(state: &State, id: &SandboxId, requested: &BoundPort) -> Result<()> {
+    if let Some(owner) = find_port_owner(state, id, requested) {
+        return Err(Error::PortAllocated { host_ip: requested.host_ip, port: requested.host_port, owner });
     }
-    check_port_bindable(wanted).map_err(|source| to_port_bind_error(wanted, source))
+    check_port_bindable(requested).map_err(|source| to_port_bind_error(requested, source))
 }
 
 fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
@@ -213,10 +217,10 @@ fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
 }
 
 /// The container or routing mesh service that holds the port.
-fn find_port_owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
+fn find_port_owner(state: &State, id: &SandboxId, requested: &BoundPort) -> Option<String> {
     let others = state.sandbox_records().filter(|record| record.intent.id != *id);
     for record in others {
-        if record.sandbox.ports.iter().any(|port| ports_conflict(port, wanted)) {
+        if record.sandbox.ports.iter().any(|port| ports_conflict(port, requested)) {
             return Some(format!("container {}", record.intent.name));
         }
     }
@@ -226,17 +230,17 @@ fn find_port_owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<
             service.ports.iter().any(|port| {
                 let host_ip = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let (host_port, container_port) = (port.published, port.target);
-                ports_conflict(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, wanted)
+                ports_conflict(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, requested)
             })
         })
         .map(|service| format!("service {}", service.name))
         .next()
 }
 
-/// Whether a program could listen there now.
-fn check_port_bindable(wanted: &BoundPort) -> io::Result<()> {
-    let port = (wanted.host_ip, wanted.host_port, wanted.protocol);
-    reservation::bind_host_port(port, wanted.protocol == PortProtocol::Tcp).map(drop)
+/// Checks that a process could listen on the port now.
+fn check_port_bindable(requested: &BoundPort) -> io::Result<()> {
+    let port = (requested.host_ip, requested.host_port, requested.protocol);
+    reservation::bind_host_port(port, requested.protocol == PortProtocol::Tcp).map(drop)
 }
 
 #[cfg(test)]
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_ports_are_free_on_the_machine_and_stay_the_containers() {
+    fn rootless_host_ports_are_unique_and_stable_per_container() {
         let mut state = State::default();
         let any = (None, PortProtocol::Tcp);
         let mut web = container("web", &[any, any]);
@@ -287,11 +291,11 @@ mod tests {
             }
             .into(),
         );
-        // While it runs, somebody listens there for it: if not this test, then who was faster.
+        // The port is in use while the container runs. If this bind fails, another process has the port, which serves as well.
         let _listening = TcpListener::bind((Ipv4Addr::LOCALHOST, first));
-        let mut again = container("web", &[any, any]);
-        choose_rootless_ports(&state, &mut again).unwrap();
-        assert_eq!(again.ports, web.ports);
+        let mut restarted = container("web", &[any, any]);
+        choose_rootless_ports(&state, &mut restarted).unwrap();
+        assert_eq!(restarted.ports, web.ports);
 
         let refused = |port| choose_rootless_ports(&state, &mut container("other", &[port])).unwrap_err().to_string();
         assert!(refused((Some(second), PortProtocol::Tcp)).contains("already allocated (by container web)"));

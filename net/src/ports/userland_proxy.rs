@@ -61,17 +61,18 @@ impl Target {
     }
 }
 
-/// Runs the proxy: listens on a container's published ports, or only on the `given` sockets, writes one line to
+/// Runs the proxy: listens on a container's published ports, or only on the `inherited` sockets, writes one line to
 /// `starter`, and forwards clients until `starter` closes. The line is empty on success, otherwise an error message.
 /// The caller must be single-threaded.
 ///
 /// # Errors
 /// The user's network namespace cannot be entered.
-pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
+pub fn run_userland_proxy(net: Net, id: SandboxId, inherited: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
     raise_open_file_limit();
-    let opened = if given.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, given) };
-    let doors = match opened {
-        Ok(doors) => doors,
+    let opened =
+        if inherited.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, inherited) };
+    let listeners = match opened {
+        Ok(listeners) => listeners,
         Err(error) => {
             // A parent that has exited does not need the message.
             writeln!(starter, "{}", chain_of(&error)).ok();
@@ -84,13 +85,13 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut star
     let failed = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(failed)?;
     runtime.block_on(async {
-        let mut attended = JoinSet::new();
-        for (port, door) in doors {
-            match door {
-                PortListener::Stream(listener) => attended.spawn(proxy_tcp_listener(listener, target(port))),
+        let mut tasks = JoinSet::new();
+        for (port, port_listener) in listeners {
+            match port_listener {
+                PortListener::Stream(listener) => tasks.spawn(proxy_tcp_listener(listener, target(port))),
                 PortListener::Datagram(socket) => {
                     let target = target(port);
-                    attended.spawn(proxy_udp(socket, move || target.look_up_container_address()))
+                    tasks.spawn(proxy_udp(socket, move || target.look_up_container_address()))
                 }
             };
         }
@@ -137,8 +138,9 @@ fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListe
         opened.push((port.clone(), PortListener::new(socket, port.protocol)));
     }
     // Also listen on IPv6, if the host has it and the port is free.
-    let asked = net.load_sandbox_record(id)?.intent.ports;
-    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&asked)) {
+    let requested = net.load_sandbox_record(id)?.intent.ports;
+    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&requested))
+    {
         let socket = ipv6_listeners::listen_on_ipv6_port(port.host_port, port.protocol).ok().flatten();
         opened.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
     }
@@ -146,18 +148,22 @@ fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListe
 }
 
 /// Matches inherited listening sockets to the container's published ports.
-fn adopt_inherited_listeners(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, PortListener)>> {
-    let (published, mut taken) = (published_ports(net, id)?, Vec::new());
-    for socket in given.into_iter().map(Socket::from) {
+fn adopt_inherited_listeners(
+    net: &Net,
+    id: &SandboxId,
+    inherited: Vec<OwnedFd>,
+) -> Result<Vec<(BoundPort, PortListener)>> {
+    let (published, mut adopted) = (published_ports(net, id)?, Vec::new());
+    for socket in inherited.into_iter().map(Socket::from) {
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
         let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
         let protocol = if is_stream { PortProtocol::Tcp } else { PortProtocol::Udp };
-        let wanted = address.map(|address| (address.port(), protocol));
-        let mut everywhere = published.iter().filter(|port| port.host_ip.is_unspecified());
-        let port = everywhere.find(|port| wanted == Some((port.host_port, port.protocol)));
-        taken.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
+        let bound = address.map(|address| (address.port(), protocol));
+        let mut wildcard = published.iter().filter(|port| port.host_ip.is_unspecified());
+        let port = wildcard.find(|port| bound == Some((port.host_port, port.protocol)));
+        adopted.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
     }
-    Ok(taken)
+    Ok(adopted)
 }
 
 async fn proxy_tcp_listener(listener: TcpListener, target: Target) -> io::Result<()> {
@@ -182,9 +188,9 @@ async fn proxy_tcp_connection(mut client: TcpStream, target: Target) -> io::Resu
 /// Each client gets its own socket to the container, which identifies the replies for that client.
 async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
-    let mut ways: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
-    let mut answers = JoinSet::new();
-    let (mut place, mut looked) = (None, Instant::now());
+    let mut upstreams: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
+    let mut reply_tasks = JoinSet::new();
+    let (mut backend, mut last_lookup) = (None, Instant::now());
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         tokio::select! {
@@ -192,43 +198,43 @@ async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>)
                 // An error here concerns a datagram sent earlier.
                 let Ok((length, client)) = received else { continue };
                 let mut found = None;
-                if !ways.contains_key(&client) || looked.elapsed() >= ADDRESS_CACHE_TTL {
-                    (found, looked) = (find().ok(), Instant::now());
+                if !upstreams.contains_key(&client) || last_lookup.elapsed() >= ADDRESS_CACHE_TTL {
+                    (found, last_lookup) = (find().ok(), Instant::now());
                 }
                 // Draining ports have no address, and keep their existing clients.
-                if found.is_some() && found != place {
-                    place = found;
-                    ways.clear();
-                    answers.shutdown().await;
+                if found.is_some() && found != backend {
+                    backend = found;
+                    upstreams.clear();
+                    reply_tasks.shutdown().await;
                 }
-                let way = match ways.get(&client) {
-                    Some(way) => Arc::clone(way),
+                let upstream = match upstreams.get(&client) {
+                    Some(upstream) => Arc::clone(upstream),
                     None => {
                         let Some(address) = found else { continue };
-                        let Ok(way) = connect_udp(address).await else { continue };
-                        answers.spawn(relay_udp_replies(Arc::clone(&way), Arc::clone(&socket), client));
-                        ways.insert(client, Arc::clone(&way));
-                        way
+                        let Ok(upstream) = connect_udp(address).await else { continue };
+                        reply_tasks.spawn(relay_udp_replies(Arc::clone(&upstream), Arc::clone(&socket), client));
+                        upstreams.insert(client, Arc::clone(&upstream));
+                        upstream
                     }
                 };
-                way.send(&buffer[..length]).await.ok();
+                upstream.send(&buffer[..length]).await.ok();
             }
-            Some(Ok(client)) = answers.join_next() => drop(ways.remove(&client)),
+            Some(Ok(client)) = reply_tasks.join_next() => drop(upstreams.remove(&client)),
         }
     }
 }
 
 async fn connect_udp(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let way = Datagrams::bind((any, 0)).await?;
-    way.connect(address).await?;
-    Ok(Arc::new(way))
+    let upstream = Datagrams::bind((any, 0)).await?;
+    upstream.connect(address).await?;
+    Ok(Arc::new(upstream))
 }
 
 /// Relays replies to a client until they time out, then returns its address.
-async fn relay_udp_replies(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
+async fn relay_udp_replies(upstream: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
     let mut buffer = vec![0; DATAGRAM_MAX];
-    while let Ok(Ok(length)) = tokio::time::timeout(UDP_IDLE_TIMEOUT, way.recv(&mut buffer)).await {
+    while let Ok(Ok(length)) = tokio::time::timeout(UDP_IDLE_TIMEOUT, upstream.recv(&mut buffer)).await {
         socket.send_to(&buffer[..length], client).await.ok();
     }
     client
@@ -240,17 +246,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn datagrams_follow_a_container_to_its_next_address_of_either_family() {
-        let door = UdpSocket::bind("127.0.0.1:0").unwrap();
-        door.set_nonblocking(true).unwrap();
+    async fn udp_proxy_follows_container_address_change_across_families() {
+        let listener = UdpSocket::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
         let client = Datagrams::bind("127.0.0.1:0").await.unwrap();
-        client.connect(door.local_addr().unwrap()).await.unwrap();
+        client.connect(listener.local_addr().unwrap()).await.unwrap();
         let first = Datagrams::bind("127.0.0.1:0").await.unwrap();
-        // Not every machine has IPv6.
+        // Not every host has IPv6.
         let next = Datagrams::bind("[::1]:0").await.or(Datagrams::bind("127.0.0.1:0").await).unwrap();
-        let (moves, place) = tokio::sync::watch::channel(first.local_addr().unwrap());
+        let (moves, backend) = tokio::sync::watch::channel(first.local_addr().unwrap());
         let mut passing = JoinSet::new();
-        passing.spawn(proxy_udp(door, move || Ok(*place.borrow())));
+        passing.spawn(proxy_udp(listener, move || Ok(*backend.borrow())));
         for server in [&first, &next] {
             moves.send(server.local_addr().unwrap()).unwrap();
             tokio::time::pause();
@@ -259,8 +265,8 @@ mod tests {
             let exchange = async {
                 let mut octets = [0; 8];
                 client.send(b"ask").await.unwrap();
-                let (_, way) = server.recv_from(&mut octets).await.unwrap();
-                server.send_to(b"answer", way).await.unwrap();
+                let (_, upstream) = server.recv_from(&mut octets).await.unwrap();
+                server.send_to(b"answer", upstream).await.unwrap();
                 client.recv(&mut octets).await.unwrap()
             };
             assert_eq!(tokio::time::timeout(UDP_IDLE_TIMEOUT / 3, exchange).await.unwrap(), 6);

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use crate::error::{Error, Result};
 use crate::model::op::Op;
 
-/// What operations are carried out on: Linux, or a model of it in tests.
+/// The backend that executes operations: Linux, or a model of it in tests.
 pub(crate) trait Kernel {
-    /// Carries out one operation. Removing what is not there succeeds.
+    /// Executes one operation. Removing an object that does not exist succeeds.
     fn execute(&mut self, op: &Op) -> Result<()>;
 }
 
-/// Carries out all operations, or those before the first that fails.
+/// Executes operations in order, stopping at the first failure.
 pub(crate) fn execute_until_error(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
     for op in ops {
         tracing::debug!(?op, "apply");
@@ -43,7 +43,7 @@ pub(crate) fn execute_by_failure_domain<P: Ord>(
     failures
 }
 
-/// Carries out all operations, whatever fails.
+/// Executes all operations, continuing after failures.
 pub(crate) fn execute_best_effort(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
     let mut failures = Vec::new();
     for op in ops {

@@ -34,7 +34,7 @@ pub(crate) struct ChangeTracker {
     /// The notification listener, and when it started.
     notices: Option<(NetlinkMonitor, Instant)>,
     /// The namespaces that matched the plan in the last scan.
-    whole: TrackedNamespaces,
+    in_sync: TrackedNamespaces,
     /// Whether the host's namespace matched the plan in the last scan.
     is_host_whole: bool,
 }
@@ -43,13 +43,13 @@ pub(crate) struct ChangeTracker {
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     shares: TrackedNamespaces,
-    spared: BTreeSet<NetnsId>,
+    skipped: BTreeSet<NetnsId>,
     /// Whether their veth ends in the host's namespace are skipped too.
     with_ports: bool,
 }
 
 impl ChangeTracker {
-    /// Listens in the namespace of the calling thread, if that can be done.
+    /// Subscribes to netlink notifications in the calling thread's namespace, if possible.
     pub(crate) fn subscribe_to_netlink(&mut self) -> &mut Self {
         if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > RESCAN_ALL_INTERVAL) {
             let opened = NetlinkMonitor::open()
@@ -61,31 +61,31 @@ impl ChangeTracker {
 
     /// Starts a scan for `desired`. Unless it [ends](Self::end), the next scan skips nothing.
     pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired: &Plan) -> Scan {
-        let whole = std::mem::take(&mut self.whole);
+        let in_sync = std::mem::take(&mut self.in_sync);
         let Some((notices, _)) = &self.notices else { return Scan::default() };
         let shares = tracked_namespaces(paths, desired).unwrap_or_default();
-        let Ok(stirred) = notices.drain_changed_namespaces() else {
+        let Ok(changed) = notices.drain_changed_namespaces() else {
             // This scan must still count: under this much churn, another follows under the lock.
             self.notices = None;
             self.subscribe_to_netlink();
             return Scan { shares, ..Scan::default() };
         };
-        let is_calm = |number| !stirred.routing.contains(&Some(number)) && !stirred.rules.contains(&Some(number));
-        let spared = shares.iter().filter(|(place, share)| is_calm(share.0) && whole.get(place) == Some(share));
-        let spared = spared.map(|(place, _)| place.clone()).collect();
-        // The host's own may have a number, too.
+        let is_unchanged = |number| !changed.routing.contains(&Some(number)) && !changed.rules.contains(&Some(number));
+        let skipped = shares.iter().filter(|(netns, share)| is_unchanged(share.0) && in_sync.get(netns) == Some(share));
+        let skipped = skipped.map(|(netns, _)| netns.clone()).collect();
+        // The host's namespace may have an nsid too.
         let numbers: BTreeSet<Option<i32>> = shares.values().map(|(number, _)| Some(*number)).collect();
-        Scan { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
+        Scan { with_ports: self.is_host_whole && changed.routing.is_subset(&numbers), shares, skipped }
     }
 
     /// Records the result of a scan, which found `ops` to be necessary.
-    pub(crate) fn finish_scan(&mut self, round: Scan, desired: &Plan, ops: &[Op]) {
-        (self.whole, self.is_host_whole) = (round.shares, true);
+    pub(crate) fn finish_scan(&mut self, scan: Scan, desired: &Plan, ops: &[Op]) {
+        (self.in_sync, self.is_host_whole) = (scan.shares, true);
         let parts = FailureDomains::new(None, desired);
         for op in ops {
             match parts.failure_domain_of_op(op) {
                 FailureDomain::Leg(name, _) | FailureDomain::Other(name) => {
-                    _ = self.whole.remove(&NetnsId::Named(name))
+                    _ = self.in_sync.remove(&NetnsId::Named(name))
                 }
                 FailureDomain::Host => self.is_host_whole = false,
                 FailureDomain::Network(_) => {}
@@ -97,11 +97,11 @@ impl ChangeTracker {
 impl Scan {
     /// The part of the plan that still has to be observed; `scope` is narrowed to it.
     pub(crate) fn plan_left_to_observe(&self, desired: &Plan, scope: &mut Scope) -> Plan {
-        scope.retain(|place, _| !self.spared.contains(place));
-        let rest = desired.places.iter().filter(|(place, _)| !self.spared.contains(place));
-        let mut rest = Plan { places: rest.map(|(place, space)| (place.clone(), space.clone())).collect() };
-        let shares = self.spared.iter().filter(|_| self.with_ports).filter_map(|place| self.shares.get(place));
-        for ports in shares.filter_map(|(_, share)| share.places.get(&NetnsId::Host)) {
+        scope.retain(|netns, _| !self.skipped.contains(netns));
+        let rest = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
+        let mut rest = Plan { namespaces: rest.map(|(netns, space)| (netns.clone(), space.clone())).collect() };
+        let shares = self.skipped.iter().filter(|_| self.with_ports).filter_map(|netns| self.shares.get(netns));
+        for ports in shares.filter_map(|(_, share)| share.namespaces.get(&NetnsId::Host)) {
             for port in ports.links.keys() {
                 let host = rest.namespace_mut(&NetnsId::Host);
                 host.links.remove(port);
@@ -117,11 +117,12 @@ impl Scan {
     /// If a veth pair's inner end was skipped, takes its existing outer end to be as `desired`: neither is replaced
     /// without the other.
     pub(crate) fn fill_in_veth_peers(&self, observed: &mut Plan, desired: &Plan) {
-        for (place, space) in &mut observed.places {
+        for (netns, space) in &mut observed.namespaces {
             for (name, link) in &mut space.links {
-                let planned = desired.places.get(place).and_then(|space| space.links.get(name)).map(|link| &link.kind);
+                let planned =
+                    desired.namespaces.get(netns).and_then(|space| space.links.get(name)).map(|link| &link.kind);
                 if let Some(kind @ LinkKind::Veth { peer: Some((inner, _)), .. }) = planned
-                    && self.spared.contains(inner)
+                    && self.skipped.contains(inner)
                     && matches!(link.kind, LinkKind::Veth { .. })
                 {
                     link.kind = kind.clone();
@@ -134,22 +135,22 @@ impl Scan {
 /// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
 fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
     let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
-    for (place, space) in desired.places.iter().filter(|(place, _)| is_container_namespace(place)) {
-        let NetnsId::Named(name) = place else { continue };
+    for (netns, space) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
+        let NetnsId::Named(name) = netns else { continue };
         // It may be being removed.
         let Ok(namespace) = File::open(paths.namespace_file(name)) else { continue };
         let Ok(Some(number)) = monitor::get_nsid(&socket, namespace.as_fd()) else {
             monitor::assign_nsid(&socket, namespace.as_fd()).ok();
             continue;
         };
-        let mut share = Plan { places: [(place.clone(), space.clone())].into() };
+        let mut share = Plan { namespaces: [(netns.clone(), space.clone())].into() };
         for link in space.links.values() {
             if let LinkKind::Veth { peer: Some((outside, port)), .. } = &link.kind {
-                let planned = desired.places.get(outside).and_then(|space| space.links.get(port));
+                let planned = desired.namespaces.get(outside).and_then(|space| space.links.get(port));
                 share.namespace_mut(outside).links.extend(planned.map(|link| (port.clone(), link.clone())));
             }
         }
-        shares.insert(place.clone(), (number, share));
+        shares.insert(netns.clone(), (number, share));
     }
     Ok(shares)
 }

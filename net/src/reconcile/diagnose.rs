@@ -60,7 +60,7 @@ impl Net {
         })
     }
 
-    /// What is wrong with the machine itself, whatever runs on it: its firewall, and limits that are too low.
+    /// Diagnoses the host itself, regardless of workloads: its firewall, and limits that are too low.
     ///
     /// # Errors
     /// The kernel cannot be read.
@@ -126,42 +126,42 @@ impl Net {
 
     /// Reports nodes that do not respond through the tunnels, or not to MTU-sized packets.
     fn check_tunnel_reachability(&self, record: &NodeRecord) -> Vec<Finding> {
-        let mut ways: BTreeMap<NetnsId, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
-        let mut known = Vec::new();
-        // All nodes are on the mesh's network; where it is missing, others do.
+        let mut probes: BTreeMap<NetnsId, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
+        let mut covered_nodes = Vec::new();
+        // Prefer the ingress network, which all nodes are on; fall back to other networks where it is missing.
         let mut networks: Vec<&OverlayIntent> = record.intent.networks.iter().collect();
         networks.sort_by_key(|network| !network.ingress);
         for network in networks.into_iter().filter(|network| network.lb_address.is_some()) {
             for (node, balancer) in remote_balancer_addresses(record, network) {
-                if !known.contains(&node) {
-                    known.push(node);
-                    let way = ways.entry(plan::balancer_namespace(network));
-                    way.or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new())).1.insert(balancer, node);
+                if !covered_nodes.contains(&node) {
+                    covered_nodes.push(node);
+                    let probe = probes.entry(plan::balancer_namespace(network));
+                    probe.or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new())).1.insert(balancer, node);
                 }
             }
         }
         let linux = Linux::new(&self.paths);
         let (mut findings, mut reached) = (Vec::new(), Vec::new());
-        for (place, (mtu, balancers)) in &ways {
+        for (netns, (mtu, balancers)) in &probes {
             let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
-            let heard =
-                linux.run_in_namespace(place, || ping_targets(&targets, *mtu)).map_err(|error| chain_of(&error));
-            let heard = heard.and_then(|heard| heard.map_err(|error| error.to_string()));
-            match heard {
-                Ok(heard) => {
+            let replies =
+                linux.run_in_namespace(netns, || ping_targets(&targets, *mtu)).map_err(|error| chain_of(&error));
+            let replies = replies.and_then(|replies| replies.map_err(|error| error.to_string()));
+            match replies {
+                Ok(replies) => {
                     for (balancer, node) in balancers {
-                        let heard = heard.get(balancer).copied().unwrap_or_default();
+                        let replies = replies.get(balancer).copied().unwrap_or_default();
                         findings.extend(describe_tunnel_probe_failure(
-                            heard,
+                            replies,
                             *node,
                             record.intent.data_path_port,
                             *mtu,
                         ));
-                        reached.extend(heard.large.then_some(*node));
+                        reached.extend(replies.large.then_some(*node));
                     }
                 }
                 Err(reason) => findings.push(Finding::new(
-                    format!("cannot probe {} other nodes from {place}: {reason}", balancers.len()),
+                    format!("cannot probe {} other nodes from {netns}: {reason}", balancers.len()),
                     "`--repair`, if the namespace is missing",
                 )),
             }
@@ -193,11 +193,11 @@ impl Net {
         Ok(Some(finding))
     }
 
-    /// Whether only pings reach some other nodes through the tunnels; `None` where none of them answers.
+    /// Whether pings reach other nodes through the tunnels while UDP does not; `None` if no node replies.
     fn probe_checksum_corruption(&self, record: &NodeRecord) -> Result<Option<bool>> {
-        let Some((place, neighbours)) = checksum_probe_targets(record) else { return Ok(None) };
-        let failed = |source| Error::Observe { what: "answers of other nodes", place: place.to_string(), source };
-        Linux::new(&self.paths).run_in_namespace(&place, || is_udp_corrupted(&neighbours))?.map_err(failed)
+        let Some((netns, neighbours)) = checksum_probe_targets(record) else { return Ok(None) };
+        let failed = |source| Error::Observe { what: "answers of other nodes", place: netns.to_string(), source };
+        Linux::new(&self.paths).run_in_namespace(&netns, || is_udp_corrupted(&neighbours))?.map_err(failed)
     }
 
     /// Disables checksum offload for current and future tunnels.
@@ -206,8 +206,8 @@ impl Net {
         let marker = self.paths.bad_checksums_marker();
         std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
         for network in &record.intent.networks {
-            let made = linux.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
-            if let Err(failure) = made {
+            let result = linux.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
+            if let Err(failure) = result {
                 tracing::warn!(%failure, network.name = network.name, "cannot disable checksum offload");
             }
         }
@@ -246,9 +246,9 @@ fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>
 
 /// The other nodes' balancers on a network, by node.
 fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
-    let own = record.intent.data_path_address;
+    let local = record.intent.data_path_address;
     let balancers = record.intent.endpoints.for_service(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
-    balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
+    balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != local).collect()
 }
 
 /// Reports nodes that advertise the same address: each gets the other's traffic.
@@ -291,8 +291,8 @@ fn check_subnet_overlaps(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding
     findings
 }
 
-fn describe_tunnel_probe_failure(heard: ProbeReplies, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
-    match heard {
+fn describe_tunnel_probe_failure(replies: ProbeReplies, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
+    match replies {
         ProbeReplies { small: false, large: false } => Some(Finding {
             problem: format!("node {node} does not answer through the tunnel"),
             remedy: format!(
@@ -310,7 +310,7 @@ fn describe_tunnel_probe_failure(heard: ProbeReplies, node: Ipv4Addr, port: u16,
     }
 }
 
-/// What to do where packets are longer than the links between nodes allow.
+/// The remedy for packets that exceed the MTU of the links between nodes.
 const MTU_REMEDY: &str = "give the links between the nodes one MTU, or networks a smaller one: `network create --opt \
                        com.docker.network.driver.mtu=1400`";
 
@@ -319,15 +319,15 @@ const MTU_REMEDY: &str = "give the links between the nodes one MTU, or networks 
 fn check_tunnel_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
     let longest = record.intent.networks.iter().map(|network| record.encapsulated_packet_size(network)).max();
     let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
-    let heard = ping_targets(nodes, length).unwrap_or_default().into_iter();
-    let in_pieces = heard.filter(|(_, heard)| heard.small && !heard.large);
+    let replies = ping_targets(nodes, length).unwrap_or_default().into_iter();
+    let fragmented = replies.filter(|(_, replies)| replies.small && !replies.large);
     let finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
         Finding::new(
             format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"),
             MTU_REMEDY,
         )
     };
-    in_pieces.map(finding).collect()
+    fragmented.map(finding).collect()
 }
 
 /// Reports a nearly full conntrack table.
@@ -350,7 +350,7 @@ fn warn_if_conntrack_nearly_full(count: u64, limit: u64) -> Option<Finding> {
 
 /// Reports the neighbour table sysctls that are too `small`, each with its recommended value.
 fn warn_if_neighbour_table_small(small: &[(String, u32)]) -> Option<Finding> {
-    let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
+    let settings: Vec<String> = small.iter().map(|(path, minimum)| format!("{path}={minimum}")).collect();
     (!settings.is_empty()).then(|| {
         Finding::new(
             "the kernel's neighbour table is small: with many containers, new connections fail",
@@ -363,10 +363,12 @@ fn warn_if_neighbour_table_small(small: &[(String, u32)]) -> Option<Finding> {
     })
 }
 
-fn warn_if_file_limit_low(most: usize) -> Option<Finding> {
-    (most < DESCRIPTORS_MIN).then(|| {
+fn warn_if_file_limit_low(limit: usize) -> Option<Finding> {
+    (limit < DESCRIPTORS_MIN).then(|| {
         Finding::new(
-            format!("processes started from here may open {most} files: too few for many networks and published ports"),
+            format!(
+                "processes started from here may open {limit} files: too few for many networks and published ports"
+            ),
             "run ulimit -n 1048576 before starting skep, or set LimitNOFILE=1048576 in its systemd unit",
         )
     })
@@ -377,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_answer_is_told_of() {
+    fn diagnosis_reports_nodes_that_fail_tunnel_probes() {
         let node = Ipv4Addr::new(192, 168, 0, 7);
         let problem = |small, large| {
             describe_tunnel_probe_failure(ProbeReplies { small, large }, node, 4789, 1450)
@@ -389,13 +391,13 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_connections_that_is_nearly_full_is_told_of() {
+    fn diagnosis_warns_of_nearly_full_conntrack_table() {
         assert!(warn_if_conntrack_nearly_full(799, 1000).is_none() && warn_if_conntrack_nearly_full(5, 0).is_none());
         assert!(warn_if_conntrack_nearly_full(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
     }
 
     #[test]
-    fn low_limits_are_told_of() {
+    fn diagnosis_warns_of_low_file_and_neighbour_table_limits() {
         assert!(warn_if_file_limit_low(4096).is_some() && warn_if_file_limit_low(DESCRIPTORS_MIN).is_none());
         assert!(warn_if_neighbour_table_small(&[]).is_none());
         assert!(

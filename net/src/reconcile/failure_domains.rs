@@ -28,14 +28,14 @@ pub(crate) enum FailureDomain {
     Leg(String, String),
     /// Everything else in a container's namespace, or in that of an overlay being removed.
     Other(String),
-    /// What belongs to the host.
+    /// The host's namespace.
     Host,
 }
 
-/// Which namespace, and which link, belongs to which part.
+/// Maps namespaces and links to their failure domains.
 #[derive(Debug)]
 pub(crate) struct FailureDomains {
-    places: BTreeMap<NetnsId, NetworkId>,
+    namespaces: BTreeMap<NetnsId, NetworkId>,
     /// Maps outer veth ends to inner ones.
     ends: BTreeMap<(NetnsId, String), (NetnsId, String)>,
 }
@@ -44,38 +44,38 @@ impl FailureDomains {
     /// Computes the failure domains of a node's plan.
     pub(crate) fn new(intent: Option<&NodeIntent>, plan: &Plan) -> Self {
         let networks = intent.into_iter().flat_map(|intent| &intent.networks);
-        let places = networks.flat_map(|network| {
-            let own = NetnsId::Named(names::overlay_netns_name(&network.id));
-            [own, plan::balancer_namespace(network)].map(|place| (place, network.id.clone()))
+        let namespaces = networks.flat_map(|network| {
+            let overlay_netns = NetnsId::Named(names::overlay_netns_name(&network.id));
+            [overlay_netns, plan::balancer_namespace(network)].map(|netns| (netns, network.id.clone()))
         });
         let mut ends = BTreeMap::new();
-        for (place, space) in &plan.places {
+        for (netns, space) in &plan.namespaces {
             for (name, link) in &space.links {
                 if let LinkKind::Veth { peer: Some(inner), outer: true } = &link.kind {
-                    ends.insert((place.clone(), name.clone()), inner.clone());
+                    ends.insert((netns.clone(), name.clone()), inner.clone());
                 }
             }
         }
-        Self { places: places.collect(), ends }
+        Self { namespaces: namespaces.collect(), ends }
     }
 
     /// The part that an operation belongs to.
     pub(crate) fn failure_domain_of_op(&self, op: &Op) -> FailureDomain {
         let Some(link) = op.link() else { return self.failure_domain_of_namespace(op.namespace(), None) };
-        let own = (op.namespace(), link.to_owned());
-        let (place, link) = self.ends.get(&own).cloned().unwrap_or(own);
-        self.failure_domain_of_namespace(place, Some(link))
+        let key = (op.namespace(), link.to_owned());
+        let (netns, link) = self.ends.get(&key).cloned().unwrap_or(key);
+        self.failure_domain_of_namespace(netns, Some(link))
     }
 
     /// The namespaces that a failure domain's operations run in.
-    pub(crate) fn namespaces_in_domain(&self, part: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
-        let own = ops.iter().filter(|op| self.failure_domain_of_op(op) == *part);
-        let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(place, _)| place.clone());
-        own.flat_map(|op| std::iter::once(op.namespace()).chain(inner(op))).collect()
+    pub(crate) fn namespaces_in_domain(&self, domain: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
+        let domain_ops = ops.iter().filter(|op| self.failure_domain_of_op(op) == *domain);
+        let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(netns, _)| netns.clone());
+        domain_ops.flat_map(|op| std::iter::once(op.namespace()).chain(inner(op))).collect()
     }
 
-    fn failure_domain_of_namespace(&self, place: NetnsId, link: Option<String>) -> FailureDomain {
-        match (self.places.get(&place), place, link) {
+    fn failure_domain_of_namespace(&self, netns: NetnsId, link: Option<String>) -> FailureDomain {
+        match (self.namespaces.get(&netns), netns, link) {
             (Some(network), ..) => FailureDomain::Network(network.clone()),
             (None, NetnsId::Named(name), Some(link)) => FailureDomain::Leg(name, link),
             (None, NetnsId::Named(name), None) => FailureDomain::Other(name),
@@ -88,33 +88,34 @@ impl FailureDomains {
 /// its previous definition if that is still valid. Existing networks take precedence. Endpoints and services are taken
 /// from the desired intent.
 pub(crate) fn without_conflicting_networks(
-    wanted: &NodeIntent,
+    desired: &NodeIntent,
     before: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
-    let mut ids: Vec<NetworkId> = wanted.networks.iter().map(|network| network.id.clone()).collect();
-    let is_new = |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|known| known.id == *id));
+    let mut ids: Vec<NetworkId> = desired.networks.iter().map(|network| network.id.clone()).collect();
+    let is_new =
+        |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|existing| existing.id == *id));
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
-    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.without_endpoints_and_services() };
+    let mut valid = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
     let mut failures = Vec::new();
     for id in ids {
-        let mut candidates = std::iter::once(wanted).chain(before).map(|source| {
-            let mut more = sound.clone();
-            more.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
-            more
+        let mut candidates = std::iter::once(desired).chain(before).map(|source| {
+            let mut extended = valid.clone();
+            extended.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
+            extended
         });
         let Some(first) = candidates.next() else { continue };
         match first.validate() {
-            Ok(()) => sound = first,
+            Ok(()) => valid = first,
             Err(error) => {
                 let earlier = candidates.next().filter(|earlier| earlier.validate().is_ok());
                 drop(candidates);
-                sound = earlier.unwrap_or(sound);
+                valid = earlier.unwrap_or(valid);
                 failures.push(NodeFailure { network: Some(id), error });
             }
         }
     }
-    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_orphaned_members(None), failures)
+    (NodeIntent { networks: valid.networks, ..desired.clone() }.without_orphaned_members(None), failures)
 }
 
 /// Removes the endpoints and services that are invalid on their networks and returns the reasons. Such a service keeps
@@ -126,22 +127,22 @@ pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&No
         let fit = endpoint.validate(networks.get(&endpoint.network).copied());
         fit.map_err(|error| misfits.push((endpoint.network.clone(), error))).is_ok()
     });
-    let wanted = intent.services.clone();
+    let desired = intent.services.clone();
     let earlier = |service: &ServiceIntent| before?.service(&service.network, &service.id);
     let numbers = |service: &ServiceIntent| -> BTreeSet<_> {
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
     let mut holders = BTreeMap::new();
-    for (now, then) in wanted.iter().filter_map(|service| Some((service, earlier(service)?))) {
-        holders.extend(numbers(now).intersection(&numbers(then)).map(|number| (*number, now.key())));
+    for (now, previous) in desired.iter().filter_map(|service| Some((service, earlier(service)?))) {
+        holders.extend(numbers(now).intersection(&numbers(previous)).map(|number| (*number, now.key())));
     }
     let mut admit = |service: &ServiceIntent| {
-        let mut own = BTreeSet::new();
-        let is_taken = |number| !own.insert(number) || holders.get(&number).is_some_and(|it| *it != service.key());
+        let mut claimed = BTreeSet::new();
+        let is_taken = |number| !claimed.insert(number) || holders.get(&number).is_some_and(|it| *it != service.key());
         let fit = service.validate(networks.get(&service.network).copied(), is_taken);
-        fit.map(|()| holders.extend(own.into_iter().map(|number| (number, service.key()))))
+        fit.map(|()| holders.extend(claimed.into_iter().map(|number| (number, service.key()))))
     };
-    let refused: Vec<_> = wanted.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
+    let refused: Vec<_> = desired.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
     for (service, error) in refused {
         match earlier(service).filter(|earlier| admit(earlier).is_ok()) {
             Some(earlier) => intent.services.insert(earlier.clone()),
@@ -153,8 +154,8 @@ pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&No
 }
 
 /// Whether a namespace is a container's.
-pub(crate) fn is_container_namespace(place: &NetnsId) -> bool {
-    matches!(place, NetnsId::Named(name) if !is_node_namespace(name))
+pub(crate) fn is_container_namespace(netns: &NetnsId) -> bool {
+    matches!(netns, NetnsId::Named(name) if !is_node_namespace(name))
 }
 
 /// Whether a namespace is one that only a node's data plane has.
@@ -204,41 +205,41 @@ mod tests {
     }
 
     #[test]
-    fn networks_without_a_contradiction_stay() {
-        let (sound, failures) = without_conflicting_networks(&node(vec![overlay("bad", 0), overlay("good", 6)]), None);
-        assert_eq!(names(&sound), [("good", 6)]);
+    fn invalid_overlay_is_dropped_and_valid_ones_remain() {
+        let (valid, failures) = without_conflicting_networks(&node(vec![overlay("bad", 0), overlay("good", 6)]), None);
+        assert_eq!(names(&valid), [("good", 6)]);
         assert_eq!(failed(&failures), ["bad"]);
-        let wanted = node(vec![overlay("good", 6)]);
-        let (sound, failures) = without_conflicting_networks(&wanted, None);
-        assert!(sound == wanted && failures.is_empty());
+        let desired = node(vec![overlay("good", 6)]);
+        let (valid, failures) = without_conflicting_networks(&desired, None);
+        assert!(valid == desired && failures.is_empty());
     }
 
     #[test]
-    fn a_network_that_turns_bad_stays_as_it_was() {
+    fn overlay_that_becomes_invalid_keeps_its_previous_config() {
         let before = node(vec![overlay("a", 5)]);
-        let (sound, failures) =
+        let (valid, failures) =
             without_conflicting_networks(&node(vec![overlay("a", 0), overlay("b", 6)]), Some(&before));
-        assert_eq!(names(&sound), [("a", 5), ("b", 6)]);
+        assert_eq!(names(&valid), [("a", 5), ("b", 6)]);
         assert_eq!(failed(&failures), ["a"]);
     }
 
     #[test]
-    fn of_two_that_clash_the_one_that_was_there_stays() {
+    fn existing_overlay_wins_vni_conflict() {
         let before = node(vec![overlay("old", 5)]);
-        let wanted = node(vec![overlay("new", 5), overlay("old", 5)]);
-        let (sound, failures) = without_conflicting_networks(&wanted, Some(&before));
-        assert_eq!(names(&sound), [("old", 5)]);
+        let desired = node(vec![overlay("new", 5), overlay("old", 5)]);
+        let (valid, failures) = without_conflicting_networks(&desired, Some(&before));
+        assert_eq!(names(&valid), [("old", 5)]);
         assert_eq!(failed(&failures), ["new"]);
     }
 
-    /// A mesh whose services, called by their places, publish these ports.
+    /// An ingress network whose services, named by their index, publish these ports.
     fn publishing(services: &[&[u16]]) -> NodeIntent {
         let mut intent = node(vec![OverlayIntent { ingress: true, ..overlay("mesh", 5) }]);
         let protocol = skep_common::PortProtocol::Tcp;
         let port = |&published| PublishedPort { host_ip: None, published, target: 80, protocol, masquerade: false };
-        intent.services.extend(services.iter().enumerate().map(|(place, ports)| ServiceIntent {
-            id: ServiceId::new(place.to_string()).unwrap(),
-            name: place.to_string(),
+        intent.services.extend(services.iter().enumerate().map(|(index, ports)| ServiceIntent {
+            id: ServiceId::new(index.to_string()).unwrap(),
+            name: index.to_string(),
             aliases: Vec::new(),
             network: NetworkId::new("mesh").unwrap(),
             vip: None,
@@ -250,13 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_port_keeps_it_and_who_wants_it_stays_as_he_was() {
-        let mut wanted = publishing(&[&[2], &[2, 4], &[5], &[3], &[6, 6]]);
-        let misfits = remove_invalid_members(&mut wanted, Some(&publishing(&[&[1], &[2], &[3]])));
-        assert_eq!((wanted, misfits.len()), (publishing(&[&[1], &[2, 4], &[5], &[3]]), 2));
+    fn ingress_port_conflict_keeps_owner_and_reverts_the_other_service() {
+        let mut desired = publishing(&[&[2], &[2, 4], &[5], &[3], &[6, 6]]);
+        let rejected = remove_invalid_members(&mut desired, Some(&publishing(&[&[1], &[2], &[3]])));
+        assert_eq!((desired, rejected.len()), (publishing(&[&[1], &[2, 4], &[5], &[3]]), 2));
     }
 
-    /// A kernel in which a link with this name cannot be made.
+    /// A kernel that fails to create the link with this name.
     struct Without(&'static str, Vec<Op>);
 
     impl Kernel for Without {
@@ -270,17 +271,17 @@ mod tests {
     }
 
     #[test]
-    fn a_leg_that_cannot_be_made_does_not_stop_the_containers_others() {
+    fn failed_endpoint_does_not_block_other_endpoints_of_container() {
         let (outside, container) = (NetnsId::Named("outside".into()), NetnsId::Named("container".into()));
         let mut plan = Plan::default();
         for (outer, inner, address) in [("veth0", "eth0", "10.0.1.2/24"), ("veth1", "eth1", "10.0.2.2/24")] {
-            let end = |place: &NetnsId, name: &str, outer| {
-                Link::new(LinkKind::Veth { peer: Some((place.clone(), name.to_owned())), outer })
+            let end = |netns: &NetnsId, name: &str, outer| {
+                Link::new(LinkKind::Veth { peer: Some((netns.clone(), name.to_owned())), outer })
             };
             plan.namespace_mut(&outside).links.insert(outer.to_owned(), end(&container, inner, true));
-            let within = plan.namespace_mut(&container);
-            within.links.insert(inner.to_owned(), end(&outside, outer, false));
-            within.addresses.insert((inner.to_owned(), address.parse().unwrap()));
+            let container_state = plan.namespace_mut(&container);
+            container_state.links.insert(inner.to_owned(), end(&outside, outer, false));
+            container_state.addresses.insert((inner.to_owned(), address.parse().unwrap()));
         }
         let parts = FailureDomains::new(None, &plan);
         let mut kernel = Without("veth0", Vec::new());
@@ -288,7 +289,7 @@ mod tests {
             execute_by_failure_domain(&mut kernel, &diff(&Plan::default(), &plan), |op| parts.failure_domain_of_op(op));
         assert_eq!(failed.into_keys().collect::<Vec<_>>(), [FailureDomain::Leg("container".into(), "eth0".into())]);
         let addressed =
-            |wanted: &str| kernel.1.iter().any(|op| matches!(op, Op::AddAddress { link, .. } if link == wanted));
+            |expected: &str| kernel.1.iter().any(|op| matches!(op, Op::AddAddress { link, .. } if link == expected));
         assert!(addressed("eth1") && !addressed("eth0"), "{:?}", kernel.1);
     }
 }

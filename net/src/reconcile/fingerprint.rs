@@ -43,7 +43,7 @@ impl HostFingerprint {
         }
     }
 
-    /// Whether links and addresses are there.
+    /// Whether the links are up and the addresses exist.
     pub(crate) fn links_and_addresses_exist(&self) -> bool {
         are_links_up(&self.links) && self.addresses.iter().all(is_local_address)
     }
@@ -68,8 +68,10 @@ impl HostFingerprint {
 pub(crate) fn bridge_port_names(state: &State) -> Vec<String> {
     let mut ports = Vec::new();
     for record in state.sandbox_records() {
-        let legs = record.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
-        ports.extend(legs.map(|leg| names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str())));
+        let bridged = record.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
+        ports.extend(
+            bridged.map(|endpoint| names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str())),
+        );
     }
     ports
 }

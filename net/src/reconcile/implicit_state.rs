@@ -13,28 +13,28 @@ use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
-/// The operations that restore this state in one namespace, given the observed `seen` and the `desired` plan.
+/// The operations that restore this state in one namespace, given the observed `observed` and the `desired` plan.
 pub(crate) fn plan_implicit_state_repairs(
     linux: &mut Linux,
-    place: &NetnsId,
-    seen: &NetnsState,
+    netns: &NetnsId,
+    observed: &NetnsState,
     desired: &Plan,
 ) -> Result<Vec<Op>> {
-    let Some(wanted) = desired.places.get(place) else { return Ok(Vec::new()) };
+    let Some(planned) = desired.namespaces.get(netns) else { return Ok(Vec::new()) };
     let mut ops = Vec::new();
-    for (link, address) in observe::addresses_without_route(linux, place, seen)? {
-        if wanted.addresses.contains(&(link.clone(), address.into())) {
-            ops.push(Op::RestoreSubnet { place: place.clone(), link, address });
+    for (link, address) in observe::addresses_without_route(linux, netns, observed)? {
+        if planned.addresses.contains(&(link.clone(), address.into())) {
+            ops.push(Op::RestoreSubnet { netns: netns.clone(), link, address });
         }
     }
-    for (name, port) in seen.links.iter().filter(|(_, link)| link.shut) {
-        // A bridge that is down uses none, and one that gets a port uses it.
-        let bridge = port.master.as_ref().and_then(|bridge| seen.links.get(bridge));
-        if bridge.is_some_and(|it| it.up) && wanted.links.get(name).is_some_and(|it| it.master == port.master) {
-            ops.push(Op::OpenPort { place: place.clone(), link: name.clone() });
+    for (name, port) in observed.links.iter().filter(|(_, link)| link.shut) {
+        // A bridge that is down blocks all its ports, and a newly attached port is unblocked anyway.
+        let bridge = port.master.as_ref().and_then(|bridge| observed.links.get(bridge));
+        if bridge.is_some_and(|it| it.up) && planned.links.get(name).is_some_and(|it| it.master == port.master) {
+            ops.push(Op::OpenPort { netns: netns.clone(), link: name.clone() });
         }
     }
-    ops.extend(remove_static_fdb_entries(linux, place, wanted, desired)?);
+    ops.extend(remove_static_fdb_entries(linux, netns, planned, desired)?);
     Ok(ops)
 }
 
@@ -42,29 +42,30 @@ pub(crate) fn plan_implicit_state_repairs(
 /// other addresses are left alone.
 fn remove_static_fdb_entries(
     linux: &mut Linux,
-    place: &NetnsId,
-    wanted: &NetnsState,
+    netns: &NetnsId,
+    planned: &NetnsState,
     desired: &Plan,
 ) -> Result<Vec<Op>> {
-    let behind_ports = wanted.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
-        LinkKind::Veth { peer: Some((other, peer)), .. } => desired.places.get(other)?.links.get(peer)?.mac,
-        _ => None,
-    });
-    let ours: BTreeSet<MacAddress> = behind_ports.chain(wanted.forwarding.keys().map(|(_, mac)| *mac)).collect();
+    let behind_ports =
+        planned.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
+            LinkKind::Veth { peer: Some((other, peer)), .. } => desired.namespaces.get(other)?.links.get(peer)?.mac,
+            _ => None,
+        });
+    let ours: BTreeSet<MacAddress> = behind_ports.chain(planned.forwarding.keys().map(|(_, mac)| *mac)).collect();
     if ours.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |source| Error::Observe { what: "bridge FDB entries", place: place.to_string(), source };
-    let (socket, mut ops) = (linux.route_socket(place)?, Vec::new());
+    let failed = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
+    let (socket, mut ops) = (linux.route_socket(netns)?, Vec::new());
     for entry in route::static_fdb_entries(socket).map_err(failed)? {
         let mac = MacAddress(entry.mac);
         if ours.contains(&mac)
             && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(failed)?
             && let Some(link) = route::link_by_index(socket, entry.link).map_err(failed)?
-            && wanted.links.contains_key(&bridge.name)
+            && planned.links.contains_key(&bridge.name)
             && link.mac != Some(entry.mac)
         {
-            ops.push(Op::Unpin { place: place.clone(), link: link.name, is_bridge: entry.link == entry.bridge, mac });
+            ops.push(Op::Unpin { netns: netns.clone(), link: link.name, is_bridge: entry.link == entry.bridge, mac });
         }
     }
     Ok(ops)

@@ -55,7 +55,7 @@ impl Drop for Linux {
         let sockets: Vec<NetlinkSocket> = std::mem::take(&mut self.sockets).into_values().collect();
         if !sockets.is_empty() {
             let closing = std::thread::Builder::new().name("skep-close".to_owned()).stack_size(CLOSING_STACK);
-            // Where no thread can be had, they are closed here.
+            // If no thread can be spawned, the sockets are closed on this one.
             closing.spawn(move || drop(sockets)).ok();
         }
     }
@@ -72,37 +72,37 @@ impl Linux {
         }
     }
 
-    pub(crate) fn namespace_exists(&self, place: &NetnsId) -> bool {
-        match place {
+    pub(crate) fn namespace_exists(&self, netns: &NetnsId) -> bool {
+        match netns {
             NetnsId::Host => true,
             NetnsId::Named(name) => netns::exists(&self.paths.namespace_file(name)),
         }
     }
 
     /// The socket in a namespace, opened on first use.
-    pub(crate) fn netlink_socket(&mut self, place: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
-        let key = (place.clone(), protocol);
+    pub(crate) fn netlink_socket(&mut self, netns: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
+        let key = (netns.clone(), protocol);
         if !self.sockets.contains_key(&key) {
-            let opened = self.run_in_namespace(place, || NetlinkSocket::open(protocol))?;
-            let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
+            let opened = self.run_in_namespace(netns, || NetlinkSocket::open(protocol))?;
+            let socket = opened.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
             self.sockets.insert(key.clone(), socket);
         }
         match self.sockets.get(&key) {
             Some(socket) => Ok(socket),
-            None => Err(Error::Socket { place: place.to_string(), source: io::ErrorKind::NotFound.into() }),
+            None => Err(Error::Socket { place: netns.to_string(), source: io::ErrorKind::NotFound.into() }),
         }
     }
 
     /// The routing socket in a namespace, opened on first use.
-    pub(crate) fn route_socket(&mut self, place: &NetnsId) -> Result<&RouteSocket> {
-        if !self.routing.contains_key(place) {
-            let opened = self.run_in_namespace(place, RouteSocket::open)?;
-            let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
-            self.routing.insert(place.clone(), socket);
+    pub(crate) fn route_socket(&mut self, netns: &NetnsId) -> Result<&RouteSocket> {
+        if !self.routing.contains_key(netns) {
+            let opened = self.run_in_namespace(netns, RouteSocket::open)?;
+            let socket = opened.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
+            self.routing.insert(netns.clone(), socket);
         }
-        match self.routing.get(place) {
+        match self.routing.get(netns) {
             Some(socket) => Ok(socket),
-            None => Err(Error::Socket { place: place.to_string(), source: io::ErrorKind::NotFound.into() }),
+            None => Err(Error::Socket { place: netns.to_string(), source: io::ErrorKind::NotFound.into() }),
         }
     }
 
@@ -113,8 +113,8 @@ impl Linux {
     }
 
     /// Runs something inside a namespace.
-    pub(crate) fn run_in_namespace<T: Send>(&self, place: &NetnsId, work: impl FnOnce() -> T + Send) -> Result<T> {
-        match place {
+    pub(crate) fn run_in_namespace<T: Send>(&self, netns: &NetnsId, work: impl FnOnce() -> T + Send) -> Result<T> {
+        match netns {
             NetnsId::Host => Ok(work()),
             NetnsId::Named(name) => netns::in_namespace(&self.paths.namespace_file(name), work),
         }
@@ -122,8 +122,8 @@ impl Linux {
 
     /// The number of the IPVS family, if the kernel has it.
     pub(crate) fn ipvs_family(&mut self) -> Result<Option<u16>> {
-        if let Some(known) = self.ipvs_family {
-            return Ok(known);
+        if let Some(cached) = self.ipvs_family {
+            return Ok(cached);
         }
         let socket = self.netlink_socket(&NetnsId::Host, Protocol::Generic)?;
         let family = ipvs::resolve_family_id(socket).map_err(|source| Error::Observe {
@@ -148,59 +148,59 @@ impl Linux {
     }
 
     /// Deletes stale conntrack entries. On failure they just remain until they time out.
-    pub(crate) fn flush_conntrack(&mut self, place: &NetnsId, is_stale: impl Fn(&Connection) -> bool) {
-        self.flush_conntrack_by_reply_source(place, None, is_stale);
+    pub(crate) fn flush_conntrack(&mut self, netns: &NetnsId, is_stale: impl Fn(&Connection) -> bool) {
+        self.flush_conntrack_by_reply_source(netns, None, is_stale);
     }
 
-    /// The same, but faster if all stale entries are known to have the reply source `answered_by`.
+    /// The same, but faster if all stale entries are known to have the reply source `reply_source`.
     pub(crate) fn flush_conntrack_by_reply_source(
         &mut self,
-        place: &NetnsId,
-        answered_by: Option<Ipv4Addr>,
+        netns: &NetnsId,
+        reply_source: Option<Ipv4Addr>,
         is_stale: impl Fn(&Connection) -> bool,
     ) {
-        let Ok(socket) = self.netlink_socket(place, Protocol::Netfilter) else { return };
-        match conntrack::delete_stale_connections(socket, answered_by, is_stale) {
-            Ok(count) => tracing::debug!(%place, count, "forgot connections"),
-            Err(failure) => tracing::debug!(%place, %failure, "cannot delete conntrack entries"),
+        let Ok(socket) = self.netlink_socket(netns, Protocol::Netfilter) else { return };
+        match conntrack::delete_stale_connections(socket, reply_source, is_stale) {
+            Ok(count) => tracing::debug!(place = %netns, count, "forgot connections"),
+            Err(failure) => tracing::debug!(place = %netns, %failure, "cannot delete conntrack entries"),
         }
     }
 
-    fn namespace_file(&self, place: &NetnsId) -> PathBuf {
-        match place {
+    fn namespace_file(&self, netns: &NetnsId) -> PathBuf {
+        match netns {
             NetnsId::Host => PathBuf::from("/proc/thread-self/ns/net"),
             NetnsId::Named(name) => self.paths.namespace_file(name),
         }
     }
 
-    fn link_index(&mut self, place: &NetnsId, name: &str) -> Result<Option<u32>> {
-        let key = (place.clone(), name.to_owned());
+    fn link_index(&mut self, netns: &NetnsId, name: &str) -> Result<Option<u32>> {
+        let key = (netns.clone(), name.to_owned());
         if let Some(index) = self.indices.get(&key) {
             return Ok(Some(*index));
         }
-        let link = route::get_link_by_name(self.route_socket(place)?, name);
-        let link = link.map_err(|source| Error::Observe { what: "links", place: place.to_string(), source })?;
+        let link = route::get_link_by_name(self.route_socket(netns)?, name);
+        let link = link.map_err(|source| Error::Observe { what: "links", place: netns.to_string(), source })?;
         Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
     }
 
     /// Replaces the link index cache; other links are looked up on demand.
-    pub(crate) fn cache_link_indices(&mut self, seen: impl Iterator<Item = ((NetnsId, String), u32)>) {
-        self.indices = seen.collect();
+    pub(crate) fn cache_link_indices(&mut self, observed: impl Iterator<Item = ((NetnsId, String), u32)>) {
+        self.indices = observed.collect();
     }
 
     /// Runs an operation on a link that must exist.
     pub(crate) fn run_link_operation(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         name: &str,
         operation: impl FnOnce() -> String,
         work: impl FnOnce(&RouteSocket, u32) -> io::Result<()>,
     ) -> Result<()> {
-        let index = self.link_index(place, name)?;
-        let socket = self.route_socket(place)?;
+        let index = self.link_index(netns, name)?;
+        let socket = self.route_socket(netns)?;
         let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
         let result = index.ok_or_else(missing).and_then(|index| work(socket, index));
-        result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
+        result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
     }
 
     /// The index of a host link that is the parent of other links.
@@ -209,22 +209,22 @@ impl Linux {
         index.ok_or_else(|| io::Error::other(format!("host interface {link} no longer exists")))
     }
 
-    fn add_link(&mut self, place: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
-        let failed = |source| Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source };
+    fn add_link(&mut self, netns: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
+        let failed = |source| Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source };
         let mac = link.mac.map(|mac| mac.0);
         match &link.kind {
             LinkKind::Bridge => {
-                route::add_link(self.route_socket(place)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
+                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
             }
             LinkKind::Veth { peer: Some((other, peer)), .. } => {
                 let namespace = File::open(self.namespace_file(other)).map_err(failed)?;
                 let peer_mac = inner_mac.map(|mac| mac.0);
                 let new = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
-                route::add_link(self.route_socket(place)?, name, mac, link.mtu, &new).map_err(failed)
+                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new).map_err(failed)
             }
             LinkKind::Vlan(vlan) => {
                 let new = NewLink::Vlan { parent: self.parent_link_index(&vlan.link).map_err(failed)?, id: vlan.id };
-                match route::add_link(self.route_socket(place)?, name, mac, link.mtu, &new) {
+                match route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new) {
                     Err(source) if is_link_kind_unsupported(&source) => {
                         Err(Error::NoSuchLinks { kind: "8021q", source })
                     }
@@ -233,27 +233,27 @@ impl Linux {
             }
             LinkKind::Shared(parent) => {
                 let index = self.parent_link_index(&parent.link).map_err(failed)?;
-                let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
+                let namespace = File::open(self.namespace_file(netns)).map_err(failed)?;
                 let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
-                self.create_link_via_host(place, name, link, parent.sharing.driver().name(), &new)
+                self.create_link_via_host(netns, name, link, parent.sharing.driver().name(), &new)
             }
-            LinkKind::Vxlan { vni, port, local, sealed } => {
-                let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
+            LinkKind::Vxlan { vni, port, local, encrypted } => {
+                let namespace = File::open(self.namespace_file(netns)).map_err(failed)?;
                 let new = NewLink::Vxlan {
                     vni: *vni,
                     port: *port,
                     local: *local,
-                    checksums: !*sealed,
+                    checksums: !*encrypted,
                     namespace: namespace.as_fd(),
                 };
-                // Its packets leave through the host's namespace.
-                match self.create_link_via_host(place, name, link, "vxlan", &new) {
+                // Create the VXLAN link from the host's namespace, so that its packets leave through it.
+                match self.create_link_via_host(netns, name, link, "vxlan", &new) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
                         let owner = self.describe_host_link(|link| link.vni == Some(*vni));
                         let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
                         Err(Error::VxlanIdentifierTaken { vni: *vni, owner, source })
                     }
-                    Ok(()) if self.paths.bad_checksums_marker().exists() => self.disable_checksum_offload(place, name),
+                    Ok(()) if self.paths.bad_checksums_marker().exists() => self.disable_checksum_offload(netns, name),
                     result => result,
                 }
             }
@@ -265,30 +265,32 @@ impl Linux {
     /// name that exists on the host.
     fn create_link_via_host(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         name: &str,
         link: &Link,
         kind: &'static str,
         new: &NewLink<'_>,
     ) -> Result<()> {
-        let own = names::outer_veth_name(&place.to_string(), name);
+        let temporary_name = names::outer_veth_name(&netns.to_string(), name);
         let mac = link.mac.map(|mac| mac.0);
-        if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &own, mac, link.mtu, new) {
+        if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &temporary_name, mac, link.mtu, new) {
             return Err(match is_link_kind_unsupported(&source) {
                 true => Error::NoSuchLinks { kind, source },
-                false => Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source },
+                false => Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source },
             });
         }
         let operation = || format!("rename link to {name}");
-        self.run_link_operation(place, &own, operation, |socket, index| route::rename_link(socket, index, name))
+        self.run_link_operation(netns, &temporary_name, operation, |socket, index| {
+            route::rename_link(socket, index, name)
+        })
     }
 
     /// Disables checksum offload on a tunnel.
-    pub(crate) fn disable_checksum_offload(&self, place: &NetnsId, link: &str) -> Result<()> {
-        let made = self.run_in_namespace(place, || sys::disable_checksum_offload(link))?;
-        made.map_err(|source| Error::Kernel {
+    pub(crate) fn disable_checksum_offload(&self, netns: &NetnsId, link: &str) -> Result<()> {
+        let result = self.run_in_namespace(netns, || sys::disable_checksum_offload(link))?;
+        result.map_err(|source| Error::Kernel {
             operation: format!("disable checksum offload on link {link}"),
-            place: place.to_string(),
+            place: netns.to_string(),
             source,
         })
     }
@@ -299,15 +301,15 @@ impl Linux {
         links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
     }
 
-    fn change_link(&mut self, place: &NetnsId, name: &str, link: &Link) -> Result<()> {
+    fn change_link(&mut self, netns: &NetnsId, name: &str, link: &Link) -> Result<()> {
         let master = match &link.master {
-            Some(master) => self.link_index(place, master)?,
+            Some(master) => self.link_index(netns, master)?,
             None => None,
         };
         let change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
         let port = link.master.is_some().then_some(link.port);
         self.run_link_operation(
-            place,
+            netns,
             name,
             || format!("change link {name}"),
             |socket, index| {
@@ -317,24 +319,24 @@ impl Linux {
         )
     }
 
-    fn set_link_state(&mut self, place: &NetnsId, name: &str, up: bool) -> Result<()> {
+    fn set_link_state(&mut self, netns: &NetnsId, name: &str, up: bool) -> Result<()> {
         let change = LinkChange { up: Some(up), ..LinkChange::default() };
         let operation = || format!("set link {name} {}", if up { "up" } else { "down" });
         let outcome =
-            self.run_link_operation(place, name, operation, |socket, index| route::set_link(socket, index, change));
+            self.run_link_operation(netns, name, operation, |socket, index| route::set_link(socket, index, change));
         if !up {
             return ignore_missing(outcome);
         }
         match outcome {
             Err(Error::Kernel { operation, place: at, source }) if errno(&source) == Some(nix::libc::EADDRINUSE) => {
-                let link = route::get_link_by_name(self.route_socket(place)?, name).ok().flatten();
+                let link = route::get_link_by_name(self.route_socket(netns)?, name).ok().flatten();
                 Err(match link.and_then(|link| link.port) {
                     Some(port) => {
                         let owner = self.describe_host_link(|other| other.up && other.port == Some(port));
                         let owner = owner.unwrap_or_else(|| format!("a program (see `ss -ulnp 'sport = :{port}'`)"));
                         Error::VxlanPortTaken { port, owner, source }
                     }
-                    // Another link on the same parent has its MAC address.
+                    // Another link on the same parent has the same MAC address.
                     None => Error::Kernel { operation, place: at, source },
                 })
             }
@@ -342,56 +344,56 @@ impl Linux {
         }
     }
 
-    fn change_route(&mut self, place: &NetnsId, wanted: &crate::model::Route, add: bool) -> Result<()> {
+    fn change_route(&mut self, netns: &NetnsId, desired: &crate::model::Route, add: bool) -> Result<()> {
         let verb = if add { "add" } else { "remove" };
-        let operation = || format!("{verb} route to {} over {}", wanted.destination, wanted.link);
+        let operation = || format!("{verb} route to {} over {}", desired.destination, desired.link);
         let work = |socket: &RouteSocket, index| {
-            route::add_or_remove_route(socket, add, wanted.destination, wanted.gateway, index)
+            route::add_or_remove_route(socket, add, desired.destination, desired.gateway, index)
         };
         if add {
-            self.run_link_operation(place, &wanted.link, operation, work)
+            self.run_link_operation(netns, &desired.link, operation, work)
         } else {
-            ignore_missing(self.run_link_operation(place, &wanted.link, operation, work))
+            ignore_missing(self.run_link_operation(netns, &desired.link, operation, work))
         }
     }
 
-    fn set_sysctls(&mut self, place: &NetnsId, values: &BTreeMap<String, String>) -> Result<()> {
+    fn set_sysctls(&mut self, netns: &NetnsId, values: &BTreeMap<String, String>) -> Result<()> {
         for family in [Family::Ipv4, Family::Ipv6] {
-            if *place == NetnsId::Host && values.contains_key(ip_forward::forwarding_sysctl(family)) {
+            if *netns == NetnsId::Host && values.contains_key(ip_forward::forwarding_sysctl(family)) {
                 ip_forward::save_settings(&self.paths, family)?;
             }
         }
         let write = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
             Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional_sysctl(name) => Ok(()),
             Err(source) => {
-                Err(Error::Sysctl { name: name.clone(), value: value.clone(), place: place.to_string(), source })
+                Err(Error::Sysctl { name: name.clone(), value: value.clone(), place: netns.to_string(), source })
             }
             Ok(()) => Ok(()),
         };
-        self.run_in_namespace(place, || {
+        self.run_in_namespace(netns, || {
             let settings = Settings::default();
             values.iter().try_for_each(|setting| write(&settings, setting))
         })?
     }
 
     /// Disables the IP forwarding that skep enabled, so that it does not outlast the rules that filter it.
-    fn restore_ip_forwarding_settings(&self, place: &NetnsId, layer: Layer) {
-        if let (NetnsId::Host, Layer::Packets(family)) = (place, layer) {
+    fn restore_ip_forwarding_settings(&self, netns: &NetnsId, layer: Layer) {
+        if let (NetnsId::Host, Layer::Packets(family)) = (netns, layer) {
             ip_forward::restore_settings(&self.paths, family);
         }
     }
 
     fn run_ipvs_operation(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         operation: impl FnOnce() -> String,
         work: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
     ) -> Result<()> {
         let family = self.ipvs_family()?;
-        let socket = self.netlink_socket(place, Protocol::Generic)?;
+        let socket = self.netlink_socket(netns, Protocol::Generic)?;
         let missing = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
         let result = family.ok_or_else(missing).and_then(|family| work(socket, family));
-        result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
+        result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
     }
 }
 
@@ -423,8 +425,8 @@ fn is_missing_object_error(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENODEV | nix::libc::ENOENT | nix::libc::ESRCH | nix::libc::EADDRNOTAVAIL))
 }
 
-fn table_error(place: &NetnsId, failure: table::TableError) -> Error {
-    Error::Firewall { place: place.to_string(), detail: failure.detail, source: failure.source }
+fn table_error(netns: &NetnsId, failure: table::TableError) -> Error {
+    Error::Firewall { place: netns.to_string(), detail: failure.detail, source: failure.source }
 }
 
 impl Kernel for Linux {
@@ -443,90 +445,90 @@ impl Linux {
         match op {
             Op::AddNamespace { name } => netns::create(&self.paths.namespace_file(name)).map(drop),
             Op::RemoveNamespace { name } => {
-                let gone = NetnsId::Named(name.clone());
-                self.sockets.retain(|(place, _), _| *place != gone);
-                self.routing.remove(&gone);
+                let removed = NetnsId::Named(name.clone());
+                self.sockets.retain(|(netns, _), _| *netns != removed);
+                self.routing.remove(&removed);
                 netns::remove(&self.paths.namespace_file(name))
             }
-            Op::AddLink { place, name, link, inner_mac } => self.add_link(place, name, link, *inner_mac),
-            Op::ChangeLink { place, name, link } => self.change_link(place, name, link),
-            Op::RaiseLink { place, link, up } => self.set_link_state(place, link, *up),
-            Op::RemoveLink { place, link } => ignore_missing(self.run_link_operation(
-                place,
+            Op::AddLink { netns, name, link, inner_mac } => self.add_link(netns, name, link, *inner_mac),
+            Op::ChangeLink { netns, name, link } => self.change_link(netns, name, link),
+            Op::RaiseLink { netns, link, up } => self.set_link_state(netns, link, *up),
+            Op::RemoveLink { netns, link } => ignore_missing(self.run_link_operation(
+                netns,
                 link,
                 || format!("remove link {link}"),
                 route::remove_link,
             )),
-            Op::AddAddress { place, link, address } => {
+            Op::AddAddress { netns, link, address } => {
                 let operation = || format!("add address {address} to {link}");
-                match self.run_link_operation(place, link, operation, |socket, index| {
+                match self.run_link_operation(netns, link, operation, |socket, index| {
                     route::add_address(socket, index, *address)
                 }) {
-                    // A dump of addresses that change meanwhile may leave out one that is there.
+                    // A dump may miss an existing address if addresses change while it runs.
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => Ok(()),
                     result => result,
                 }
             }
-            Op::RemoveAddress { place, link, address } => ignore_missing(self.run_link_operation(
-                place,
+            Op::RemoveAddress { netns, link, address } => ignore_missing(self.run_link_operation(
+                netns,
                 link,
                 || format!("remove address {address} from {link}"),
                 |socket, index| route::remove_address(socket, index, *address),
             )),
-            Op::AddRoute { place, route } => self.change_route(place, route, true),
-            Op::RestoreSubnet { place, link, address } => self.run_link_operation(
-                place,
+            Op::AddRoute { netns, route } => self.change_route(netns, route, true),
+            Op::RestoreSubnet { netns, link, address } => self.run_link_operation(
+                netns,
                 link,
                 || format!("add route to {} over {link}", address.trunc()),
                 |socket, index| route::add_subnet_route(socket, index, *address),
             ),
-            Op::OpenPort { place, link } => self.run_link_operation(
-                place,
+            Op::OpenPort { netns, link } => self.run_link_operation(
+                netns,
                 link,
                 || format!("unblock bridge port {link}"),
                 route::unblock_bridge_port,
             ),
-            Op::Unpin { place, link, is_bridge, mac } => {
+            Op::Unpin { netns, link, is_bridge, mac } => {
                 let forget = if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
                 let operation = || format!("remove the forwarding entry for {mac}");
                 ignore_missing(
-                    self.run_link_operation(place, link, operation, |socket, index| forget(socket, index, mac.0)),
+                    self.run_link_operation(netns, link, operation, |socket, index| forget(socket, index, mac.0)),
                 )
             }
-            Op::RemoveRoute { place, route } => self.change_route(place, route, false),
-            Op::AddWayBack { place, way } => self.run_link_operation(
-                place,
-                &way.link,
-                || format!("add the return route via {}", way.entry),
-                |socket, index| policy_routing::add_return_route(socket, index, way.entry),
+            Op::RemoveRoute { netns, route } => self.change_route(netns, route, false),
+            Op::AddWayBack { netns, return_route } => self.run_link_operation(
+                netns,
+                &return_route.link,
+                || format!("add the return route via {}", return_route.entry),
+                |socket, index| policy_routing::add_return_route(socket, index, return_route.entry),
             ),
-            Op::RemoveWayBack { place, way } => ignore_missing(self.run_link_operation(
-                place,
-                &way.link,
-                || format!("remove the return route via {}", way.entry),
-                |socket, index| policy_routing::remove_return_route(socket, index, way.entry),
+            Op::RemoveWayBack { netns, return_route } => ignore_missing(self.run_link_operation(
+                netns,
+                &return_route.link,
+                || format!("remove the return route via {}", return_route.entry),
+                |socket, index| policy_routing::remove_return_route(socket, index, return_route.entry),
             )),
-            Op::SetNeighbour { place, link, address, mac } => self.change_neighbour(place, link, *address, *mac, true),
-            Op::RemoveNeighbour { place, link, address, mac } => {
-                self.change_neighbour(place, link, *address, *mac, false)
+            Op::SetNeighbour { netns, link, address, mac } => self.change_neighbour(netns, link, *address, *mac, true),
+            Op::RemoveNeighbour { netns, link, address, mac } => {
+                self.change_neighbour(netns, link, *address, *mac, false)
             }
-            Op::SetForwarding { place, link, mac, node } => self.change_fdb_entry(place, link, *mac, *node, true),
-            Op::RemoveForwarding { place, link, mac, node } => self.change_fdb_entry(place, link, *mac, *node, false),
-            Op::SetSysctls { place, values } => self.set_sysctls(place, values),
-            Op::SetFirewall { place, ruleset, before } => self.set_firewall(place, ruleset, before.as_deref()),
-            Op::AmendFirewall { place, before, ruleset, digest } => {
-                self.patch_firewall(place, before, ruleset, *digest)
+            Op::SetForwarding { netns, link, mac, node } => self.change_fdb_entry(netns, link, *mac, *node, true),
+            Op::RemoveForwarding { netns, link, mac, node } => self.change_fdb_entry(netns, link, *mac, *node, false),
+            Op::SetSysctls { netns, values } => self.set_sysctls(netns, values),
+            Op::SetFirewall { netns, ruleset, before } => self.set_firewall(netns, ruleset, before.as_deref()),
+            Op::AmendFirewall { netns, before, ruleset, digest } => {
+                self.patch_firewall(netns, before, ruleset, *digest)
             }
-            Op::RemoveFirewall { place, layer } => {
-                self.restore_ip_forwarding_settings(place, *layer);
-                let socket = self.netlink_socket(place, Protocol::Netfilter)?;
-                table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
+            Op::RemoveFirewall { netns, layer } => {
+                self.restore_ip_forwarding_settings(netns, *layer);
+                let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
+                table::remove(socket, *layer).map_err(|failure| table_error(netns, failure))
             }
-            Op::SetSealing { place, sealing, before } => {
-                xfrm::reconcile_ipsec_state(self.netlink_socket(place, Protocol::Xfrm)?, before, sealing).map_err(
+            Op::SetSealing { netns, ipsec, before } => {
+                xfrm::reconcile_ipsec_state(self.netlink_socket(netns, Protocol::Xfrm)?, before, ipsec).map_err(
                     |source| Error::Kernel {
                         operation: "set the keys of encrypted networks".to_owned(),
-                        place: place.to_string(),
+                        place: netns.to_string(),
                         source,
                     },
                 )
@@ -539,11 +541,11 @@ impl Linux {
         }
     }
 
-    fn set_firewall(&mut self, place: &NetnsId, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
+    fn set_firewall(&mut self, netns: &NetnsId, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
         if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
-            self.restore_ip_forwarding_settings(place, ruleset.layer);
+            self.restore_ip_forwarding_settings(netns, ruleset.layer);
         }
-        let socket = self.netlink_socket(place, Protocol::Netfilter)?;
+        let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
         if before.is_some_and(|before| change::apply_ruleset_delta(socket, before.digest(), before, ruleset)) {
             return Ok(());
         }
@@ -557,7 +559,7 @@ impl Linux {
             Layer::Packets(_) if is_unknown && has_others() => {
                 ("time-outs of services", self.paths.no_service_timeouts_marker())
             }
-            _ => return Err(table_error(place, refused)),
+            _ => return Err(table_error(netns, refused)),
         };
         tracing::warn!(%refused.source, "this kernel has no {missing}");
         Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
@@ -565,16 +567,17 @@ impl Linux {
 
     fn patch_firewall(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         before: &Ruleset,
         ruleset: &Ruleset,
         digest: Option<u64>,
     ) -> Result<()> {
-        let socket = self.netlink_socket(place, Protocol::Netfilter)?;
-        let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
+        let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
+        let failed = |source| Error::Firewall { place: netns.to_string(), detail: "some rules".to_owned(), source };
         // The digest is unchanged if only elements differ. Querying it would list all chains.
         let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
-        let digest = digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |known| Ok(Some(known)));
+        let digest =
+            digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |provided| Ok(Some(provided)));
         match digest.map_err(failed)? {
             Some(digest) if change::apply_ruleset_delta(socket, digest, before, ruleset) => Ok(()),
             _ => Err(failed(std::io::Error::other("the nftables table was changed externally"))),
@@ -583,7 +586,7 @@ impl Linux {
 
     fn change_neighbour(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         link: &str,
         address: IpAddr,
         mac: MacAddress,
@@ -591,15 +594,15 @@ impl Linux {
     ) -> Result<()> {
         let work = |socket: &RouteSocket, index| route::set_or_remove_neighbour(socket, set, index, address, mac.0);
         if set {
-            self.run_link_operation(place, link, || format!("set neighbour {address}"), work)
+            self.run_link_operation(netns, link, || format!("set neighbour {address}"), work)
         } else {
-            ignore_missing(self.run_link_operation(place, link, || format!("remove neighbour {address}"), work))
+            ignore_missing(self.run_link_operation(netns, link, || format!("remove neighbour {address}"), work))
         }
     }
 
     fn change_fdb_entry(
         &mut self,
-        place: &NetnsId,
+        netns: &NetnsId,
         link: &str,
         mac: MacAddress,
         node: Ipv4Addr,
@@ -607,13 +610,12 @@ impl Linux {
     ) -> Result<()> {
         let work = |socket: &RouteSocket, index| route::set_or_remove_fdb_entry(socket, set, index, mac.0, node);
         if set {
-            self.run_link_operation(place, link, || format!("forward {mac} to {node}"), work)
+            self.run_link_operation(netns, link, || format!("forward {mac} to {node}"), work)
         } else {
-            ignore_missing(self.run_link_operation(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
-            // The bridge has learned it as well; should the address come back elsewhere, frames
-            // would go on into the tunnel.
+            ignore_missing(self.run_link_operation(netns, link, || format!("stop forwarding {mac} to {node}"), work))?;
+            // The bridge has learned the MAC address too; if the address reappeared elsewhere, frames would still go into the tunnel.
             ignore_missing(self.run_link_operation(
-                place,
+                netns,
                 link,
                 || format!("unlearn {mac}"),
                 |socket, index| route::delete_port_fdb_entry(socket, index, mac.0),
@@ -623,31 +625,31 @@ impl Linux {
 
     fn execute_ipvs_op(&mut self, op: &Op) -> Result<()> {
         match op {
-            Op::AddService { place, mark } => self.run_ipvs_operation(
-                place,
+            Op::AddService { netns, mark } => self.run_ipvs_operation(
+                netns,
                 || format!("add virtual service {mark:#x}"),
                 |socket, family| {
                     ipvs::add_service(socket, family, *mark)?;
                     ipvs::extend_tcp_idle_timeout(socket, family)
                 },
             ),
-            Op::SetBalance { place, mark, balance } => self.run_ipvs_operation(
-                place,
+            Op::SetBalance { netns, mark, balance } => self.run_ipvs_operation(
+                netns,
                 || format!("set the scheduler of virtual service {mark:#x}"),
                 |socket, family| ipvs::set_balancing_method(socket, family, *mark, *balance),
             ),
-            Op::RemoveService { place, mark } => self.run_ipvs_operation(
-                place,
+            Op::RemoveService { netns, mark } => self.run_ipvs_operation(
+                netns,
                 || format!("remove virtual service {mark:#x}"),
                 |socket, family| ipvs::remove_service(socket, family, *mark),
             ),
-            Op::SetBackend { place, mark, backend, weight } => self.run_ipvs_operation(
-                place,
+            Op::SetBackend { netns, mark, backend, weight } => self.run_ipvs_operation(
+                netns,
                 || format!("set backend {backend} of {mark:#x}"),
                 |socket, family| ipvs::set_backend_weight(socket, family, *mark, *backend, *weight),
             ),
-            Op::RemoveBackend { place, mark, backend } => self.run_ipvs_operation(
-                place,
+            Op::RemoveBackend { netns, mark, backend } => self.run_ipvs_operation(
+                netns,
                 || format!("remove backend {backend} of {mark:#x}"),
                 |socket, family| ipvs::remove_backend(socket, family, *mark, *backend),
             ),

@@ -22,15 +22,15 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 /// How long to wait for a new bridge port to run. A kernel thread does that almost immediately.
 const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
-/// it talks to.
+/// Neighbour table limits (arp(7)) per family, shared by all namespaces of a host. A container needs one entry for each peer that it talks
+/// to.
 const NEIGHBOUR_TABLE_LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152), ("gc_thresh1", 8192)];
 
 /// Raises the neighbour table limits: with lower ones, new connections fail once there are many containers. Only the
 /// initial namespace has these sysctls.
 pub(crate) fn raise_table_limits() {
-    for (path, least) in find_low_table_limits(|path| sysctl::read(path).ok()) {
-        if let Err(error) = sysctl::write(&path, &least.to_string()) {
+    for (path, minimum) in find_low_table_limits(|path| sysctl::read(path).ok()) {
+        if let Err(error) = sysctl::write(&path, &minimum.to_string()) {
             tracing::warn!(%error, path, "cannot enlarge the neighbour table");
         }
     }
@@ -45,37 +45,37 @@ pub(crate) fn announce_new_addresses(
     before: Option<&SandboxRecord>,
     linux: &mut Linux,
 ) {
-    let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
-    for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
-        let told = match leg.overlay {
-            true => delete_learned_fdb_entry(state, leg, linux),
-            false if leg.is_bridged() && plan::should_announce_addresses(state, leg) => {
-                announce_endpoint(record, leg, linux)
+    let is_new = |endpoint: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(endpoint));
+    for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| is_new(endpoint)) {
+        let result = match endpoint.overlay {
+            true => delete_learned_fdb_entry(state, endpoint, linux),
+            false if endpoint.is_bridged() && plan::should_announce_addresses(state, endpoint) => {
+                announce_endpoint(record, endpoint, linux)
             }
             false => Ok(()),
         };
-        if let Err(failure) = told {
+        if let Err(failure) = result {
             tracing::debug!(%failure, "cannot announce an address; neighbours will resolve it again later");
         }
     }
 }
 
-/// A late frame of the address' last holder may have taught the bridge that it is behind the tunnel: a server that only listens would
-/// get nothing for five minutes.
-fn delete_learned_fdb_entry(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
-    let (place, operation) = (state.overlay_namespace(&leg.network), || format!("unlearn {}", leg.mac));
-    linux.run_link_operation(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
-        route::delete_port_fdb_entry(socket, tunnel, leg.mac.0)
+/// A late frame from the address's previous owner may have taught the bridge that the MAC is behind the tunnel; a server that only listens
+/// would then receive nothing for five minutes.
+fn delete_learned_fdb_entry(state: &State, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (netns, operation) = (state.overlay_namespace(&endpoint.network), || format!("unlearn {}", endpoint.mac));
+    linux.run_link_operation(&netns, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
+        route::delete_port_fdb_entry(socket, tunnel, endpoint.mac.0)
     })
 }
 
 /// A link announces its addresses whenever its MAC address is set, even to the same value (`arp_notify`, `ndisc_notify`
 /// in the kernel's ip-sysctl).
-fn announce_endpoint(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
-    let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
+fn announce_endpoint(record: &SandboxRecord, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
+    let (id, operation) = (&record.intent.id, || format!("announce {}", endpoint.interface));
     linux.run_link_operation(
         &NetnsId::Host,
-        &names::outer_veth_name(id.as_str(), leg.network.as_str()),
+        &names::outer_veth_name(id.as_str(), endpoint.network.as_str()),
         operation,
         |socket, port| {
             let end = Instant::now() + CARRIER_TIMEOUT;
@@ -86,33 +86,35 @@ fn announce_endpoint(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) 
         },
     )?;
     let inside = NetnsId::Named(names::sandbox_netns_name(id));
-    let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
-    linux.run_link_operation(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
+    let same_mac = LinkChange { mac: Some(endpoint.mac.0), ..LinkChange::default() };
+    linux.run_link_operation(&inside, &endpoint.interface, operation, |socket, link| {
+        route::set_link(socket, link, same_mac)
+    })
 }
 
 /// For each container, the operations that flush its neighbour entries for addresses that became service VIPs since
 /// `before`. On an overlay an address determines its MAC address, but a VIP has the balancer's: a container with the
 /// old entry would lose packets for most of a minute. In the opposite case the balancer forwards what it gets.
 pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
-    let mut taken = Vec::new();
+    let mut vips = Vec::new();
     for (old, new) in after.intent.services.diff_against(&before.intent.services) {
         if let Some(new) = new
             && let Some(vip) = new.vip
             && old.is_none_or(|old| old.vip != new.vip)
             && let Some(network) = after.overlay_network(&new.network).filter(|network| !network.ingress)
         {
-            let beside = state.usable_ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
-            for address in std::iter::once(IpAddr::from(vip)).chain(beside) {
-                taken.push((&network.id, address, names::mac_of(vip)));
+            let ipv6_vip = state.usable_ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
+            for address in std::iter::once(IpAddr::from(vip)).chain(ipv6_vip) {
+                vips.push((&network.id, address, names::mac_of(vip)));
             }
         }
     }
     let of_container = |record: &SandboxRecord| {
         let mut ops = Vec::new();
-        for &(network, address, mac) in &taken {
-            if let Some(leg) = record.sandbox.endpoints.iter().find(|leg| leg.network == *network) {
-                let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
-                ops.push(Op::RemoveNeighbour { place, link: leg.interface.clone(), address, mac });
+        for &(network, address, mac) in &vips {
+            if let Some(endpoint) = record.sandbox.endpoints.iter().find(|endpoint| endpoint.network == *network) {
+                let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
+                ops.push(Op::RemoveNeighbour { netns, link: endpoint.interface.clone(), address, mac });
             }
         }
         ops
@@ -134,10 +136,10 @@ pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
 pub(crate) fn find_low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
     let all = ["ipv4", "ipv6"]
         .into_iter()
-        .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, least)| (family, name, least)));
-    let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));
-    let is_less = |(path, least): &(String, u32)| {
-        read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|known| known < *least)
+        .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, minimum)| (family, name, minimum)));
+    let paths = all.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
+    let is_less = |(path, minimum): &(String, u32)| {
+        read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|current| current < *minimum)
     };
     paths.filter(is_less).collect()
 }
@@ -147,10 +149,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_families_have_room() {
-        let usual = |path: &str| Some(if path.ends_with('3') { "1024\n" } else { "90000\n" }.to_owned());
+    fn low_neighbour_table_limits_are_found_for_ipv4_and_ipv6() {
+        let read_sysctl = |path: &str| Some(if path.ends_with('3') { "1024\n" } else { "90000\n" }.to_owned());
         let small = ["net/ipv4/neigh/default/gc_thresh3", "net/ipv6/neigh/default/gc_thresh3"];
-        assert_eq!(find_low_table_limits(usual), small.map(|path| (path.to_owned(), 65_536)));
+        assert_eq!(find_low_table_limits(read_sysctl), small.map(|path| (path.to_owned(), 65_536)));
         assert!(find_low_table_limits(|_| None).is_empty());
     }
 }

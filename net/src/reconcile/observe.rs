@@ -34,7 +34,7 @@ pub(crate) fn default_route_link() -> Option<String> {
     parse_default_route_link(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
 }
 
-/// Its MTU, in octets.
+/// The MTU of the default route's link, in bytes.
 pub(crate) fn default_route_mtu() -> Option<u32> {
     sys::link_mtu(&default_route_link()?).ok()
 }
@@ -43,8 +43,8 @@ pub(crate) fn default_route_mtu() -> Option<u32> {
 /// and eighth column.
 fn parse_default_route_link(routes: &str) -> Option<&str> {
     let defaults = routes.lines().filter_map(|line| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        match words.as_slice() {
+        let columns: Vec<&str> = line.split_ascii_whitespace().collect();
+        match columns.as_slice() {
             [link, "00000000", _, _, _, _, metric, "00000000", ..] => Some((metric.parse::<u32>().ok()?, *link)),
             _ => None,
         }
@@ -58,68 +58,68 @@ pub fn is_physical_link(link: &str) -> bool {
     find_host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
 }
 
-/// Observes the state within the scope. For namespaces that only the node uses, `known` is trusted, since they may have
+/// Observes the state within the scope. For namespaces that only the node uses, `cached` is trusted, since they may have
 /// thousands of entries. Their links are still read, because containers come and go.
-pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {
+pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut cached: Plan) -> Result<Plan> {
     let mut observed = Plan::default();
     let mut indices = BTreeMap::new();
-    for (place, reach) in scope {
-        if !linux.namespace_exists(place) {
+    for (netns, reach) in scope {
+        if !linux.namespace_exists(netns) {
             continue;
         }
-        let wanted = desired.places.get(place);
+        let planned = desired.namespaces.get(netns);
         let mut space = NetnsState::default();
-        observe_links(linux, place, reach, wanted, &mut space, &mut indices)?;
-        if wanted.is_some_and(|wanted| wanted.sealing.is_some()) {
-            space.sealing = observe_ipsec(linux, place)?;
+        observe_links(linux, netns, reach, planned, &mut space, &mut indices)?;
+        if planned.is_some_and(|planned| planned.ipsec.is_some()) {
+            space.ipsec = observe_ipsec(linux, netns)?;
         }
-        match known.places.get_mut(place).filter(|_| *reach == NetnsScope::Whole) {
-            Some(known) => {
-                observe_routes(linux, place, reach, wanted, &mut space)?;
-                reuse_known_state(known, &mut space);
+        match cached.namespaces.get_mut(netns).filter(|_| *reach == NetnsScope::Whole) {
+            Some(cached) => {
+                observe_routes(linux, netns, reach, planned, &mut space)?;
+                reuse_known_state(cached, &mut space);
             }
-            None if wanted.is_some() || *reach == NetnsScope::Whole => {
-                observe_namespace_state(linux, place, reach, wanted, &mut space)?
+            None if planned.is_some() || *reach == NetnsScope::Whole => {
+                observe_namespace_state(linux, netns, reach, planned, &mut space)?
             }
             None => {}
         }
-        // This table changes as containers come and go, so it is read even if the rest was taken from `known`.
-        if wanted.is_some_and(|wanted| wanted.guard.is_some())
+        // This table changes as containers come and go, so it is read even if the rest was taken from `cached`.
+        if planned.is_some_and(|planned| planned.guard.is_some())
             || matches!(reach, NetnsScope::Links { firewall: true, .. })
         {
-            space.guard = observe_firewall(linux, place, Layer::Frames, wanted)?;
+            space.guard = observe_firewall(linux, netns, Layer::Frames, planned)?;
         }
-        observed.places.insert(place.clone(), space);
+        observed.namespaces.insert(netns.clone(), space);
     }
     match_veth_peers(&mut observed, desired, &indices);
     linux.cache_link_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
-    for (place, space) in &mut observed.places {
-        keep_known_veth_peers(known.places.get(place), space);
+    for (netns, space) in &mut observed.namespaces {
+        keep_known_veth_peers(cached.namespaces.get(netns), space);
     }
     Ok(observed)
 }
 
-fn reuse_known_state(known: &mut NetnsState, space: &mut NetnsState) {
+fn reuse_known_state(cached: &mut NetnsState, space: &mut NetnsState) {
     use std::mem::take;
-    let there = |link: &String| {
+    let link_exists = |link: &String| {
         space
             .links
             .get(link)
-            .is_some_and(|link| known.links.get(names::OVERLAY_VXLAN).is_some_and(|known| known.kind == link.kind))
+            .is_some_and(|link| cached.links.get(names::OVERLAY_VXLAN).is_some_and(|cached| cached.kind == link.kind))
     };
-    (space.neighbours, space.forwarding) = (take(&mut known.neighbours), take(&mut known.forwarding));
-    space.neighbours.retain(|(link, _), _| there(link));
-    space.forwarding.retain(|(link, _), _| there(link));
-    (space.firewall, space.firewall_ipv6) = (known.firewall.take(), known.firewall_ipv6.take());
-    (space.services, space.balances) = (take(&mut known.services), take(&mut known.balances));
-    space.sysctls = take(&mut known.sysctls);
+    (space.neighbours, space.forwarding) = (take(&mut cached.neighbours), take(&mut cached.forwarding));
+    space.neighbours.retain(|(link, _), _| link_exists(link));
+    space.forwarding.retain(|(link, _), _| link_exists(link));
+    (space.firewall, space.firewall_ipv6) = (cached.firewall.take(), cached.firewall_ipv6.take());
+    (space.services, space.balances) = (take(&mut cached.services), take(&mut cached.balances));
+    space.sysctls = take(&mut cached.sysctls);
 }
 
 /// Keeps the known pairing of veths whose other end was not observed.
-pub(crate) fn keep_known_veth_peers(known: Option<&NetnsState>, space: &mut NetnsState) {
+pub(crate) fn keep_known_veth_peers(cached: Option<&NetnsState>, space: &mut NetnsState) {
     for (name, link) in &mut space.links {
-        let known = known.and_then(|known| known.links.get(name)).map(|known| &known.kind);
-        if let (LinkKind::Veth { peer: None, .. }, Some(kind @ LinkKind::Veth { .. })) = (&link.kind, known) {
+        let cached = cached.and_then(|cached| cached.links.get(name)).map(|cached| &cached.kind);
+        if let (LinkKind::Veth { peer: None, .. }, Some(kind @ LinkKind::Veth { .. })) = (&link.kind, cached) {
             link.kind = kind.clone();
         }
     }
@@ -128,31 +128,31 @@ pub(crate) fn keep_known_veth_peers(known: Option<&NetnsState>, space: &mut Netn
 /// Index and peer's index of every observed link.
 type LinkIndices = BTreeMap<(NetnsId, String), (u32, Option<u32>)>;
 
-fn observe_error<'a>(what: &'static str, place: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
-    move |source| Error::Observe { what, place: place.to_string(), source }
+fn observe_error<'a>(subject: &'static str, netns: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
+    move |source| Error::Observe { what: subject, place: netns.to_string(), source }
 }
 
 fn observe_links(
     linux: &mut Linux,
-    place: &NetnsId,
+    netns: &NetnsId,
     reach: &NetnsScope,
-    wanted: Option<&NetnsState>,
+    desired: Option<&NetnsState>,
     space: &mut NetnsState,
     indices: &mut LinkIndices,
 ) -> Result<()> {
-    let socket = linux.route_socket(place)?;
+    let socket = linux.route_socket(netns)?;
     let found = match reach {
-        NetnsScope::Whole => route::list_links(socket).map_err(observe_error("links", place))?,
+        NetnsScope::Whole => route::list_links(socket).map_err(observe_error("links", netns))?,
         NetnsScope::Links { names, .. } | NetnsScope::Sandbox { names, .. } => {
             let mut found = Vec::new();
             for name in names {
-                found.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", place))?);
+                found.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", netns))?);
             }
             found
         }
     };
-    let parents = parent_link_names(linux, &found).map_err(observe_error("links", place))?;
-    let socket = linux.route_socket(place)?;
+    let parents = parent_link_names(linux, &found).map_err(observe_error("links", netns))?;
+    let socket = linux.route_socket(netns)?;
     let mut by_index: BTreeMap<u32, String> = found.iter().map(|link| (link.index, link.name.clone())).collect();
     for link in &found {
         let kind = link_kind(link, &parents);
@@ -161,27 +161,30 @@ fn observe_links(
             by_index.remove(&link.index);
             continue;
         }
-        indices.insert((place.clone(), link.name.clone()), (link.index, link.peer));
+        indices.insert((netns.clone(), link.name.clone()), (link.index, link.peer));
         space.links.insert(link.name.clone(), observed_link(link, kind, &by_index));
     }
     let mut addresses = Vec::new();
     for family in address_families_to_observe(
-        wanted.into_iter().flat_map(|wanted| &wanted.addresses).map(|(_, address)| address.addr()),
+        desired.into_iter().flat_map(|desired| &desired.addresses).map(|(_, address)| address.addr()),
     ) {
-        addresses.extend(route::list_link_addresses(socket, family).map_err(observe_error("addresses", place))?);
+        addresses.extend(route::list_link_addresses(socket, family).map_err(observe_error("addresses", netns))?);
     }
     for (index, address) in addresses {
         let Some(link) = by_index.get(&index).filter(|link| *link != "lo") else { continue };
         let entry = (link.clone(), address);
         let ours = match reach {
             NetnsScope::Sandbox { addresses, .. } => {
-                addresses.contains(&entry) || wanted.is_some_and(|wanted| wanted.addresses.contains(&entry))
+                addresses.contains(&entry) || desired.is_some_and(|desired| desired.addresses.contains(&entry))
             }
             NetnsScope::Whole => true,
-            // A bridge on which the host is to have no address has those that its owner gives it.
+            // If no host address is planned on a bridge, leave the addresses that the bridge's owner assigned.
             NetnsScope::Links { .. } => {
                 let is_alike = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
-                wanted.into_iter().flat_map(|it| &it.addresses).any(|(on, own)| *on == entry.0 && is_alike(own.addr()))
+                desired
+                    .into_iter()
+                    .flat_map(|it| &it.addresses)
+                    .any(|(device, planned_address)| *device == entry.0 && is_alike(planned_address.addr()))
             }
         };
         if ours {
@@ -193,8 +196,8 @@ fn observe_links(
 
 /// The address families to observe for these desired addresses. If none is IPv6, IPv6 is disabled on the links and is
 /// skipped.
-fn address_families_to_observe(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
-    let ipv6 = wanted.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
+fn address_families_to_observe(mut planned: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
+    let ipv6 = planned.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
     std::iter::once(Family::Ipv4).chain(ipv6)
 }
 
@@ -224,7 +227,7 @@ fn link_kind(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
             vni: link.vni.unwrap_or(0),
             port: link.port.unwrap_or(0),
             local: link.local.unwrap_or(Ipv4Addr::UNSPECIFIED),
-            sealed: !link.checksums,
+            encrypted: !link.checksums,
         },
         _ if link.name == "lo" => LinkKind::Loopback,
         _ => LinkKind::Other,
@@ -232,7 +235,7 @@ fn link_kind(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
 }
 
 fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String>) -> Link {
-    // A master outside of what was looked at has no name here: it is not the planned one then.
+    // A master outside the observed scope has no name here, so it cannot be the planned one.
     let master = link.master.map(|master| names.get(&master).cloned().unwrap_or_else(|| format!("#{master}")));
     Link {
         kind,
@@ -247,66 +250,66 @@ fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String
 
 fn observe_namespace_state(
     linux: &mut Linux,
-    place: &NetnsId,
+    netns: &NetnsId,
     reach: &NetnsScope,
-    wanted: Option<&NetnsState>,
+    desired: Option<&NetnsState>,
     space: &mut NetnsState,
 ) -> Result<()> {
-    if !matches!(reach, NetnsScope::Links { .. }) || wanted.is_some_and(|wanted| !wanted.routes.is_empty()) {
-        observe_routes(linux, place, reach, wanted, space)?;
+    if !matches!(reach, NetnsScope::Links { .. }) || desired.is_some_and(|desired| !desired.routes.is_empty()) {
+        observe_routes(linux, netns, reach, desired, space)?;
     }
-    if let Some(wanted) = wanted.filter(|wanted| !wanted.ways_back.is_empty()) {
-        observe_return_routes(linux, place, wanted, space)?;
+    if let Some(desired) = desired.filter(|desired| !desired.return_routes.is_empty()) {
+        observe_return_routes(linux, netns, desired, space)?;
     }
     if *reach == NetnsScope::Whole && space.links.contains_key(names::OVERLAY_VXLAN) {
-        observe_vxlan_entries(linux, place, wanted, space)?;
+        observe_vxlan_entries(linux, netns, desired, space)?;
     }
     if !matches!(reach, NetnsScope::Links { firewall: false, .. }) {
-        space.firewall = observe_firewall(linux, place, Family::Ipv4.into(), wanted)?;
+        space.firewall = observe_firewall(linux, netns, Family::Ipv4.into(), desired)?;
     }
-    // Others have one for as long as they are there, but for the host.
-    let has_ipv6_rules = wanted.is_some_and(|wanted| wanted.firewall_ipv6.is_some());
+    // Except on the host, a namespace keeps its IPv6 table for as long as it exists.
+    let has_ipv6_rules = desired.is_some_and(|desired| desired.firewall_ipv6.is_some());
     if has_ipv6_rules || matches!(reach, NetnsScope::Links { firewall: true, .. }) {
-        space.firewall_ipv6 = observe_firewall(linux, place, Family::Ipv6.into(), wanted)?;
+        space.firewall_ipv6 = observe_firewall(linux, netns, Family::Ipv6.into(), desired)?;
     }
-    if should_observe_ipvs(place, reach)
+    if should_observe_ipvs(netns, reach)
         && let Some(family) = linux.ipvs_family()?
     {
-        let socket = linux.netlink_socket(place, Protocol::Generic)?;
+        let socket = linux.netlink_socket(netns, Protocol::Generic)?;
         (space.services, space.balances) =
-            ipvs::list_virtual_services(socket, family).map_err(observe_error("virtual services", place))?;
+            ipvs::list_virtual_services(socket, family).map_err(observe_error("virtual services", netns))?;
     }
-    if let Some(wanted) = wanted.filter(|wanted| !wanted.sysctls.is_empty()) {
-        space.sysctls = observe_sysctls(linux, place, &wanted.sysctls)?;
+    if let Some(desired) = desired.filter(|desired| !desired.sysctls.is_empty()) {
+        space.sysctls = observe_sysctls(linux, netns, &desired.sysctls)?;
     }
     Ok(())
 }
 
 /// Whether to read IPVS services. Attaching a container to the mesh observes only links: that plan has no virtual
 /// services, so it would remove any that were observed.
-fn should_observe_ipvs(place: &NetnsId, reach: &NetnsScope) -> bool {
+fn should_observe_ipvs(netns: &NetnsId, reach: &NetnsScope) -> bool {
     let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
-    *reach == NetnsScope::Whole && matches!(place, NetnsId::Named(name) if is_balancer(name))
+    *reach == NetnsScope::Whole && matches!(netns, NetnsId::Named(name) if is_balancer(name))
 }
 
 fn observe_routes(
     linux: &mut Linux,
-    place: &NetnsId,
+    netns: &NetnsId,
     reach: &NetnsScope,
-    wanted: Option<&NetnsState>,
+    desired: Option<&NetnsState>,
     space: &mut NetnsState,
 ) -> Result<()> {
-    let socket = linux.route_socket(place)?;
-    let planned = || wanted.into_iter().flat_map(|wanted| &wanted.routes);
+    let socket = linux.route_socket(netns)?;
+    let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
     let mut found = Vec::new();
     for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
-        found.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", place))?);
+        found.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
     }
     found.retain(|found| !found.by_kernel && found.link != 0);
-    // There may be a port for each container, and routes lead over none of those.
+    // Fetch only the links that routes use: there may be a bridge port for each container, and no route uses those.
     let mut links = Vec::new();
     for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
-        links.extend(route::link_by_index(socket, index).map_err(observe_error("links", place))?);
+        links.extend(route::link_by_index(socket, index).map_err(observe_error("links", netns))?);
     }
     for found in found {
         let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
@@ -326,7 +329,7 @@ fn observe_routes(
 /// The IPv4 addresses in `space` whose link is up but whose subnet has no route.
 pub(crate) fn addresses_without_route(
     linux: &mut Linux,
-    place: &NetnsId,
+    netns: &NetnsId,
     space: &NetnsState,
 ) -> Result<Vec<(String, Ipv4Net)>> {
     let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
@@ -334,8 +337,8 @@ pub(crate) fn addresses_without_route(
     let mut addresses: Vec<_> =
         addresses.filter_map(|(link, address)| Some((link.clone(), as_ipv4_net(*address)?))).collect();
     if !addresses.is_empty() {
-        let routes = route::list_main_table_routes(linux.route_socket(place)?, Family::Ipv4)
-            .map_err(observe_error("routes", place))?;
+        let routes = route::list_main_table_routes(linux.route_socket(netns)?, Family::Ipv4)
+            .map_err(observe_error("routes", netns))?;
         let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
         addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
     }
@@ -345,20 +348,20 @@ pub(crate) fn addresses_without_route(
 /// Reads the policy routing entries of the links for which the plan has any.
 fn observe_return_routes(
     linux: &mut Linux,
-    place: &NetnsId,
-    wanted: &NetnsState,
+    netns: &NetnsId,
+    desired: &NetnsState,
     space: &mut NetnsState,
 ) -> Result<()> {
-    let socket = linux.route_socket(place)?;
-    let links: BTreeSet<&String> = wanted.ways_back.iter().map(|way| &way.link).collect();
+    let socket = linux.route_socket(netns)?;
+    let links: BTreeSet<&String> = desired.return_routes.iter().map(|return_route| &return_route.link).collect();
     for name in links {
-        let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", place))? else {
+        let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", netns))? else {
             continue;
         };
-        for family in address_families_to_observe(wanted.ways_back.iter().map(|way| way.entry)) {
+        for family in address_families_to_observe(desired.return_routes.iter().map(|return_route| return_route.entry)) {
             let entries = netlink::policy_routing::list_return_routes(socket, family, link.index);
-            let entries = entries.map_err(observe_error("policy routing rules", place))?.into_iter();
-            space.ways_back.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
+            let entries = entries.map_err(observe_error("policy routing rules", netns))?.into_iter();
+            space.return_routes.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
         }
     }
     Ok(())
@@ -366,26 +369,26 @@ fn observe_return_routes(
 
 fn observe_vxlan_entries(
     linux: &mut Linux,
-    place: &NetnsId,
-    wanted: Option<&NetnsState>,
+    netns: &NetnsId,
+    desired: Option<&NetnsState>,
     space: &mut NetnsState,
 ) -> Result<()> {
     let name = names::OVERLAY_VXLAN;
-    let socket = linux.route_socket(place)?;
-    let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", place))? else {
+    let socket = linux.route_socket(netns)?;
+    let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", netns))? else {
         return Ok(());
     };
     for family in address_families_to_observe(
-        wanted.into_iter().flat_map(|wanted| wanted.neighbours.keys()).map(|(_, address)| *address),
+        desired.into_iter().flat_map(|desired| desired.neighbours.keys()).map(|(_, address)| *address),
     ) {
         for (address, mac) in
-            route::list_permanent_neighbours(socket, family, link.index).map_err(observe_error("neighbours", place))?
+            route::list_permanent_neighbours(socket, family, link.index).map_err(observe_error("neighbours", netns))?
         {
             space.neighbours.insert((name.to_owned(), address), MacAddress(mac));
         }
     }
     for (mac, node) in
-        route::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", place))?
+        route::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", netns))?
     {
         space.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
     }
@@ -394,33 +397,33 @@ fn observe_vxlan_entries(
 
 fn observe_firewall(
     linux: &mut Linux,
-    place: &NetnsId,
+    netns: &NetnsId,
     layer: Layer,
-    wanted: Option<&NetnsState>,
+    desired: Option<&NetnsState>,
 ) -> Result<Option<Firewall>> {
-    let wanted = wanted.and_then(|wanted| wanted.table(layer));
-    let needed = wanted.is_some();
-    let socket = match linux.netlink_socket(place, Protocol::Netfilter) {
+    let desired = desired.and_then(|desired| desired.table(layer));
+    let needed = desired.is_some();
+    let socket = match linux.netlink_socket(netns, Protocol::Netfilter) {
         Ok(socket) => socket,
-        // A kernel without netfilter has no rules of ours; only wanting some makes that an error.
+        // A kernel without netfilter has no skep rules; that is an error only if the plan needs some.
         Err(failure) if needed => return Err(failure),
         Err(_) => return Ok(None),
     };
-    let ruleset = wanted.and_then(|firewall| firewall.ruleset.as_deref());
+    let ruleset = desired.and_then(|firewall| firewall.ruleset.as_deref());
     match table::read_table_fingerprint(socket, layer, ruleset) {
         Ok(found) => Ok(found.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
         Err(source) if needed => {
-            Err(Error::Firewall { place: place.to_string(), detail: "reading the rules".to_owned(), source })
+            Err(Error::Firewall { place: netns.to_string(), detail: "reading the rules".to_owned(), source })
         }
         Err(_) => Ok(None),
     }
 }
 
-/// A kernel without IPsec has nothing of ours.
-fn observe_ipsec(linux: &mut Linux, place: &NetnsId) -> Result<Option<IpsecState>> {
-    match linux.netlink_socket(place, Protocol::Xfrm) {
+/// Reads skep's IPsec state; a kernel without IPsec has none.
+fn observe_ipsec(linux: &mut Linux, netns: &NetnsId) -> Result<Option<IpsecState>> {
+    match linux.netlink_socket(netns, Protocol::Xfrm) {
         Ok(socket) => {
-            xfrm::read_ipsec_state(socket).map(Some).map_err(observe_error("keys of encrypted networks", place))
+            xfrm::read_ipsec_state(socket).map(Some).map_err(observe_error("keys of encrypted networks", netns))
         }
         Err(Error::Socket { .. }) => Ok(None),
         Err(failure) => Err(failure),
@@ -429,18 +432,18 @@ fn observe_ipsec(linux: &mut Linux, place: &NetnsId) -> Result<Option<IpsecState
 
 fn observe_sysctls(
     linux: &Linux,
-    place: &NetnsId,
-    wanted: &BTreeMap<String, String>,
+    netns: &NetnsId,
+    desired: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>> {
-    linux.run_in_namespace(place, || {
+    linux.run_in_namespace(netns, || {
         let (settings, mut values) = (Settings::default(), BTreeMap::new());
-        for (name, value) in wanted {
+        for (name, value) in desired {
             match settings.read(name) {
                 Ok(text) => {
-                    let words: Vec<&str> = text.split_whitespace().collect();
-                    values.insert(name.clone(), words.join(" "));
+                    let fields: Vec<&str> = text.split_whitespace().collect();
+                    values.insert(name.clone(), fields.join(" "));
                 }
-                // What this kernel does not have is as good as set.
+                // Treat an optional sysctl that this kernel lacks as set.
                 Err(_) if linux::is_optional_sysctl(name) => {
                     values.insert(name.clone(), value.clone());
                 }
@@ -454,24 +457,24 @@ fn observe_sysctls(
 /// Records the peer of each veth that is paired as planned: both ends name each other's index.
 fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &LinkIndices) {
     let mut paired = BTreeSet::new();
-    for (place, space) in &desired.places {
+    for (netns, space) in &desired.namespaces {
         for (name, link) in &space.links {
             let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind else { continue };
-            let here = indices.get(&(place.clone(), name.clone()));
-            let there = indices.get(&(other.clone(), peer.clone()));
-            if let (Some((index, Some(link))), Some((other_index, Some(other_link)))) = (here, there)
+            let local_end = indices.get(&(netns.clone(), name.clone()));
+            let peer_end = indices.get(&(other.clone(), peer.clone()));
+            if let (Some((index, Some(link))), Some((other_index, Some(other_link)))) = (local_end, peer_end)
                 && link == other_index
                 && other_link == index
             {
-                paired.insert((place.clone(), name.clone(), other.clone(), peer.clone()));
+                paired.insert((netns.clone(), name.clone(), other.clone(), peer.clone()));
             }
         }
     }
-    for (place, name, other, peer) in paired {
-        if let Some(link) = observed.places.get_mut(&place).and_then(|space| space.links.get_mut(&name))
-            && let LinkKind::Veth { peer: known, .. } = &mut link.kind
+    for (netns, name, other, peer) in paired {
+        if let Some(link) = observed.namespaces.get_mut(&netns).and_then(|space| space.links.get_mut(&name))
+            && let LinkKind::Veth { peer: observed_peer, .. } = &mut link.kind
         {
-            *known = Some((other, peer));
+            *observed_peer = Some((other, peer));
         }
     }
 }
@@ -481,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn virtual_services_are_seen_only_where_they_are_planned() {
+    fn ipvs_is_observed_only_in_full_scans_of_balancer_namespaces() {
         let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
         let port = NetnsScope::Links { names: BTreeSet::from(["skv0".to_owned()]), firewall: false };
         assert!(should_observe_ipvs(&mesh, &NetnsScope::Whole) && !should_observe_ipvs(&mesh, &port));
@@ -489,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_is_the_default_route_that_is_preferred() {
+    fn default_route_with_lowest_metric_is_chosen() {
         let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                       wlan0\t00000000\t0100A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n\
                       eth0\t00000000\t0100A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\

@@ -80,10 +80,10 @@ impl Net {
     /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
     fn host_network_may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
-        let has_changed = |noted: HostFingerprint| {
-            noted.generation != table::read_ruleset_generation(&socket) || !noted.links_and_addresses_exist()
+        let has_changed = |recorded: HostFingerprint| {
+            recorded.generation != table::read_ruleset_generation(&socket) || !recorded.links_and_addresses_exist()
         };
-        // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
+        // A flushed table still exists, so check this chain: it is short, and never empty while a bridge is in use.
         table::chain_has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
             || !self.paths.node_intent_file().exists()
                 && load::<HostFingerprint>(&self.paths.fingerprint_file()).ok().flatten().is_some_and(has_changed)
@@ -98,15 +98,15 @@ impl Net {
             return Ok(());
         }
         let mut linux = Linux::new(&self.paths);
-        let mut seen = HostFingerprint::capture(&state, &mut linux);
-        if seen.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut linux)? {
+        let mut observed = HostFingerprint::capture(&state, &mut linux);
+        if observed.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut linux)? {
             self.allow_bridge_forwarding(&state, &mut linux);
         } else {
             self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut linux);
-            seen = HostFingerprint::capture(&state, &mut linux).retain_existing_entries();
+            observed = HostFingerprint::capture(&state, &mut linux).retain_existing_entries();
         }
         if state.node.is_none() {
-            seen.save(&self.paths);
+            observed.save(&self.paths);
         }
         drop(lock);
         firewalld::trust_bridges(&bridges);
@@ -145,9 +145,9 @@ impl Net {
         }
     }
 
-    fn repair_best_effort(&self, state: &State, vigil: &mut ChangeTracker, linux: &mut Linux) {
+    fn repair_best_effort(&self, state: &State, tracker: &mut ChangeTracker, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repaired = self.repair_kernel_state(state, false, vigil, linux, &mut report);
+        let repaired = self.repair_kernel_state(state, false, tracker, linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
@@ -168,19 +168,19 @@ fn is_host_damaged(ops: &[Op]) -> bool {
 /// Whether this thread is in the namespace of the containers' `bridges`, which a command need not be. Their ports are
 /// checked too, as they outlive the bridges.
 fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
-    let Ok(there) = crate::kernel::host_links::host_link_names() else { return false };
-    bridges.iter().all(|bridge| there.contains(bridge))
-        || fingerprint::bridge_port_names(state).iter().any(|port| there.contains(port))
+    let Ok(existing) = crate::kernel::host_links::host_link_names() else { return false };
+    bridges.iter().all(|bridge| existing.contains(bridge))
+        || fingerprint::bridge_port_names(state).iter().any(|port| existing.contains(port))
 }
 
 /// Whether a bridge was created for `newcomer` although its network has other containers: their links then exist but
 /// are attached to no bridge.
 fn was_bridge_recreated(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
-    let Some(host) = before.places.get(&NetnsId::Host) else { return false };
-    let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
-    let networks = legs.filter_map(|leg| state.networks.get(&leg.network));
+    let Some(host) = before.namespaces.get(&NetnsId::Host) else { return false };
+    let bridged = newcomer.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
+    let networks = bridged.filter_map(|endpoint| state.networks.get(&endpoint.network));
     networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
         let others = state.sandbox_records().filter(|record| record.intent.id != newcomer.intent.id);
-        others.flat_map(|record| &record.sandbox.endpoints).any(|leg| leg.network == network.id)
+        others.flat_map(|record| &record.sandbox.endpoints).any(|endpoint| endpoint.network == network.id)
     })
 }

@@ -83,10 +83,10 @@ impl<K: Ord + Serialize, V: Serialize> SerializedEntries<K, V> {
         Self(BTreeMap::new(), PhantomData)
     }
 
-    fn serialize_and_insert(&mut self, amendments: Vec<DeltaEntry<K, V>>) -> io::Result<()> {
-        for amendment in amendments {
-            let text = to_raw_value(&amendment)?;
-            self.0.insert(amendment.0, text);
+    fn serialize_and_insert(&mut self, deltas: Vec<DeltaEntry<K, V>>) -> io::Result<()> {
+        for delta in deltas {
+            let text = to_raw_value(&delta)?;
+            self.0.insert(delta.0, text);
         }
         Ok(())
     }
@@ -97,18 +97,18 @@ impl<K: Ord + Serialize, V: Serialize> SerializedEntries<K, V> {
 }
 
 impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWriter<K, V, L, W> {
-    /// Writes the file whole.
+    /// Writes the full file.
     ///
     /// # Errors
     /// The file cannot be written. Its previous content is then unchanged.
-    pub(crate) fn write_full_file<T: Serialize>(path: &Path, whole: &T) -> Result<Self> {
-        let amendments = delta_path(path);
-        if amendments.exists() {
+    pub(crate) fn write_full_file<T: Serialize>(path: &Path, content: &T) -> Result<Self> {
+        let delta_file = delta_path(path);
+        if delta_file.exists() {
             // Rewrite even if the content is the same: readers of the delta must notice that it no longer applies.
-            files::store_volatile(path, whole)?;
-            remove_replaced(&amendments)?;
+            files::store_volatile(path, content)?;
+            remove_replaced(&delta_file)?;
         } else {
-            files::store_if_changed(path, whole)?;
+            files::store_if_changed(path, content)?;
         }
         Ok(Self {
             stamp: FileStamp::from_path(path),
@@ -117,14 +117,14 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         })
     }
 
-    /// Updates the file to `whole`, which has `length` entries and differs from the current content by `changes`.
+    /// Updates the file to `content`, which has `length` entries and differs from the current content by `changes`.
     ///
     /// # Errors
     /// The file cannot be written; it must then be written in full next time.
     pub(crate) fn write_changes<T: Serialize>(
         &mut self,
         path: &Path,
-        whole: &T,
+        content: &T,
         length: usize,
         changes: impl Into<Changes<K, V, L, W>>,
     ) -> Result<()> {
@@ -139,7 +139,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         let pays = length >= DELTA_ENTRIES_MIN
             && self.entries.0.len() + self.others.0.len() <= length / DELTA_FRACTION_DIVISOR;
         let Some(amends) = self.stamp.filter(|_| pays && self.is_file_unchanged(path)) else {
-            return Self::write_full_file(path, whole).map(|stored| *self = stored);
+            return Self::write_full_file(path, content).map(|stored| *self = stored);
         };
         let written = DeltaFile { amends, entries: self.entries.raw_values(), others: self.others.raw_values() };
         files::store_volatile(&delta_path(path), &written)
@@ -190,7 +190,7 @@ where
 /// Removes a file and its delta file.
 ///
 /// # Errors
-/// One of them cannot be removed.
+/// The file or its delta cannot be removed.
 pub(crate) fn remove_file_and_delta(path: &Path) -> Result<()> {
     remove_replaced(&delta_path(path))?;
     Ok(remove_replaced(path)?)
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn little_is_amended_and_much_is_written_anew() {
+    fn small_changes_go_to_delta_file_and_large_ones_rewrite_full_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
         let mut file = DeltaWriter::write_full_file(&path, &"first").unwrap();
@@ -226,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn amendments_that_a_kill_has_left_amend_no_other_file() {
+    fn stale_delta_file_is_not_applied_to_rewritten_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
         let mut file = DeltaWriter::write_full_file(&path, &"same").unwrap();
         file.write_changes(&path, &"other", DELTA_ENTRIES_MIN, vec![(1, Some(true))]).unwrap();
-        let left = std::fs::read(delta_path(&path)).unwrap();
+        let stale_delta = std::fs::read(delta_path(&path)).unwrap();
         DeltaWriter::<usize, bool>::write_full_file(&path, &"same").unwrap();
-        std::fs::write(delta_path(&path), left).unwrap();
+        std::fs::write(delta_path(&path), stale_delta).unwrap();
         assert_eq!((read(&path), file.is_file_unchanged(&path)), (vec![], false));
         remove_file_and_delta(&path).unwrap();
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);

@@ -69,12 +69,12 @@ pub(crate) enum DnsRedirect {
 /// Firewall marks, by [`mark_key`].
 pub(crate) type Marks = OrdMap<String, u32>;
 
-/// The node's intent and what was chosen for it here.
+/// The node's intent and the local choices made for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeRecord {
     pub(crate) version: u32,
     pub(crate) intent: NodeIntent,
-    /// Firewall marks by service and network, from 0x100 up; one keeps its mark as long as it lives.
+    /// Firewall marks by service and network, from 0x100 up. A service keeps its mark for its lifetime.
     pub(crate) marks: Marks,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
@@ -120,12 +120,12 @@ impl NodeRecord {
     /// A container's endpoint on the ingress network.
     pub(crate) fn ingress_endpoint<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
         let ingress = self.ingress_network()?;
-        record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
+        record.sandbox.endpoints.iter().find(|endpoint| endpoint.overlay && endpoint.network == ingress.id)
     }
 
     /// Whether new clients are forwarded to an overlay endpoint.
-    pub(crate) fn is_endpoint_serving(&self, leg: &Endpoint) -> bool {
-        self.intent.endpoint(&leg.network, leg.address.addr()).is_some_and(|endpoint| endpoint.serving)
+    pub(crate) fn is_endpoint_serving(&self, local: &Endpoint) -> bool {
+        self.intent.endpoint(&local.network, local.address.addr()).is_some_and(|endpoint| endpoint.serving)
     }
 
     pub(crate) fn overlay_network(&self, id: &NetworkId) -> Option<&OverlayIntent> {
@@ -138,7 +138,7 @@ impl NodeRecord {
 
     /// The link MTU of an overlay, in octets.
     pub(crate) fn overlay_mtu(&self, network: &OverlayIntent) -> u32 {
-        let underlay = self.intent.underlay_mtu.map_or(self.underlay_mtu, |least| least.min(self.underlay_mtu));
+        let underlay = self.intent.underlay_mtu.map_or(self.underlay_mtu, |swarm_min| swarm_min.min(self.underlay_mtu));
         network.mtu.unwrap_or_else(|| underlay.saturating_sub(encapsulation_overhead(network)))
     }
 
@@ -165,17 +165,17 @@ pub(crate) fn mark_key(service: &ServiceIntent) -> String {
 
 /// Marks for an intent's services: those that were there `before` keep theirs, new ones get the lowest free.
 pub(crate) fn assign_service_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
-    let (mut marks, known) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
+    let (mut marks, previous) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
     let mut new = BTreeSet::new();
-    for difference in services.diff_against(&known) {
+    for difference in services.diff_against(&previous) {
         match difference {
-            (Some(gone), None) => _ = marks.remove(&mark_key(gone)),
-            (None, Some(come)) => _ = new.insert(mark_key(come)),
+            (Some(removed), None) => _ = marks.remove(&mark_key(removed)),
+            (None, Some(added)) => _ = new.insert(mark_key(added)),
             _ => {}
         }
     }
     if !new.is_empty() {
-        // Among so many, enough are free.
+        // A range of this size always has enough free marks.
         let mut is_free = vec![true; marks.len() + new.len()];
         for mark in marks.values() {
             if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
@@ -202,13 +202,13 @@ pub(crate) struct FamilySettings {
 pub(crate) struct Kernel {
     pub(crate) ipv4: FamilySettings,
     pub(crate) ipv6: FamilySettings,
-    /// Whether it has IPv6 at all.
+    /// Whether the kernel supports IPv6.
     pub(crate) has_ipv6: bool,
     /// Whether IPVS drops the first packet of a client that reuses a port, which delays it by a second.
     pub(crate) delays_reuse: bool,
     /// Whether the kernel can filter frames arriving at bridge ports.
     pub(crate) guards_bridges: bool,
-    /// Whether the connections of a service can have a time-out of their own.
+    /// Whether the kernel supports per-service connection timeouts.
     pub(crate) times_services: bool,
     /// Whether a rule can match packets that IPsec will encrypt (`NFT_RT_XFRM`).
     pub(crate) foresees_sealing: bool,
@@ -216,16 +216,16 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     fn detect(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
-        let treatment = |family, calls| FamilySettings {
+        let family_settings = |family, calls| FamilySettings {
             filters_bridged: sysctl::read(&format!("net/bridge/{calls}")).is_ok_and(|value| value.trim() == "1"),
             forwards_for_us: ip_forward::is_enabled_by_skep(paths, family),
         };
         let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
         Self {
-            ipv4: treatment(Family::Ipv4, "bridge-nf-call-iptables"),
-            // The kernel finds a setting among those of all namespaces, one after the other.
+            ipv4: family_settings(Family::Ipv4, "bridge-nf-call-iptables"),
+            // Read only if needed: the kernel looks up a sysctl linearly among those of all namespaces.
             ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
-                true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables"),
+                true => family_settings(Family::Ipv6, "bridge-nf-call-ip6tables"),
                 false => FamilySettings::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
@@ -240,9 +240,9 @@ impl Kernel {
 /// Whether IPVS delays port reuse. Fixed in Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack") and
 /// RHEL 8.5.
 fn ipvs_delays_port_reuse(release: &str) -> bool {
-    let mended: &[u32] =
+    let fixed_in: &[u32] =
         if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
-    is_kernel_older_than(release, mended)
+    is_kernel_older_than(release, fixed_in)
 }
 
 fn is_kernel_older_than(release: &str, version: &[u32]) -> bool {
@@ -257,8 +257,8 @@ pub(crate) struct State {
     pub(crate) sandboxes: BTreeMap<SandboxId, Arc<SandboxRecord>>,
     pub(crate) node: Option<Arc<NodeRecord>>,
     pub(crate) kernel: Kernel,
-    /// For new containers: MTU of the link by which this machine's packets leave, in octets.
-    pub(crate) way_out_mtu: Option<u32>,
+    /// For new containers: the MTU of this host's outgoing link, in octets.
+    pub(crate) egress_mtu: Option<u32>,
     /// Ports are published on the real host, not in this network namespace, and were already checked there.
     pub(crate) ports_elsewhere: bool,
     /// No records were read: this state is for a container without networks or ports, and omits all others.
@@ -273,7 +273,7 @@ impl State {
             networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
             sandboxes: sandboxes.iter().map(|record| (record.intent.id.clone(), Arc::clone(record))).collect(),
             node: None,
-            way_out_mtu: None,
+            egress_mtu: None,
             ports_elsewhere: false,
             alone: false,
         }
@@ -333,20 +333,22 @@ impl State {
 
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
-        let legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let legs = legs.filter(|leg| leg.network == network.id).map(|leg| leg.address.addr());
+        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached =
+            attached.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address.addr());
         let ingress = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
         let ingress = ingress.filter(|_| network.name == names::GATEWAY_BRIDGE);
-        legs.chain(network.gateway).chain(ingress).collect()
+        attached.chain(network.gateway).chain(ingress).collect()
     }
 
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
-        let legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let legs = legs.filter(|leg| leg.network == network.id).filter_map(|leg| leg.ipv6.as_ref());
+        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached =
+            attached.filter(|endpoint| endpoint.network == network.id).filter_map(|endpoint| endpoint.ipv6.as_ref());
         let mesh = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
-        legs.map(|leg| leg.address.addr()).chain(gateway).chain(mesh).collect()
+        attached.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh).collect()
     }
 
     /// The host's bridge networks that are in use.
@@ -357,8 +359,8 @@ impl State {
     /// Whether anything is on a local network.
     pub(crate) fn is_network_in_use(&self, network: &NetworkDefinition) -> bool {
         let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
-        let mut legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        has_mesh && network.name == names::GATEWAY_BRIDGE || legs.any(|leg| leg.network == network.id)
+        let mut attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        has_mesh && network.name == names::GATEWAY_BRIDGE || attached.any(|endpoint| endpoint.network == network.id)
     }
 }
 
@@ -368,14 +370,14 @@ mod tests {
     use skep_test_support::formats;
 
     #[test]
-    fn nothing_is_left_out_of_what_another_release_has_noted() {
+    fn network_records_from_earlier_release_are_read_without_loss() {
         formats::read::<NetworkDefinition>(include_str!("../../tests/formats/network.json"));
         formats::read::<SandboxRecord>(include_str!("../../tests/formats/sandbox.json"));
         formats::read::<NodeRecord>(include_str!("../../tests/formats/node.json"));
     }
 
     #[test]
-    fn kernels_that_delay_a_port_that_is_taken_again_are_known_by_their_release() {
+    fn ipvs_port_reuse_delay_is_detected_from_kernel_release() {
         let old = ["4.18.0-305.25.1.el8_4.x86_64", "4.19.0-5-amd64", "5.4.17-2011.el8uek.x86_64", ""];
         assert_eq!(old.map(super::ipvs_delays_port_reuse), [true; 4]);
         let new = ["4.18.0-348.el8.x86_64", "4.18.0-553.66.1.el8_10.x86_64", "5.10.0-30-cloud-amd64", "6.1.0+"];

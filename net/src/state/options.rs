@@ -34,7 +34,7 @@ const SOURCE_IPV6: &str = "com.docker.network.host_ipv6";
 /// The prefix of containers' interface names.
 const PREFIX: &str = "com.docker.network.container_iface_prefix";
 const PREFIX_DEFAULT: &str = "eth";
-/// Leaves room for a number in a link's name.
+/// The maximum length of an interface prefix, which leaves space for a number in the link's name.
 const PREFIX_MAX: usize = 12;
 
 /// How traffic passes between a network and the outside.
@@ -117,10 +117,10 @@ fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
     Error::InvalidOption { network: spec.name.clone(), reason }
 }
 
-/// What is wrong with an option of docker's, if anything is.
+/// Why a Docker driver option is invalid, if it is.
 fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
     let (holds, otherwise) = match option {
-        // These are looked at where they are used.
+        // These options are validated where they are used.
         MTU | BRIDGE_NAME => return None,
         ICC | MASQUERADE | INHIBIT => (parse_bool(value).is_some(), "is neither true nor false"),
         BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is not an IPv4 address"),

@@ -1,4 +1,4 @@
-//! Definitions of this machine's networks, one JSON file each below ROOT/networks.
+//! Definitions of this host's networks, one JSON file each below ROOT/networks.
 //!
 //! Used by `skep network …`, `skep run --network` and by [`crate::Net`]. Invariants: names are
 //! unique; subnets of two networks that containers join never overlap; `bridge`, `host` and `none` always exist. Every
@@ -32,7 +32,7 @@ use crate::model::macvlan::{Parent, Vlan};
 use crate::model::{ipam, names};
 use crate::state::options;
 
-/// A network to be made.
+/// A network to be created.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NetworkSpec {
     /// Its name.
@@ -70,7 +70,7 @@ pub struct NetworkSpec {
 }
 
 impl NetworkSpec {
-    /// Whether it has settings for the default bridge, which is there already.
+    /// Whether the spec configures the default bridge, which already exists.
     pub(crate) fn is_for_default_bridge(&self) -> bool {
         let has_settings = self.subnet.is_some() || self.ipv6.is_some() || !self.options.is_empty();
         let is_plain = !self.config_only && self.swarm_id.is_none();
@@ -78,7 +78,7 @@ impl NetworkSpec {
     }
 }
 
-/// The networks defined on this machine.
+/// The networks defined on this host.
 #[derive(Debug, Clone)]
 pub struct NetworkStore {
     directory: PathBuf,
@@ -112,7 +112,7 @@ impl NetworkStore {
         find_network(self.list()?, names::canonical_network_name(name))
     }
 
-    /// Makes a network.
+    /// Creates a network.
     ///
     /// # Errors
     /// [`Error::InvalidName`], [`Error::NetworkNameTaken`], [`Error::SubnetOverlaps`],
@@ -124,7 +124,7 @@ impl NetworkStore {
         let _lock = self.lock()?;
         let existing = self.load_and_create_predefined()?;
         let definition = match names::canonical_network_name(&spec.name) {
-            // Users make it to choose its subnet.
+            // Users create the gateway bridge themselves to choose its subnet.
             names::GATEWAY_BRIDGE => {
                 build_definition(&gateway_bridge_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
             }
@@ -181,7 +181,7 @@ impl NetworkStore {
         Ok(definition)
     }
 
-    /// Forgets a network. Whether it is in use is for [`crate::Net::remove_network`] to check.
+    /// Deletes a network's definition. [`crate::Net::remove_network`] checks whether it is in use.
     pub(crate) fn delete_definition(&self, id: &NetworkId) -> Result<()> {
         let _lock = self.lock()?;
         Ok(remove_replaced(&self.definition_path(id))?)
@@ -221,8 +221,8 @@ impl NetworkStore {
 
 /// The spec of a user-created gateway bridge: containers of different overlays are isolated on it unless the user
 /// specifies otherwise.
-fn gateway_bridge_spec(asked: &NetworkSpec) -> NetworkSpec {
-    let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..asked.clone() };
+fn gateway_bridge_spec(requested: &NetworkSpec) -> NetworkSpec {
+    let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..requested.clone() };
     spec.options.entry(options::ICC.to_owned()).or_insert_with(|| "false".to_owned());
     spec
 }
@@ -250,8 +250,8 @@ fn find_network(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefini
     let mut matching = all.into_iter().filter(|network| network.id.as_str().starts_with(name));
     match (matching.next(), matching.count()) {
         (Some(found), 0) if !name.is_empty() => Ok(found),
-        (Some(_), more) if !name.is_empty() => {
-            Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: more + 1 })
+        (Some(_), others) if !name.is_empty() => {
+            Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: others + 1 })
         }
         _ => Err(Error::NetworkNotFound { name: name.to_owned() }),
     }
@@ -381,16 +381,16 @@ fn resolve_ipv4_subnet(
 }
 
 /// The IPv6 side of a network, chosen or checked against the others.
-fn resolve_ipv6_pool(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
+fn resolve_ipv6_pool(requested: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
     let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
         return Err(unfit("IPv6 is disabled in this host's kernel".to_owned()));
     }
     let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
-    let taken: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
-    // Random, and made with the first network.
+    let used: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
+    // A predefined network's ID is random, and is generated with the first network.
     let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
-    let pool = asked.with_defaults(site, &taken).map_err(unfit)?;
+    let pool = requested.with_defaults(site, &used).map_err(unfit)?;
     let subnet = pool.subnet.unwrap_or_default();
     let other = existing.iter().find_map(|network| {
         let other = subnet_of(network).filter(|other| ipv6::subnets_overlap(&subnet, other))?;
@@ -460,11 +460,11 @@ fn parent_vlan_and_mtu(
     existing: &[&NetworkDefinition],
 ) -> Result<(Option<Vlan>, Option<u32>)> {
     let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
-    let known = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
+    let existing_vlan = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
     if let Some(link) = crate::kernel::host_links::find_host_link(parent)? {
-        return Ok((known, Some(link.mtu)));
+        return Ok((existing_vlan, Some(link.mtu)));
     }
-    if let Some(vlan) = known.or_else(|| Vlan::parse_name(parent))
+    if let Some(vlan) = existing_vlan.or_else(|| Vlan::parse_name(parent))
         && let Some(link) = crate::kernel::host_links::find_host_link(&vlan.link)?
     {
         return Ok((Some(vlan), Some(link.mtu)));
@@ -481,7 +481,7 @@ fn find_free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools
             routes.iter().filter(|it| heeds_all || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
         pool.first_free_subnet(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
     };
-    // Where a company's router or a VPN is the way to all private addresses, a part of those has to do.
+    // If a corporate router or a VPN has routes to all private addresses, fall back to a subnet within those routes.
     let found = [true, false].into_iter().find_map(|heeds_all| pools.iter().find_map(|pool| free(pool, heeds_all)));
     found.ok_or(Error::PoolExhausted)
 }

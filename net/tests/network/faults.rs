@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{Machine, Outside, Server, ask_patiently, container, id, on_a_host, run, until_links_are_gone};
+use crate::common::{
+    Machine, Outside, Server, container, id, on_a_host, run, tcp_request_with_retries, until_links_are_gone,
+};
 use skep_net::{
     Balance, Net, NetworkId, NodeIntent, OverlayIntent, PortProtocol, PublishedPort, ServiceId, ServiceIntent,
 };
 
-/// An example, which `cargo test` builds beside the tests.
+/// The path of an example binary, which `cargo test` builds along with the tests.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let example = test.parent().unwrap().parent().unwrap().join("examples").join(name);
@@ -18,39 +20,39 @@ fn example(name: &str) -> PathBuf {
     example
 }
 
-/// More rounds than a program has done by the time it is killed, however late that is.
+/// More iterations than a process can complete before it is killed.
 const ROUNDS: &str = "1000000000";
 
-/// Starts a program and kills it, each round at another moment: primes, so that the kills fall on different steps of its loop.
-fn kill_half_way(program: &mut Command, round: u64) {
+/// Starts a process and kills it after a delay that varies by iteration. The primes make the kills hit different steps of its loop.
+fn kill_half_way(program: &mut Command, iteration: u64) {
     let mut caller = program.stderr(Stdio::null()).spawn().unwrap();
-    std::thread::sleep(Duration::from_millis(5 + round * 7 % 61));
+    std::thread::sleep(Duration::from_millis(5 + iteration * 7 % 61));
     caller.kill().unwrap();
     assert!(caller.wait().unwrap().code().is_none(), "the caller ended before it was killed");
 }
 
 #[test]
-fn a_caller_killed_anywhere_leaves_what_the_next_call_heals() {
+fn connect_killed_at_any_point_is_repaired_by_next_call() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let paths = machine.net.paths();
-        for round in 0..24_u64 {
+        let host = Machine::new();
+        let paths = host.net.paths();
+        for iteration in 0..24_u64 {
             let mut caller = Command::new(example("connect"));
-            kill_half_way(caller.args([&paths.root, &paths.run_root]).args([id(1).as_str(), ROUNDS]), round);
-            let sandbox = machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
-            if round % 8 == 0 {
+            kill_half_way(caller.args([&paths.root, &paths.run_root]).args([id(1).as_str(), ROUNDS]), iteration);
+            let sandbox = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+            if iteration % 8 == 0 {
                 let server = Server::start(&sandbox.namespace, 80, "healed");
-                assert!(ask_patiently(None, sandbox.endpoints[0].address.addr(), 80).starts_with("healed "));
+                assert!(tcp_request_with_retries(None, sandbox.endpoints[0].address.addr(), 80).starts_with("healed "));
                 drop(server);
             }
-            if round % 2 == 0 {
-                machine.net.disconnect(&id(1)).unwrap();
-                assert_eq!(machine.namespaces(), Vec::<String>::new());
+            if iteration % 2 == 0 {
+                host.net.disconnect(&id(1)).unwrap();
+                assert_eq!(host.namespaces(), Vec::<String>::new());
                 until_links_are_gone();
                 assert_eq!(run("nft", &["list", "tables"]), "");
             }
         }
-        machine.net.disconnect_dead_sandboxes(|_| false).unwrap();
+        host.net.disconnect_dead_sandboxes(|_| false).unwrap();
         assert_eq!(std::fs::read_dir(paths.run_root.join("net/sandboxes")).unwrap().count(), 0);
     });
 }
@@ -89,73 +91,73 @@ fn node() -> NodeIntent {
 }
 
 #[test]
-fn an_agent_killed_anywhere_leaves_what_the_next_one_heals() {
+fn apply_node_killed_at_any_point_is_repaired_by_next_agent() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let _outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
-        let (paths, wanted) = (machine.net.paths(), node());
-        let file = machine.directory.path().join("intent.json");
-        std::fs::write(&file, serde_json::to_vec(&wanted).unwrap()).unwrap();
-        for round in 0..24_u64 {
+        let host = Machine::new();
+        let _outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
+        let (paths, desired) = (host.net.paths(), node());
+        let file = host.directory.path().join("intent.json");
+        std::fs::write(&file, serde_json::to_vec(&desired).unwrap()).unwrap();
+        for iteration in 0..24_u64 {
             let mut agent = Command::new(example("apply"));
-            kill_half_way(agent.args([&paths.root, &paths.run_root, &file]).arg(ROUNDS), round);
-            // The next one has it all to learn.
+            kill_half_way(agent.args([&paths.root, &paths.run_root, &file]).arg(ROUNDS), iteration);
+            // The next agent starts without cached state.
             let next = Net::open(paths.clone()).unwrap();
-            if round % 3 != 0 {
-                let report = next.apply_node(&wanted).unwrap();
+            if iteration % 3 != 0 {
+                let report = next.apply_node(&desired).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
-                assert_eq!(next.apply_node(&wanted).unwrap().operations, 0);
+                assert_eq!(next.apply_node(&desired).unwrap().operations, 0);
             }
-            if round % 2 == 0 {
+            if iteration % 2 == 0 {
                 next.teardown_node().unwrap();
-                assert_eq!(machine.namespaces(), Vec::<String>::new());
+                assert_eq!(host.namespaces(), Vec::<String>::new());
                 until_links_are_gone();
                 assert!(!run("ip", &["-br", "link"]).contains("skep_gwbridge"));
                 assert_eq!(run("nft", &["list", "tables"]), "");
             }
         }
-        machine.net.teardown_node().unwrap();
+        host.net.teardown_node().unwrap();
     });
 }
 
 #[test]
-fn callers_inside_an_event_loop_are_served() {
+fn network_connect_works_inside_async_runtime() {
     on_a_host(|| {
-        let machine = Machine::new();
+        let host = Machine::new();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let sandbox = machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
+            let sandbox = host.net.connect(&container(&host, 1, "bridge")).unwrap();
             assert_eq!(sandbox.endpoints[0].address.to_string(), "172.17.0.2/16");
-            machine.net.disconnect(&id(1)).unwrap();
+            host.net.disconnect(&id(1)).unwrap();
         });
-        assert_eq!(machine.namespaces(), Vec::<String>::new());
+        assert_eq!(host.namespaces(), Vec::<String>::new());
     });
 }
 
 #[test]
-fn callers_at_once_get_addresses_of_their_own() {
+fn concurrent_connects_get_distinct_addresses() {
     on_a_host(|| {
-        let machine = Machine::new();
+        let host = Machine::new();
         let addresses: Vec<_> = std::thread::scope(|scope| {
             let callers: Vec<_> = (1..=16)
                 .map(|number| {
-                    let machine = &machine;
+                    let host = &host;
                     scope.spawn(move || {
-                        machine.net.connect(&container(machine, number, "bridge")).unwrap().endpoints[0].address
+                        host.net.connect(&container(host, number, "bridge")).unwrap().endpoints[0].address
                     })
                 })
                 .collect();
             callers.into_iter().map(|caller| caller.join().unwrap()).collect()
         });
         assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 16);
-        assert_eq!(machine.namespaces().len(), 16);
+        assert_eq!(host.namespaces().len(), 16);
         std::thread::scope(|scope| {
             for number in 1..=16 {
-                let net = &machine.net;
+                let net = &host.net;
                 scope.spawn(move || net.disconnect(&id(number)).unwrap());
             }
         });
-        assert_eq!(machine.namespaces(), Vec::<String>::new());
+        assert_eq!(host.namespaces(), Vec::<String>::new());
         assert_eq!(run("nft", &["list", "tables"]), "");
     });
 }

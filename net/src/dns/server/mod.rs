@@ -35,7 +35,7 @@ const TRY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 2;
 /// How long a TCP client may be silent (RFC 7766, section 6.2.3 asks for seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Messages handled in one go, so that the shim's other work gets its turn.
+/// Messages handled per batch, so that the shim's other work is not starved.
 const BURST: usize = 64;
 /// The UDP receive buffer in bytes as the kernel counts them: a few thousand queries. With the default it drops those
 /// beyond 300.
@@ -81,7 +81,7 @@ pub struct Server {
     clients: HashMap<u64, Client>,
     forwards: HashMap<u64, Forward>,
     next_token: u64,
-    turns: RoundRobin,
+    round_robin: RoundRobin,
     silence: UpstreamHealth,
 }
 
@@ -96,14 +96,14 @@ struct Client {
 struct PendingQuery {
     origin: Origin,
     /// The raw query from the client.
-    question: Vec<u8>,
+    raw_query: Vec<u8>,
     message: Message,
-    /// Servers still to ask.
+    /// Upstream servers not tried yet.
     servers: Vec<SocketAddr>,
     /// An upstream error response, returned if no other server answers.
-    excuse: Option<Vec<u8>>,
+    upstream_error: Option<Vec<u8>>,
     /// For a local name: the response to send if upstream has no records.
-    own: Option<Vec<u8>>,
+    fallback: Option<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -182,7 +182,7 @@ impl Server {
             clients: HashMap::new(),
             forwards: HashMap::new(),
             next_token: TOKEN_FIRST_FREE,
-            turns: RoundRobin::default(),
+            round_robin: RoundRobin::default(),
             silence: UpstreamHealth::default(),
         };
         add_to_epoll(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
@@ -211,7 +211,7 @@ impl Server {
         forwards.chain(self.clients.values().map(|c| c.deadline)).min()
     }
 
-    /// Handles what is ready and what has run out of time. Never blocks.
+    /// Handles ready sockets and expired timeouts. Never blocks.
     pub fn process_ready_events(&mut self, now: Instant) {
         self.zones.reload_if_changed();
         let mut events = [EpollEvent::empty(); BURST];
@@ -238,15 +238,15 @@ impl Server {
         }
     }
 
-    fn handle_client_query(&mut self, question: &[u8], origin: Origin, now: Instant) {
+    fn handle_client_query(&mut self, raw_query: &[u8], origin: Origin, now: Instant) {
         // Containers that start together must not all begin with the same address of a service.
-        let turn = self
-            .turns
-            .next_rotation(question, origin.transport(), || usize::try_from(random_u64() >> 33).unwrap_or_default());
-        match answer::handle_query(question, &self.zones, turn, origin.transport()) {
+        let rotation = self
+            .round_robin
+            .next_rotation(raw_query, origin.transport(), || usize::try_from(random_u64() >> 33).unwrap_or_default());
+        match answer::handle_query(raw_query, &self.zones, rotation, origin.transport()) {
             Outcome::Reply(bytes) => self.send_reply(origin, &bytes),
             Outcome::Drop => {}
-            Outcome::Forward(message, own) => self.forward_query(question, message, own, origin, now),
+            Outcome::Forward(message, fallback) => self.forward_query(raw_query, message, fallback, origin, now),
         }
     }
 
@@ -263,35 +263,42 @@ impl Server {
         }
     }
 
-    fn forward_query(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
-        let servers = self.silence.order_servers_by_health(self.upstream.servers(), question, now);
+    fn forward_query(
+        &mut self,
+        raw_query: &[u8],
+        message: Message,
+        fallback: Option<Vec<u8>>,
+        origin: Origin,
+        now: Instant,
+    ) {
+        let servers = self.silence.order_servers_by_health(self.upstream.servers(), raw_query, now);
         if servers.is_empty() {
             // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
-            let answer = own.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
+            let answer = fallback.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
             return self.send_reply(origin, &answer);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
         self.try_next_upstream(
-            PendingQuery { origin, question: question.to_vec(), message, servers, excuse: None, own },
+            PendingQuery { origin, raw_query: raw_query.to_vec(), message, servers, upstream_error: None, fallback },
             now,
         );
     }
 
     fn try_next_upstream(&mut self, inquiry: PendingQuery, now: Instant) {
-        let PendingQuery { origin, question, message, mut servers, excuse, own } = inquiry;
+        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = inquiry;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
                 let id = random_u64() as u16;
-                let asked = match self.upstream {
+                let sent = match self.upstream {
                     Upstream::Servers(_) => netns::in_namespace_of_socket(&self.udp, || {
-                        send_upstream_query(server, &question, id, origin.transport())
+                        send_upstream_query(server, &raw_query, id, origin.transport())
                     }),
-                    _ => send_upstream_query(server, &question, id, origin.transport()),
+                    _ => send_upstream_query(server, &raw_query, id, origin.transport()),
                 };
-                let Ok(socket) = asked else { continue };
+                let Ok(socket) = sent else { continue };
                 let token = self.allocate_epoll_token();
                 let interest = match &socket {
                     UpstreamSocket::Udp(_) => EpollFlags::EPOLLIN,
@@ -301,13 +308,13 @@ impl Server {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
-                let inquiry = PendingQuery { origin, question, message, servers, excuse, own };
+                let inquiry = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
                 self.forwards.insert(token, Forward { inquiry, id, server, socket, deadline });
                 return;
             }
         }
         let failure = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
-        self.send_reply(origin, &own.or(excuse).unwrap_or_else(failure));
+        self.send_reply(origin, &fallback.or(upstream_error).unwrap_or_else(failure));
     }
 
     fn handle_upstream_response(&mut self, token: u64, now: Instant) {
@@ -315,18 +322,18 @@ impl Server {
         match forward.receive_upstream_response(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
-                self.silence.record_response(forward.server, &forward.inquiry.question);
+                self.silence.record_response(forward.server, &forward.inquiry.raw_query);
                 bytes[..2].copy_from_slice(&forward.inquiry.message.metadata.id.to_be_bytes());
                 if answer::is_server_failure(&bytes) {
                     let server = forward.server;
                     forward.inquiry.servers.retain(|other| *other != server);
-                    forward.inquiry.excuse = Some(bytes);
+                    forward.inquiry.upstream_error = Some(bytes);
                     return self.retry_with_next_upstream(token, now);
                 }
                 if answer::is_nxdomain(&bytes)
-                    && let Some(own) = forward.inquiry.own.take()
+                    && let Some(fallback) = forward.inquiry.fallback.take()
                 {
-                    bytes = own;
+                    bytes = fallback;
                 }
                 let origin = forward.inquiry.origin;
                 self.forwards.remove(&token);
@@ -386,16 +393,16 @@ impl Server {
             if client.stream.is_backlogged() {
                 break;
             }
-            let Some(question) = client.stream.take_message() else { break };
+            let Some(raw_query) = client.stream.take_message() else { break };
             client.deadline = now + IDLE_TIMEOUT;
-            self.handle_client_query(&question, Origin::Tcp(token), now);
+            self.handle_client_query(&raw_query, Origin::Tcp(token), now);
         }
         let Some(client) = self.clients.get(&token) else { return };
         let (stream, mut interest) = (&client.stream, EpollFlags::empty());
-        // Questions that are left over are taken up as soon as the client takes more answers.
-        let holds_question = stream.has_complete_message();
-        interest.set(EpollFlags::EPOLLOUT, stream.has_pending_output() || holds_question);
-        interest.set(EpollFlags::EPOLLIN, !stream.is_closed() && !stream.is_backlogged() && !holds_question);
+        // Buffered queries are processed as soon as the client reads more answers.
+        let has_buffered_query = stream.has_complete_message();
+        interest.set(EpollFlags::EPOLLOUT, stream.has_pending_output() || has_buffered_query);
+        interest.set(EpollFlags::EPOLLIN, !stream.is_closed() && !stream.is_backlogged() && !has_buffered_query);
         let is_over =
             interest.is_empty() && !self.forwards.values().any(|forward| forward.inquiry.origin.is_tcp_client(token));
         if is_over || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
@@ -405,12 +412,12 @@ impl Server {
 
     fn expire_clients_and_forwards(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.deadline > now);
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         for (token, forward) in self.forwards.iter().filter(|(_, forward)| forward.deadline <= now) {
-            self.silence.record_timeout(forward.server, &forward.inquiry.question, now);
-            late.push(*token);
+            self.silence.record_timeout(forward.server, &forward.inquiry.raw_query, now);
+            timed_out.push(*token);
         }
-        for token in late {
+        for token in timed_out {
             self.retry_with_next_upstream(token, now);
         }
     }
@@ -453,23 +460,25 @@ impl Forward {
     /// Whether the message is a response with the query's ID and question. The rest is left to the client to parse.
     fn is_matching_response(&self, bytes: &[u8]) -> bool {
         const RESPONSE_BIT: u8 = 0x80;
-        let [high, low, flags, _, many, few, ..] = bytes else { return false };
-        let is_asked = || match (answer::raw_question(bytes), answer::raw_question(&self.inquiry.question)) {
-            (Some(answered), Some(asked)) => answered.eq_ignore_ascii_case(asked),
+        let [high, low, flags, _, count_high, count_low, ..] = bytes else { return false };
+        let matches_query = || match (answer::raw_question(bytes), answer::raw_question(&self.inquiry.raw_query)) {
+            (Some(received), Some(sent)) => received.eq_ignore_ascii_case(sent),
             _ => false,
         };
-        [*high, *low] == self.id.to_be_bytes() && flags & RESPONSE_BIT != 0 && ([*many, *few] == [0, 0] || is_asked())
+        [*high, *low] == self.id.to_be_bytes()
+            && flags & RESPONSE_BIT != 0
+            && ([*count_high, *count_low] == [0, 0] || matches_query())
     }
 }
 
 /// Sends the query from a fresh port with the given id.
 fn send_upstream_query(
     server: SocketAddr,
-    question: &[u8],
+    raw_query: &[u8],
     id: u16,
     transport: Transport,
 ) -> io::Result<UpstreamSocket> {
-    let mut bytes = question.to_vec();
+    let mut bytes = raw_query.to_vec();
     bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());
     match transport {
         Transport::Udp => {

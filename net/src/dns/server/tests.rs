@@ -83,7 +83,7 @@ fn ask_tcp(to: SocketAddr, name: &str) -> Message {
     let bytes = question(name);
     let mut framed = u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
     framed.extend(bytes);
-    // In two pieces: a message may come in any number of segments.
+    // Send in two pieces: a message may arrive in any number of segments.
     stream.write_all(&framed[..5]).unwrap();
     stream.flush().unwrap();
     stream.write_all(&framed[5..]).unwrap();
@@ -95,7 +95,7 @@ fn ask_tcp(to: SocketAddr, name: &str) -> Message {
 }
 
 #[test]
-fn answers_over_udp_and_what_does_not_fit_over_tcp() {
+fn dns_server_truncates_over_udp_and_answers_fully_over_tcp() {
     let server = start(Upstream::None);
     assert_eq!(ask_udp(server.address, "web.").answers.len(), 1);
     assert!(ask_udp(server.address, "tasks.web.").metadata.truncation);
@@ -103,7 +103,7 @@ fn answers_over_udp_and_what_does_not_fit_over_tcp() {
 }
 
 #[test]
-fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
+fn dns_server_answers_ten_thousand_queries_sent_in_bursts() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("n.json");
     let mut file = RecordFile::new("app");
@@ -119,7 +119,7 @@ fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
     // The answers may come all at once, too.
     socket::setsockopt(&client, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).ok();
     let (question, mut buffer) = (question("web."), [0; 512]);
-    // Less than the kernel holds back (netdev_max_backlog) while it has no time to pass them on.
+    // Keep each burst below the kernel's queue limit (`netdev_max_backlog`).
     for burst in 0..20 {
         for _ in 0..500 {
             client.send(&question).unwrap();
@@ -136,16 +136,16 @@ fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
     }
 }
 
-/// Asks over TCP as fast as it can, and takes no answers for as long as it can ask.
+/// The client sends TCP queries as fast as it can, and reads no answers until its writes block.
 #[test]
-fn a_client_that_takes_no_answers_is_not_answered_without_end() {
+fn dns_server_bounds_buffer_for_tcp_client_that_does_not_read() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("n.json");
     let mut file = RecordFile::new("app");
     (0..200).for_each(|last| file.add_address("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
     records::store(&path, &file).unwrap();
     let (listener, udp) = sockets();
-    // Small, so that little of it waits in the kernel.
+    // Use small socket buffers, so that the kernel queues little data.
     socket2::SockRef::from(&listener).set_recv_buffer_size(64 << 10).unwrap();
     socket2::SockRef::from(&listener).set_send_buffer_size(64 << 10).unwrap();
     let address = listener.local_addr().unwrap();
@@ -157,28 +157,31 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
     client.set_nonblocking(true).unwrap();
     let bytes = question("tasks.web.");
     let framed = [u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec(), bytes].concat();
-    // No time passes, in which it would be hung up on.
+    // Freeze time, so that the idle timeout does not close the connection.
     let now = Instant::now();
-    let (mut asked, mut refused) = (0, 0);
+    let (mut sent_bytes, mut refused) = (0, 0);
     while refused < 200 {
-        match client.write(&framed[asked % framed.len()..]) {
-            Ok(sent) => (asked, refused) = (asked + sent, 0),
+        match client.write(&framed[sent_bytes % framed.len()..]) {
+            Ok(sent) => (sent_bytes, refused) = (sent_bytes + sent, 0),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => refused += 1,
             Err(error) => panic!("{error}"),
         }
         server.process_ready_events(now);
-        let held = server.clients.values().map(|client| client.stream.buffered_bytes()).max().unwrap_or_default();
-        assert!(held < (OUTGOING_MAX + 3 * 65_536), "{held} octets wait after {asked} octets of questions");
+        let buffered = server.clients.values().map(|client| client.stream.buffered_bytes()).max().unwrap_or_default();
+        assert!(
+            buffered < (OUTGOING_MAX + 3 * 65_536),
+            "{buffered} octets wait after {sent_bytes} octets of questions"
+        );
     }
-    // It comes back to its senses, and has missed nothing.
-    let (mut answers, mut buffer) = (0, [0; 65_536]);
-    let wanted = asked / framed.len();
+    // The client starts reading, and receives every answer.
+    let (mut received_bytes, mut buffer) = (0, [0; 65_536]);
+    let expected = sent_bytes / framed.len();
     let length = usize::from(ask_length(&server, &framed[2..])) + 2;
-    while answers / length < wanted {
+    while received_bytes / length < expected {
         match client.read(&mut buffer) {
             Ok(count) => {
-                assert!(count > 0, "hung up on after {answers} octets of answers");
-                answers += count;
+                assert!(count > 0, "hung up on after {received_bytes} octets of answers");
+                received_bytes += count;
             }
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
         }
@@ -187,15 +190,15 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
 }
 
 /// The length of the answer to a question over TCP.
-fn ask_length(server: &Server, question: &[u8]) -> u16 {
-    match answer::handle_query(question, &server.zones, 0, Transport::Tcp) {
+fn ask_length(server: &Server, raw_query: &[u8]) -> u16 {
+    match answer::handle_query(raw_query, &server.zones, 0, Transport::Tcp) {
         Outcome::Reply(bytes) => u16::try_from(bytes.len()).unwrap(),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_client_that_asks_and_says_no_more_is_answered() {
+fn dns_server_answers_tcp_client_after_half_close() {
     let other = start(Upstream::None);
     let server = start(Upstream::Servers(vec![other.address]));
     let mut stream = TcpStream::connect(server.address).unwrap();
@@ -214,30 +217,30 @@ fn a_client_that_asks_and_says_no_more_is_answered() {
 }
 
 #[test]
-fn other_questions_take_no_turn_of_a_name() {
+fn dns_round_robin_is_independent_per_name() {
     let server = start(Upstream::None);
     let first = |_| {
         ask_udp(server.address, "web.");
         ask_udp(server.address, "two.").answers[0].data.clone()
     };
-    let [one, other, again] = [0; 3].map(first);
-    assert!(one != other && one == again);
+    let [one, other, third] = [0; 3].map(first);
+    assert!(one != other && one == third);
 }
 
 #[test]
-fn nothing_is_forwarded_from_internal_networks() {
+fn dns_server_without_upstream_returns_nxdomain_for_external_name() {
     let server = start(Upstream::None);
     assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[test]
-fn unknown_names_are_forwarded_by_udp_and_tcp() {
-    // The other server is one of ours, that knows the name; the first in the list does not answer at all.
+fn unknown_dns_names_are_forwarded_over_udp_and_tcp() {
+    // The second upstream is another embedded server; the first never responds.
     let other = start(Upstream::None);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let servers = vec![silent.local_addr().unwrap(), other.address];
     let directory = start(Upstream::Servers(servers));
-    // `web.other` is unknown here, since no network has that name; the other answers NXDOMAIN, not SERVFAIL.
+    // `web.other` is not local, since no network has that name. NXDOMAIN instead of SERVFAIL shows that the upstream answered.
     let answer = ask_udp(directory.address, "web.other.");
     assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NXDomain));
     let answer = ask_tcp(directory.address, "web.other.");
@@ -245,7 +248,7 @@ fn unknown_names_are_forwarded_by_udp_and_tcp() {
 }
 
 #[test]
-fn one_that_cannot_help_is_not_the_last_to_be_asked() {
+fn dns_server_tries_next_upstream_after_refused() {
     let refusing = UdpSocket::bind("127.0.0.1:0").unwrap();
     let other = start(Upstream::None);
     let server = start(Upstream::Servers(vec![refusing.local_addr().unwrap(), other.address]));
@@ -260,34 +263,34 @@ fn one_that_cannot_help_is_not_the_last_to_be_asked() {
 }
 
 #[test]
-fn of_a_domain_that_is_an_alias_others_are_asked_the_rest() {
-    // No error, no such name, refused: only the first says more than we know.
+fn mx_query_for_aliased_domain_is_forwarded_with_local_fallback() {
+    // NOERROR, NXDOMAIN, REFUSED: only the first is passed on to the client.
     for (code, is_passed_on) in [(0, true), (3, false), (5, false)] {
         let other = UdpSocket::bind("127.0.0.1:0").unwrap();
-        // It has all the time that it needs.
+        // Freeze time, so that the upstream cannot time out.
         let now = Instant::now();
         let server = start_with(Upstream::Servers(vec![other.local_addr().unwrap()]), move || now);
-        let answering = std::thread::spawn(move || {
+        let responder = std::thread::spawn(move || {
             let mut buffer = [0; 512];
             let (length, from) = other.recv_from(&mut buffer).unwrap();
-            // With the mark of an authority, which ours never sets.
+            // Set the authoritative flag, which the embedded server never sets.
             (buffer[2], buffer[3]) = (0x85, code);
             other.send_to(&buffer[..length], from).unwrap();
         });
         let answer = ask_udp_for(server.address, "example.com.", RecordType::MX);
         assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NoError), "{code}");
         assert_eq!(answer.metadata.authoritative, is_passed_on, "{code}");
-        answering.join().unwrap();
+        responder.join().unwrap();
     }
-    let nobody = start(Upstream::None);
-    let answer = ask_udp_for(nobody.address, "example.com.", RecordType::MX);
+    let no_upstream = start(Upstream::None);
+    let answer = ask_udp_for(no_upstream.address, "example.com.", RecordType::MX);
     assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
 }
 
 #[test]
-fn servers_that_are_down_lead_to_servfail() {
-    let without = start(Upstream::ResolvConf("/dev/null".into()));
-    assert_eq!(ask_udp(without.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
+fn missing_or_unreachable_dns_upstreams_cause_servfail() {
+    let unconfigured = start(Upstream::ResolvConf("/dev/null".into()));
+    assert_eq!(ask_udp(unconfigured.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
     let server = start(Upstream::Servers(vec!["127.0.0.1:1".parse().unwrap()]));
     assert_eq!(ask_udp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
     assert_eq!(ask_tcp(server.address, "example.org.").metadata.response_code, ResponseCode::ServFail);

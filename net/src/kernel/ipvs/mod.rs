@@ -79,9 +79,12 @@ pub(crate) fn list_virtual_services(
     for payload in socket.dump_all(new_ipvs_message(family, IPVS_CMD_GET_SERVICE))? {
         let service =
             Attributes::after_header(&payload, HEADER).get(IPVS_CMD_ATTR_SERVICE).map(|service| service.nested());
-        let of = |attribute| service.and_then(|service| service.get(attribute));
-        let Some(mark) = of(IPVS_SVC_ATTR_FWMARK).and_then(|mark| mark.u32_attribute()) else { continue };
-        let scheduler = of(IPVS_SVC_ATTR_SCHED_NAME).map(|name| name.string_attribute()).unwrap_or_default();
+        let service_attribute = |attribute| service.and_then(|service| service.get(attribute));
+        let Some(mark) = service_attribute(IPVS_SVC_ATTR_FWMARK).and_then(|mark| mark.u32_attribute()) else {
+            continue;
+        };
+        let scheduler =
+            service_attribute(IPVS_SVC_ATTR_SCHED_NAME).map(|name| name.string_attribute()).unwrap_or_default();
         let balance = BALANCES.into_iter().find(|balance| scheduler_names(*balance).contains(&scheduler.as_str()));
         balances.extend(balance.map(|balance| (mark, balance)));
         let mut request = new_ipvs_message(family, IPVS_CMD_GET_DEST);
@@ -119,8 +122,8 @@ fn scheduler_names(balance: Balance) -> [&'static str; 2] {
 
 /// Changes a virtual service's balancing method.
 pub(crate) fn set_balancing_method(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
-    let [wanted, other] = scheduler_names(balance);
-    match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, wanted)) {
+    let [preferred, other] = scheduler_names(balance);
+    match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, preferred)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => {
             socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, other))
         }
@@ -189,7 +192,7 @@ fn put_service_attributes(request: &mut Message, mark: u32, scheduler: Option<&s
         service.u32_attribute(IPVS_SVC_ATTR_FWMARK, mark);
         if let Some(scheduler) = scheduler {
             service.string_attribute(IPVS_SVC_ATTR_SCHED_NAME, scheduler);
-            // struct ip_vs_flags: no flags, and all of them are meant.
+            // `struct ip_vs_flags`: no flags set, with a mask that covers all flags.
             service.put_bytes(IPVS_SVC_ATTR_FLAGS, &[[0; 4], [0xff; 4]].concat());
             service.u32_attribute(IPVS_SVC_ATTR_TIMEOUT, 0);
             service.u32_attribute(IPVS_SVC_ATTR_NETMASK, u32::MAX);
@@ -223,9 +226,9 @@ mod tests {
     use super::*;
     use crate::kernel::netlink::wire::HEADER_LENGTH;
 
-    /// What `ipvsadm -a -f 256 -r 10.0.0.6 -m` puts behind the generic header, but for the order.
+    /// The attributes that `ipvsadm -a -f 256 -r 10.0.0.6 -m` sends after the generic header, apart from their order.
     #[test]
-    fn a_backend_is_encoded_as_the_kernel_reads_it() {
+    fn ipvs_backend_message_matches_kernel_encoding() {
         let octets = backend_message(0x21, IPVS_CMD_NEW_DEST, 0x100, Ipv4Addr::new(10, 0, 0, 6), Some(1)).finish(5);
         let expected: &[&[u8]] = &[
             &[0x70, 0, 0, 0, 0x21, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0],
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_backends_are_read_or_passed_over() {
+    fn hostile_ipvs_backend_messages_do_not_panic() {
         let backend = backend_message(0x21, IPVS_CMD_NEW_DEST, 0x100, Ipv4Addr::new(10, 0, 0, 6), Some(1)).finish(5);
         let backend = backend[HEADER_LENGTH..].to_vec();
         assert_eq!(parse_backend(&backend), Some((Ipv4Addr::new(10, 0, 0, 6), 1)));
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_encoded_as_the_kernel_reads_it() {
+    fn ipvs_service_message_matches_kernel_encoding() {
         let octets = service_message(0x21, IPVS_CMD_NEW_SERVICE, 0x101, "rr").finish(1);
         let expected: &[&[u8]] = &[
             &[0x4c, 0, 0, 0, 0x21, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0],

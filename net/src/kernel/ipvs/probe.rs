@@ -32,7 +32,7 @@ fn probe_ipvs() -> io::Result<bool> {
     Ok(!matches!(tried, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
 }
 
-/// Leaves this thread in a namespace of its own.
+/// Leaves the calling thread in a new network namespace.
 fn create_probe_service(family: u16) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     let socket = NetlinkSocket::open(Protocol::Generic)?;

@@ -1,8 +1,8 @@
 //! Netlink: links, addresses, routes and neighbours through rtnetlink; a small blocking socket and codec for nftables
 //! and IPVS; and monitoring of the kernel's change notifications.
 //!
-//! Used by what looks at the kernel or changes it, never by plans. The own codec knows only the attributes that are used: kernels
-//! from 4.18 on differ in the others.
+//! Used by the code that observes or changes kernel state, never by planners. The custom codec knows only the attributes in use: the others
+//! differ between kernels from 4.18 on.
 
 pub(crate) mod monitor;
 pub(crate) mod policy_routing;

@@ -71,8 +71,8 @@ fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
     /// as they are read.
     const MESSAGES_MAX: usize = RECEIVE_BUFFER_BYTES / 128;
     let number = |control| match control {
-        ControlMessageOwned::Unknown(told) if told.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
-            Some(i32::from_ne_bytes(told.data_bytes.try_into().ok()?))
+        ControlMessageOwned::Unknown(cmsg) if cmsg.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
+            Some(i32::from_ne_bytes(cmsg.data_bytes.try_into().ok()?))
         }
         _ => None,
     };
@@ -89,9 +89,8 @@ fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
 
 /// A namespace's NSID in the namespace of a routing socket, if it has one. NSIDs of destroyed namespaces are reused.
 pub(crate) fn get_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
-    let answer = socket.request_single_reply(nsid_message(libc::RTM_GETNSID, namespace))?;
-    let number =
-        Attributes::after_header(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
+    let reply = socket.request_single_reply(nsid_message(libc::RTM_GETNSID, namespace))?;
+    let number = Attributes::after_header(&reply, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
     Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NSID_NOT_ASSIGNED))
 }
 

@@ -49,8 +49,8 @@ const STATIC_FORWARDING: u16 = 0x40 | 0x80;
 /// conntrack tables. Disabling tracking would fail where a firewall admits only new connections.
 const VXLAN_SOURCE_PORTS: Range<u16> = 49152..49280;
 
-/// A routing socket. It belongs for ever to the namespace it was opened in, and may be used from any thread
-/// that does not run an event loop itself.
+/// A routing socket. It stays bound to the namespace it was opened in, and may be used from any thread that does not run an event loop
+/// itself.
 pub(crate) struct RouteSocket {
     runtime: Runtime,
     pub(super) handle: Handle,
@@ -88,24 +88,24 @@ impl RouteSocket {
     }
 
     /// Awaits a response with a timeout. It may never come, as undecodable messages are dropped.
-    fn await_response<T>(&self, answer: impl Future<Output = T>) -> io::Result<T> {
+    fn await_response<T>(&self, response: impl Future<Output = T>) -> io::Result<T> {
         self.sent.set(self.sent.get() + 1);
-        self.runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, answer).await }).map_err(io::Error::from)
+        self.runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, response).await }).map_err(io::Error::from)
     }
 
-    /// Dumps all objects of the kind that `question` requests; `part` extracts each from its message.
-    pub(super) fn dump_objects<T>(&self, question: &Packet, part: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
+    /// Dumps all objects of the kind that `query` requests; `parse` extracts each from its message.
+    pub(super) fn dump_objects<T>(&self, query: &Packet, parse: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS {
-            let mut request = NetlinkMessage::from(question.clone());
+            let mut request = NetlinkMessage::from(query.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-            let answers = self.handle.clone().request(request).map_err(to_io_error)?;
+            let replies = self.handle.clone().request(request).map_err(to_io_error)?;
             let (mut found, mut changed) = (Vec::new(), false);
             self.await_response(async {
-                let mut answers = std::pin::pin!(answers);
-                while let Some(answer) = answers.next().await {
-                    changed |= answer.header.flags & NLM_F_DUMP_INTR != 0;
-                    match answer.payload {
-                        NetlinkPayload::InnerMessage(packet) => found.extend(part(packet)),
+                let mut replies = std::pin::pin!(replies);
+                while let Some(reply) = replies.next().await {
+                    changed |= reply.header.flags & NLM_F_DUMP_INTR != 0;
+                    match reply.payload {
+                        NetlinkPayload::InnerMessage(packet) => found.extend(parse(packet)),
                         NetlinkPayload::Error(error) => return Err(error.to_io()),
                         _ => {}
                     }
@@ -128,7 +128,7 @@ fn to_io_error(error: rtnetlink::Error) -> io::Error {
     }
 }
 
-/// A link as the kernel has it.
+/// A link as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KernelLink {
     pub(crate) index: u32,
@@ -216,9 +216,9 @@ pub(crate) fn link_by_index(socket: &RouteSocket, index: u32) -> io::Result<Opti
     get_one_link(socket, socket.handle.link().get().match_index(index))
 }
 
-fn get_one_link(socket: &RouteSocket, question: LinkGetRequest) -> io::Result<Option<KernelLink>> {
-    let mut answers = std::pin::pin!(question.execute());
-    match socket.await_response(answers.next())?.transpose().map_err(to_io_error) {
+fn get_one_link(socket: &RouteSocket, request: LinkGetRequest) -> io::Result<Option<KernelLink>> {
+    let mut replies = std::pin::pin!(request.execute());
+    match socket.await_response(replies.next())?.transpose().map_err(to_io_error) {
         Ok(found) => Ok(found.and_then(parse_link)),
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
         Err(failure) => Err(failure),
@@ -428,7 +428,7 @@ pub(crate) fn unblock_bridge_port(socket: &RouteSocket, index: u32) -> io::Resul
     match socket
         .execute_request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute())
     {
-        // The rest is set. The state is up to a spanning tree, or comes with the carrier.
+        // The other attributes were applied. The port state is controlled by a spanning tree, or follows the carrier.
         Err(failure) if matches!(failure.raw_os_error(), Some(nix::libc::EBUSY | nix::libc::ENETDOWN)) => Ok(()),
         result => result,
     }
@@ -442,8 +442,8 @@ pub(crate) fn remove_link(socket: &RouteSocket, index: u32) -> io::Result<()> {
 /// The namespace's addresses of one family, with their link index. Excludes automatic IPv6 link-local addresses.
 pub(crate) fn list_link_addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<(u32, IpNet)>> {
     list_addresses(socket, family, |header, address| {
-        let is_own = matches!(address.addr(), IpAddr::V6(address) if address.is_unicast_link_local());
-        (!is_own).then_some((header.index, address))
+        let is_link_local = matches!(address.addr(), IpAddr::V6(address) if address.is_unicast_link_local());
+        (!is_link_local).then_some((header.index, address))
     })
 }
 
@@ -475,9 +475,9 @@ fn list_addresses<T>(
         let address = message.attributes.iter().find_map(address)?;
         part(&message.header, IpNet::new(address, message.header.prefix_len).ok()?)
     };
-    let mut question = AddressMessage::default();
-    question.header.family = address_family(family);
-    socket.dump_objects(&Packet::GetAddress(question), parse)
+    let mut request = AddressMessage::default();
+    request.header.family = address_family(family);
+    socket.dump_objects(&Packet::GetAddress(request), parse)
 }
 
 /// Converts to rtnetlink's address family type.
@@ -514,18 +514,18 @@ pub(crate) fn list_main_table_routes(socket: &RouteSocket, family: Family) -> io
     list_all_table_routes(socket, family, |message| parse_route(message, family))
 }
 
-/// Dumps the routes of all tables, mapped through `say`.
+/// Dumps the routes of all tables, mapped through `parse`.
 pub(super) fn list_all_table_routes<T>(
     socket: &RouteSocket,
     family: Family,
-    say: impl Fn(RouteMessage) -> Option<T>,
+    parse: impl Fn(RouteMessage) -> Option<T>,
 ) -> io::Result<Vec<T>> {
-    let question = match family {
+    let request = match family {
         Family::Ipv4 => RouteMessageBuilder::<Ipv4Addr>::new().build(),
         Family::Ipv6 => RouteMessageBuilder::<Ipv6Addr>::new().build(),
     };
-    socket.dump_objects(&Packet::GetRoute(question), |packet| {
-        if let Packet::NewRoute(route) = packet { say(route) } else { None }
+    socket.dump_objects(&Packet::GetRoute(request), |packet| {
+        if let Packet::NewRoute(route) = packet { parse(route) } else { None }
     })
 }
 
@@ -546,15 +546,15 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
         match attribute {
             RouteAttribute::Table(id) => table = *id,
             RouteAttribute::Destination(to) => destination = address(to)?,
-            RouteAttribute::Gateway(over) => gateway = address(over),
+            RouteAttribute::Gateway(via) => gateway = address(via),
             RouteAttribute::Oif(index) => link = *index,
             _ => {}
         }
     }
-    let is_wanted = header.address_family == address_family(family)
+    let is_relevant = header.address_family == address_family(family)
         && matches!(header.kind, RouteType::Unicast | RouteType::Local)
         && table == u32::from(RouteHeader::RT_TABLE_MAIN);
-    is_wanted.then_some(())?;
+    is_relevant.then_some(())?;
     let destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
     Some(KernelRoute { destination, gateway, link, by_kernel: header.protocol == RouteProtocol::Kernel })
 }
@@ -584,8 +584,8 @@ pub(crate) fn add_or_remove_route(
                 .output_interface(index);
             match gateway {
                 Some(IpAddr::V6(gateway)) => route.gateway(gateway),
-                // Answers to this machine itself, which the kernel takes from the very link only. Each such route has a
-                // metric of its own, for else one would replace the other.
+                // A route for replies to this host itself, which the kernel accepts only from the route's own link. Each such route gets
+                // its own metric, or one would replace another.
                 _ if to.network().is_loopback() => route.kind(RouteType::Local).priority(index),
                 _ => route,
             }
@@ -642,7 +642,7 @@ fn list_permanent_neighbour_entries(
             match attribute {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet(to)) => address = Some(to.into()),
                 NeighbourAttribute::Destination(NeighbourAddress::Inet6(to)) => address = Some(to.into()),
-                // Of forwarding entries the family does not say what the destination is.
+                // In FDB entries, the address family does not indicate the type of the destination.
                 NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) => {
                     address = <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
                 }
@@ -654,9 +654,9 @@ fn list_permanent_neighbour_entries(
         }
         Some((address?, mac?))
     };
-    let mut question = NeighbourMessage::default();
-    question.header.family = family;
-    socket.dump_objects(&Packet::GetNeighbour(question), parse)
+    let mut request = NeighbourMessage::default();
+    request.header.family = family;
+    socket.dump_objects(&Packet::GetNeighbour(request), parse)
 }
 
 /// Sets a permanent neighbour, or removes it.
@@ -720,9 +720,9 @@ pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<St
         let is_fixed = u16::from(message.header.state) & STATIC_FORWARDING != 0;
         is_fixed.then_some(StaticFdbEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
     };
-    let mut question = NeighbourMessage::default();
-    question.header.family = AddressFamily::Bridge;
-    socket.dump_objects(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
+    let mut request = NeighbourMessage::default();
+    request.header.family = AddressFamily::Bridge;
+    socket.dump_objects(&Packet::GetNeighbour(request), parse).map(BTreeSet::from_iter)
 }
 
 /// Deletes a MAC address's FDB entry on a bridge port.
@@ -781,7 +781,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_ever_for_an_answer() {
+    fn rtnetlink_request_without_reply_times_out() {
         let socket = RouteSocket::open().unwrap();
         socket.runtime.block_on(async { tokio::time::pause() });
         assert_eq!(socket.execute_request(std::future::pending()).unwrap_err().kind(), io::ErrorKind::TimedOut);

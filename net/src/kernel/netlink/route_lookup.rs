@@ -13,8 +13,8 @@ use super::route::{RouteSocket, link_by_index};
 /// The name of the link through which this thread's namespace reaches `address`.
 pub(crate) fn find_route_link(address: IpAddr) -> io::Result<String> {
     let socket = RouteSocket::open()?;
-    let question = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, IpNet::from(address).prefix_len());
-    let request = socket.handle.route().get(question.map_err(io::Error::other)?.build());
+    let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, IpNet::from(address).prefix_len());
+    let request = socket.handle.route().get(query.map_err(io::Error::other)?.build());
     let mut route = None;
     socket.execute_request(async {
         route = std::pin::pin!(request.execute()).try_next().await?;

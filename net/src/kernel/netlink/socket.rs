@@ -1,8 +1,7 @@
 //! A blocking netlink socket for nftables and generic netlink: requests, dumps, and nftables' batches.
 //!
-//! Used by observe and apply. Invariant: a socket belongs for ever to the namespace it was opened
-//! in, so one is opened per namespace and then used from any thread. Answers are matched by
-//! sequence number, so what an abandoned request left behind is skipped.
+//! Used by observe and apply. Invariant: a socket stays bound to the namespace it was opened in, so one is opened per namespace and then
+//! used from any thread. Replies are matched by sequence number, so replies to an abandoned request are skipped.
 
 use std::cell::Cell;
 use std::io;
@@ -46,10 +45,10 @@ pub(crate) struct NetlinkSocket {
     sequence: Cell<u32>,
 }
 
-/// A refused message of a batch.
+/// A batch message that the kernel rejected.
 #[derive(Debug)]
 pub(crate) struct BatchError {
-    /// Its position; `None` when the batch as a whole was refused.
+    /// The message's index; `None` when the whole batch was rejected.
     pub(crate) index: Option<usize>,
     pub(crate) source: io::Error,
 }
@@ -63,7 +62,7 @@ impl NetlinkSocket {
             sockopt::ReceiveTimeout,
             &TimeVal::seconds(RESPONSE_TIMEOUT.as_secs().cast_signed()),
         )?;
-        // Kernels without it answer with a bare error number, which is enough.
+        // Kernels without extended ACKs reply with a bare errno, which is enough.
         let _ = sys::enable_extended_acknowledgements(&descriptor);
         Ok(Self { descriptor, sequence: Cell::new(0) })
     }
@@ -74,15 +73,15 @@ impl NetlinkSocket {
         self.send_and_read_replies(message, |_, _| {})
     }
 
-    /// Sends a request that is answered with one message, and returns its payload.
+    /// Sends a request that has a single reply, and returns the reply's payload.
     pub(crate) fn request_single_reply(&self, mut message: Message) -> io::Result<Vec<u8>> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
-        let mut answer = None;
-        self.send_and_read_replies(message, |_, payload| answer = Some(payload.to_vec()))?;
-        answer.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
+        let mut reply = None;
+        self.send_and_read_replies(message, |_, payload| reply = Some(payload.to_vec()))?;
+        reply.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
     }
 
-    /// Asks for all objects of a kind; `each` gets their types and payloads.
+    /// Dumps all objects of a kind and returns their payloads.
     pub(crate) fn dump_all(&self, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
         for _ in 0..DUMP_ATTEMPTS {
@@ -111,7 +110,7 @@ impl NetlinkSocket {
         messages: Vec<Message>,
         end: Message,
     ) -> Result<(), BatchError> {
-        let whole = |source| BatchError { index: None, source };
+        let batch_error = |source| BatchError { index: None, source };
         let count = messages.len();
         let first = self.next_sequence();
         let mut datagram = begin.finish(first);
@@ -120,21 +119,21 @@ impl NetlinkSocket {
             datagram.extend(message.finish(self.next_sequence()));
         }
         datagram.extend(end.finish(self.next_sequence()));
-        // The kernel takes the transaction as one datagram, and answers each of its messages.
+        // The kernel takes the transaction as one datagram, and acknowledges each message in it.
         let _ = socket::setsockopt(&self.descriptor, sockopt::SndBufForce, &(datagram.len() * 2).max(1 << 20));
         let _ = socket::setsockopt(&self.descriptor, sockopt::RcvBufForce, &(count * 1024).max(1 << 20));
-        self.send_datagram(&datagram).map_err(whole)?;
-        let (mut answered, mut failure) = (0, None);
-        while answered < count {
-            let datagram = self.receive_datagram().map_err(whole)?;
+        self.send_datagram(&datagram).map_err(batch_error)?;
+        let (mut acked, mut failure) = (0, None);
+        while acked < count {
+            let datagram = self.receive_datagram().map_err(batch_error)?;
             for received in wire::parse_datagram_messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
                 let Some(index) = received.sequence.checked_sub(first).map(|offset| offset as usize) else { continue };
                 let result = parse_ack(received.flags, received.payload);
                 match (index, result) {
-                    (0, Err(source)) => return Err(whole(source)),
+                    (0, Err(source)) => return Err(batch_error(source)),
                     (0, Ok(())) => {}
                     (index, result) => {
-                        answered += 1;
+                        acked += 1;
                         if let (None, Err(source)) = (&failure, result) {
                             failure = Some(BatchError { index: Some(index - 1), source });
                         }
@@ -239,7 +238,7 @@ fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     if flags & NLM_F_ACK_TLVS == 0 {
         return Err(plain);
     }
-    // The refused message is repeated whole unless capped, then the attributes follow.
+    // The kernel echoes the whole rejected message unless `NLM_F_CAPPED` is set; the attributes follow.
     let request = payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
     let repeated = if flags & NLM_F_CAPPED == 0 { request } else { wire::HEADER_LENGTH };
     match Attributes::after_header(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
@@ -276,52 +275,52 @@ pub(crate) fn errno(failure: &io::Error) -> Option<i32> {
 mod tests {
     use super::*;
 
-    /// A refusal as the kernel sends it: its number, the header of what it refuses, and a reason.
+    /// A netlink error payload: the errno, the header of the rejected request, and a reason.
     fn refusal(reason: &str) -> Vec<u8> {
         let mut request = Message::new(0, 0, &[]).finish(1);
-        let mut words = Message::new(0, 0, &[]);
-        words.string_attribute(NLMSGERR_ATTR_MSG, reason);
-        request.extend(words.finish(1).split_off(wire::HEADER_LENGTH));
+        let mut attributes = Message::new(0, 0, &[]);
+        attributes.string_attribute(NLMSGERR_ATTR_MSG, reason);
+        request.extend(attributes.finish(1).split_off(wire::HEADER_LENGTH));
         [&(-nix::libc::EBUSY).to_ne_bytes()[..], &request].concat()
     }
 
     #[test]
-    fn nobody_waits_for_ever_for_an_answer() {
+    fn netlink_dump_without_reply_times_out() {
         const NLMSG_NOOP: u16 = 1;
-        let own = NetlinkSocket::open(Protocol::Route).unwrap();
-        let patience = socket::getsockopt(&own.descriptor, sockopt::ReceiveTimeout).unwrap();
-        assert_eq!(patience.num_seconds().unsigned_abs(), RESPONSE_TIMEOUT.as_secs());
-        socket::setsockopt(&own.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
-        assert_eq!(own.dump_all(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let netlink = NetlinkSocket::open(Protocol::Route).unwrap();
+        let timeout = socket::getsockopt(&netlink.descriptor, sockopt::ReceiveTimeout).unwrap();
+        assert_eq!(timeout.num_seconds().unsigned_abs(), RESPONSE_TIMEOUT.as_secs());
+        socket::setsockopt(&netlink.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
+        assert_eq!(netlink.dump_all(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn an_interrupted_dump_is_repeated_but_not_for_ever() {
+    fn interrupted_netlink_dump_is_retried_up_to_a_limit() {
         let dump = |interruptions: usize| {
-            // This kind of socket does not mind to which address something is sent.
+            // A `SOCK_SEQPACKET` socket ignores the destination address.
             let (family, kind) = (socket::AddressFamily::Unix, socket::SockType::SeqPacket);
             let (descriptor, kernel) = socket::socketpair(family, kind, None, socket::SockFlag::SOCK_NONBLOCK).unwrap();
             for (sequence, flags) in (1_u32..).zip(std::iter::repeat_n(NLM_F_DUMP_INTR, interruptions).chain([0])) {
-                let answers = [Message::new(16, flags, &sequence.to_be_bytes()), Message::new(NLMSG_DONE, 0, &[0; 4])];
-                let datagram = answers.map(|answer| answer.finish(sequence)).concat();
+                let replies = [Message::new(16, flags, &sequence.to_be_bytes()), Message::new(NLMSG_DONE, 0, &[0; 4])];
+                let datagram = replies.map(|reply| reply.finish(sequence)).concat();
                 socket::send(kernel.as_raw_fd(), &datagram, MsgFlags::empty()).unwrap();
             }
-            let own = NetlinkSocket { descriptor, sequence: Cell::new(0) };
-            own.dump_all(Message::new(18, 0, &[]))
+            let netlink = NetlinkSocket { descriptor, sequence: Cell::new(0) };
+            netlink.dump_all(Message::new(18, 0, &[]))
         };
         assert_eq!(dump(2).unwrap(), [3_u32.to_be_bytes()]);
         assert_eq!(dump(DUMP_ATTEMPTS).unwrap_err().kind(), io::ErrorKind::Interrupted);
     }
 
     #[test]
-    fn a_refusal_has_its_number_and_its_reason() {
+    fn netlink_error_has_errno_and_extended_ack_message() {
         let failure = parse_ack(NLM_F_ACK_TLVS | NLM_F_CAPPED, &refusal("in use")).unwrap_err();
         assert_eq!(errno(&failure), Some(nix::libc::EBUSY));
         assert!(failure.to_string().ends_with(": in use"), "{failure}");
     }
 
     #[test]
-    fn hostile_refusals_are_refusals_or_none() {
+    fn hostile_netlink_acks_fail_exactly_when_errno_is_set() {
         skep_test_support::fuzz_bytes::each(&[refusal("in use"), vec![0; 4]], |payload| {
             for flags in [0, NLM_F_ACK_TLVS, NLM_F_ACK_TLVS | NLM_F_CAPPED] {
                 assert_eq!(parse_ack(flags, payload).is_err(), errno_from_payload(payload) != 0);

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_padded_and_nests_measured() {
+    fn netlink_attributes_are_padded_and_nested_lengths_are_set() {
         let mut message = Message::new(16, NLM_F_REQUEST, &[7; 3]);
         message.string_attribute(1, "eth0");
         message.put_nested(2, |nest| nest.u16_attribute(3, 0x1234));
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_octets_end_the_iteration(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn hostile_netlink_datagrams_are_parsed_within_bounds(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
             for received in parse_datagram_messages(&octets) {
                 for attribute in Attributes::after_header(received.payload, 16) {
                     for inner in attribute.nested() {

@@ -56,8 +56,8 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
     let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_after_replacing(digest, old)));
     let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
-    let come = new_time_outs.difference(&old_time_outs);
-    let mut messages: Vec<Message> = come.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
+    let added = new_time_outs.difference(&old_time_outs);
+    let mut messages: Vec<Message> = added.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
     // Any removal makes closing the socket wait for the kernel, so starting containers only add elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
@@ -71,16 +71,19 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     }
     // Jump targets come first.
     for chain in &new.chains {
-        let own = new_maps.anonymous_maps_of(chain);
+        let chain_maps = new_maps.anonymous_maps_of(chain);
         messages.push(match old_chains.get(chain.name.as_str()) {
-            Some(known) if known.base != chain.base => return None,
-            Some(known) if known.rules == chain.rules && are_maps_equal(&old_maps.anonymous_maps_of(known), &own) => {
+            Some(old_chain) if old_chain.base != chain.base => return None,
+            Some(old_chain)
+                if old_chain.rules == chain.rules
+                    && are_maps_equal(&old_maps.anonymous_maps_of(old_chain), &chain_maps) =>
+            {
                 continue;
             }
             Some(_) => encode::flush_chain(TABLE, &chain.name),
             None => encode::add_chain(TABLE, chain),
         });
-        for (id, map) in own {
+        for (id, map) in chain_maps {
             messages.push(encode::add_map(TABLE, map, id));
             messages.extend(encode::add_elements(TABLE, map, id));
         }
@@ -88,19 +91,19 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     }
     for (name, (id, map)) in &new_maps.named {
         let before = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
-        let gone = elements_not_in(before, &map.elements).into_iter().map(|(key, _)| key).collect();
-        messages.extend(encode::remove_elements(TABLE, map, *id, gone));
-        let come =
+        let removed = elements_not_in(before, &map.elements).into_iter().map(|(key, _)| key).collect();
+        messages.extend(encode::remove_elements(TABLE, map, *id, removed));
+        let added =
             Map { elements: elements_not_in(&map.elements, before), ..Map::new(map.name.as_str(), &map.key, map.data) };
-        messages.extend(encode::add_elements(TABLE, &come, *id));
+        messages.extend(encode::add_elements(TABLE, &added, *id));
     }
-    let gone: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
-    messages.extend(gone.iter().map(|name| encode::flush_chain(TABLE, name)));
-    messages.extend(gone.iter().map(|name| encode::remove_chain(TABLE, name)));
-    let gone = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
-    messages.extend(gone.map(|name| encode::remove_map(TABLE, name)));
-    let gone = old_time_outs.difference(&new_time_outs);
-    messages.extend(gone.map(|time_out| encode::remove_timeout(TABLE, *time_out)));
+    let removed: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
+    messages.extend(removed.iter().map(|name| encode::flush_chain(TABLE, name)));
+    messages.extend(removed.iter().map(|name| encode::remove_chain(TABLE, name)));
+    let removed = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
+    messages.extend(removed.map(|name| encode::remove_map(TABLE, name)));
+    let removed = old_time_outs.difference(&new_time_outs);
+    messages.extend(removed.map(|time_out| encode::remove_timeout(TABLE, *time_out)));
     if old_digest != new_digest {
         messages.push(encode::remove_chain(TABLE, &old_digest.name));
     }
@@ -117,8 +120,8 @@ fn are_maps_equal(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
 
 /// The elements of the first map that are not in the second.
 fn elements_not_in(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
-    let known: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
-    first.iter().filter(|element| !known.contains(element)).cloned().collect()
+    let excluded: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
+    first.iter().filter(|element| !excluded.contains(element)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -129,9 +132,9 @@ mod tests {
     use super::*;
     use crate::plan::balance::tests::balancer;
 
-    /// Cost follows what changes: of a thousand services none but the changed one is spoken of.
+    /// The cost is proportional to the change: among a thousand services, only the changed one produces messages.
     #[test]
-    fn a_backend_that_goes_costs_the_same_among_any_number_of_services() {
+    fn nft_delta_for_removed_backend_is_independent_of_service_count() {
         let count = |services: u32| {
             let backends =
                 |service: u32, last| (0..last).map(|end| Ipv4Addr::from(0x0a00_0000 + service * 16 + end)).collect();

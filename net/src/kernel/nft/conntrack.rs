@@ -51,15 +51,15 @@ pub(crate) struct Connection {
     /// The original source.
     pub(crate) source: IpAddr,
     /// The source after NAT.
-    pub(crate) answered_to: IpAddr,
+    pub(crate) reply_destination: IpAddr,
     /// The original destination.
     pub(crate) destination: IpAddr,
     pub(crate) destination_port: u16,
     /// The destination after NAT.
-    pub(crate) answered_by: IpAddr,
-    pub(crate) answered_at_port: u16,
+    pub(crate) reply_source: IpAddr,
+    pub(crate) reply_source_port: u16,
     /// Whether a reply was seen.
-    pub(crate) is_answered: bool,
+    pub(crate) has_reply: bool,
 }
 
 impl Connection {
@@ -69,15 +69,15 @@ impl Connection {
 
     /// Whether the destination address was translated.
     pub(crate) fn is_dnat(&self) -> bool {
-        self.destination != self.answered_by
+        self.destination != self.reply_source
     }
 }
 
 /// Deletes the entries for which `is_stale` holds, and returns their number. If all of them have the reply source
-/// `answered_by`, the kernel filters the dump (since Linux 5.8), which is much faster.
+/// `reply_source`, the kernel filters the dump (since Linux 5.8), which is much faster.
 pub(crate) fn delete_stale_connections(
     socket: &NetlinkSocket,
-    answered_by: Option<Ipv4Addr>,
+    reply_source: Option<Ipv4Addr>,
     is_stale: impl Fn(&Connection) -> bool,
 ) -> io::Result<usize> {
     // A dump scans one table for all namespaces, which takes ten milliseconds even when it is empty.
@@ -85,9 +85,9 @@ pub(crate) fn delete_stale_connections(
         return Ok(0);
     }
     let mut stale = Vec::new();
-    // A busy machine tracks half a million of them.
+    // Stream the dump: a busy host tracks half a million connections.
     socket.stream_dump(
-        answered_by.map_or_else(|| new_conntrack_message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
+        reply_source.map_or_else(|| new_conntrack_message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
         |payload| {
             let attributes = Attributes::after_header(payload, HEADER);
             if !is_time_wait(attributes) && parse_connection(attributes).is_some_and(|it| is_stale(&it)) {
@@ -95,7 +95,7 @@ pub(crate) fn delete_stale_connections(
             }
         },
     )?;
-    let mut forgotten = 0;
+    let mut deleted = 0;
     for payload in stale {
         let Some(original) = Attributes::after_header(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
         let mut request = new_conntrack_message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
@@ -112,17 +112,17 @@ pub(crate) fn delete_stale_connections(
                 });
             }
         });
-        // One that ended by itself meanwhile is as good as forgotten.
-        forgotten += usize::from(socket.request_with_ack(request).is_ok());
+        // Ignore failures: the entry may have expired in the meantime.
+        deleted += usize::from(socket.request_with_ack(request).is_ok());
     }
-    Ok(forgotten)
+    Ok(deleted)
 }
 
 /// A dump request filtered by reply source. IPv4 only: many kernels invert the comparison for IPv6.
-fn dump_by_reply_source(answered_by: Ipv4Addr) -> Message {
+fn dump_by_reply_source(reply_source: Ipv4Addr) -> Message {
     let mut request = new_conntrack_message(IPCTNL_MSG_CT_GET, AF_INET);
     request.put_nested(CTA_TUPLE_REPLY, |tuple| {
-        tuple.put_nested(CTA_TUPLE_IP, |addresses| addresses.put_bytes(CTA_IP_V4_SRC, &answered_by.octets()));
+        tuple.put_nested(CTA_TUPLE_IP, |addresses| addresses.put_bytes(CTA_IP_V4_SRC, &reply_source.octets()));
     });
     request.put_nested(CTA_FILTER, |filter| {
         filter.u32_attribute(CTA_FILTER_ORIG_FLAGS, 0);
@@ -133,8 +133,8 @@ fn dump_by_reply_source(answered_by: Ipv4Addr) -> Message {
 
 /// The number of connections tracked in the socket's namespace, if the kernel reports it.
 fn count_tracked_connections(socket: &NetlinkSocket) -> Option<u32> {
-    let told = socket.request_single_reply(new_conntrack_message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
-    Attributes::after_header(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be_attribute()
+    let reply = socket.request_single_reply(new_conntrack_message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
+    Attributes::after_header(&reply, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be_attribute()
 }
 
 /// Creates a conntrack message. Its netfilter header starts with the address family; `AF_UNSPEC` means all.
@@ -150,8 +150,8 @@ fn parse_tuple_address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<Ip
 }
 
 /// Parses a port from a conntrack tuple, if the protocol has ports.
-fn parse_tuple_port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
-    tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
+fn parse_tuple_port(tuple: Attributes<'_>, attribute_type: u16) -> Option<u16> {
+    tuple.get(CTA_TUPLE_PROTO)?.nested().get(attribute_type)?.payload.try_into().ok().map(u16::from_be_bytes)
 }
 
 /// Whether it is in TIME_WAIT, as nearly all of a busy server's are. Reusing its ports starts a new connection.
@@ -167,12 +167,12 @@ fn parse_connection(attributes: Attributes<'_>) -> Option<Connection> {
     Some(Connection {
         protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
         source: parse_tuple_address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        answered_to: parse_tuple_address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        reply_destination: parse_tuple_address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         destination: parse_tuple_address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         destination_port: parse_tuple_port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
-        answered_by: parse_tuple_address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        answered_at_port: parse_tuple_port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
-        is_answered: attributes.get(CTA_STATUS)?.u32_be_attribute()? & SEEN_REPLY != 0,
+        reply_source: parse_tuple_address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        reply_source_port: parse_tuple_port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
+        has_reply: attributes.get(CTA_STATUS)?.u32_be_attribute()? & SEEN_REPLY != 0,
     })
 }
 
@@ -185,7 +185,7 @@ mod tests {
 
     const ESTABLISHED: u8 = 3;
 
-    /// Somebody's connection to port 80 of 10.0.0.2, which 10.0.0.7 answers.
+    /// A client connection to port 80 of 10.0.0.2, with replies from 10.0.0.7.
     fn connection(state: u8) -> Vec<u8> {
         let mut message = new_conntrack_message(0, AF_INET);
         for (kind, from, to) in
@@ -211,16 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_read_as_the_kernel_tells_it() {
+    fn conntrack_entry_is_parsed_from_kernel_message() {
         let expected = Connection {
             protocol: 6,
             source: Ipv4Addr::new(10, 0, 0, 1).into(),
-            answered_to: Ipv4Addr::new(10, 0, 0, 1).into(),
+            reply_destination: Ipv4Addr::new(10, 0, 0, 1).into(),
             destination: Ipv4Addr::new(10, 0, 0, 2).into(),
             destination_port: 80,
-            answered_by: Ipv4Addr::new(10, 0, 0, 7).into(),
-            answered_at_port: 81,
-            is_answered: true,
+            reply_source: Ipv4Addr::new(10, 0, 0, 7).into(),
+            reply_source_port: 81,
+            has_reply: true,
         };
         assert_eq!(parse_connection(Attributes::after_header(&connection(ESTABLISHED), HEADER)), Some(expected));
         let ended =
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_connections_are_read_or_passed_over() {
+    fn hostile_conntrack_entries_are_parsed_or_skipped() {
         skep_test_support::fuzz_bytes::each(&[connection(ESTABLISHED)], |payload| {
             let attributes = Attributes::after_header(payload, HEADER);
             _ = (parse_connection(attributes), is_time_wait(attributes));

@@ -1,7 +1,7 @@
 //! Encodes nftables messages and expressions (linux/netfilter/nf_tables.h).
 //!
-//! Used by `table` and `foreign`. Invariant: only what `ruleset` can say is written, in the form
-//! that kernels from 4.18 on take.
+//! Used by `table` and `foreign`. Invariant: only constructs that `ruleset` can express are encoded, in a form that kernels from 4.18 on
+//! accept.
 
 use skep_common::PortProtocol;
 
@@ -113,12 +113,12 @@ pub(super) fn new_nft_message(kind: u16, flags: u16) -> Message {
     Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &[NFPROTO_IPV4, 0, 0, 0])
 }
 
-/// The same for objects of every family.
+/// An nftables message for objects of every family.
 pub(super) fn message_of_any_family(kind: u16) -> Message {
     message_of_family(kind, 0)
 }
 
-/// The same for objects of one family, by its number.
+/// An nftables message for objects of one family, given by number.
 pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
     Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, 0, &[family, 0, 0, 0])
 }
@@ -258,15 +258,15 @@ fn key_type_and_length(key: Key) -> (u32, u32) {
 }
 
 pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
-    // A lone short key has its own length; in a concatenation each part fills its words.
-    let alone = |key: &Key| match key {
+    // A single short key keeps its own length; in a concatenation each part is padded to whole 32-bit words.
+    let unpadded_length = |key: &Key| match key {
         Key::Protocol => 1,
         Key::Port => 2,
         Key::Mac => 6,
         other => key_type_and_length(*other).1,
     };
     let length = match map.key.as_slice() {
-        [key] => alone(key),
+        [key] => unpadded_length(key),
         keys => keys.iter().map(|key| key_type_and_length(*key).1).sum(),
     };
     let kind = map.key.iter().fold(0, |kind, key| kind << 6 | key_type_and_length(*key).0);
@@ -309,9 +309,9 @@ pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>
     element_messages(&new_nft_message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
 }
 
-fn element_messages(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
+fn element_messages(template: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
     let one = |elements: &[(Vec<u8>, Value)]| {
-        let mut request = begin.clone();
+        let mut request = template.clone();
         request.string_attribute(1, table);
         request.string_attribute(2, kernel_map_name(map));
         request.u32_be_attribute(4, id);
@@ -341,7 +341,7 @@ pub(super) fn list_elements(table: &str, map: &str) -> Message {
 }
 
 /// Parses the elements in a response: each key and its value's bytes (for a verdict, its code and chain).
-pub(super) fn parse_map_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(super) fn parse_map_elements(reply: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let read = |element: Attributes<'_>| {
         let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
         let data = element.get(2).map(Attribute::nested);
@@ -353,7 +353,7 @@ pub(super) fn parse_map_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8
         });
         Some((key, value.or(verdict).unwrap_or_default()))
     };
-    answer.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| read(element.nested())).collect()
+    reply.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| read(element.nested())).collect()
 }
 
 fn put_expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
@@ -400,19 +400,21 @@ fn put_set_port_expression(data: &mut Message, offset: u32) {
 
 fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
-        Expression::Meta { key, word } | Expression::Conntrack { key, word } | Expression::Route { key, word } => {
+        Expression::Meta { key, register: word }
+        | Expression::Conntrack { key, register: word }
+        | Expression::Route { key, register: word } => {
             data.u32_be_attribute(1, FIRST_WORD + word);
             data.u32_be_attribute(2, *key);
         }
-        Expression::SetMark { word } => {
+        Expression::SetMark { register: word } => {
             data.u32_be_attribute(2, 3);
             data.u32_be_attribute(3, FIRST_WORD + word);
         }
-        Expression::SetConnectionMark { word } => {
+        Expression::SetConnectionMark { register: word } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_MARK);
             data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
         }
-        Expression::SetZone { word } => {
+        Expression::SetZone { register: word } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_ZONE);
             data.put_bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
             data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
@@ -421,12 +423,12 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
             data.string_attribute(NFTA_OBJREF_IMM_NAME, &time_out.name());
         }
-        Expression::DestinationType { word } => {
+        Expression::DestinationType { register: word } => {
             data.u32_be_attribute(1, FIRST_WORD + word);
             data.u32_be_attribute(2, 3);
             data.u32_be_attribute(3, 2);
         }
-        Expression::Payload { base, offset, length, word } => {
+        Expression::Payload { base, offset, length, register: word } => {
             for (kind, value) in [(1, FIRST_WORD + word), (2, *base), (3, *offset), (4, *length)] {
                 data.u32_be_attribute(kind, value);
             }
@@ -444,7 +446,7 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.put_nested(4, |nest| nest.put_bytes(NFTA_DATA_VALUE, mask));
             data.put_nested(5, |nest| nest.put_bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         }
-        Expression::Immediate { word, value } => {
+        Expression::Immediate { register: word, value } => {
             data.u32_be_attribute(1, FIRST_WORD + word);
             data.put_nested(2, |nest| nest.put_bytes(NFTA_DATA_VALUE, value));
         }
@@ -454,8 +456,8 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(3, 0);
             data.u32_be_attribute(4, *offset);
         }
-        Expression::Hash { words, modulus, offset } => {
-            // Source, target, length, modulus, seed, offset. Without a seed the kernel takes another on each machine.
+        Expression::Hash { registers: words, modulus, offset } => {
+            // Source, target, length, modulus, seed, offset. Without a seed the kernel picks a different one on each host.
             for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
             {
                 data.u32_be_attribute(kind, value);
@@ -476,7 +478,7 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
         }
         Expression::Snat { family } => {
             put_nat_expression(data, 0, *family, None);
-            // Clients that begin at the same time would otherwise be given the same port, and one of them waits a second.
+            // Otherwise clients that connect simultaneously would get the same port, and one of them would wait a second.
             data.u32_be_attribute(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         }
         Expression::Masquerade => {}
@@ -527,24 +529,25 @@ mod tests {
     const HEADER: usize = 4;
 
     #[test]
-    fn hostile_elements_are_read_or_passed_over() {
+    fn hostile_nft_map_elements_are_parsed_or_skipped() {
         let mut map = Map::new("ports", &[Key::Protocol, Key::Port], Data::Verdict);
         map.elements = vec![
             (vec![6, 0, 0, 0, 0x1f, 0x90, 0, 0], Value::Verdict(Verdict::Goto("service-100".to_owned()))),
             (vec![17, 0, 0, 0, 0, 53, 0, 0], Value::Octets(vec![10, 0, 0, 1])),
         ];
-        let sound: Vec<Vec<u8>> =
+        let valid: Vec<Vec<u8>> =
             add_elements("skep", &map, 1).into_iter().map(|it| it.finish(1).split_off(HEADER_LENGTH)).collect();
-        let read = parse_map_elements(Attributes::after_header(&sound[0], HEADER));
+        let read = parse_map_elements(Attributes::after_header(&valid[0], HEADER));
         assert_eq!(read.iter().map(|(key, _)| key).collect::<Vec<_>>(), [&map.elements[0].0, &map.elements[1].0]);
-        skep_test_support::fuzz_bytes::each(&sound, |payload| {
+        skep_test_support::fuzz_bytes::each(&valid, |payload| {
             drop(parse_map_elements(Attributes::after_header(payload, HEADER)))
         });
     }
 
-    /// What `nft --debug=netlink` tells of `ct timeout idle-udp-600 { protocol udp; policy = { unreplied: 600, replied: 600 } }`.
+    /// The expected bytes are the output of `nft --debug=netlink` for `ct timeout idle-udp-600 { protocol udp; policy = { unreplied: 600,
+    /// replied: 600 } }`.
     #[test]
-    fn a_time_out_is_encoded_as_the_kernel_reads_it() {
+    fn conntrack_timeout_encoding_matches_nft_tool() {
         let time_out = IdleTimeout { protocol: PortProtocol::Udp, seconds: 600 };
         let octets = add_timeout("skep", Family::Ipv4.into(), time_out).finish(5);
         let expected: &[&[u8]] = &[

@@ -44,12 +44,15 @@ struct ForwardChain {
 fn read_forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardChain> {
     let number = encode::nfproto(family.into());
     let chains = socket.dump_all(encode::new_nft_message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(number))?;
-    let is_there = chains.iter().any(|payload| {
+    let exists = chains.iter().any(|payload| {
         let attributes = Attributes::after_header(payload, HEADER);
-        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string_attribute() == wanted);
-        is(NFTA_CHAIN_TABLE, TABLE) && is(NFTA_CHAIN_NAME, CHAIN) && payload.first() == Some(&number)
+        let attribute_equals =
+            |kind, expected| attributes.get(kind).is_some_and(|name| name.string_attribute() == expected);
+        attribute_equals(NFTA_CHAIN_TABLE, TABLE)
+            && attribute_equals(NFTA_CHAIN_NAME, CHAIN)
+            && payload.first() == Some(&number)
     });
-    if !is_there {
+    if !exists {
         return Ok(ForwardChain::default());
     }
     let drops =
@@ -96,20 +99,20 @@ pub(crate) fn names_skep_bridge(socket: &NetlinkSocket, chain: &BlockingChain) -
 /// Reconciles the tagged rules so that they accept the traffic of exactly these links.
 pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
     let chain = read_forward_chain(socket, family)?;
-    let wanted: Vec<String> = if chain.drops {
+    let desired: Vec<String> = if chain.drops {
         links.iter().flat_map(|link| [format!("i:{link}"), format!("o:{link}")]).collect()
     } else {
         Vec::new()
     };
     let mut messages = Vec::new();
-    for rule in chain.ours.iter().filter(|rule| !wanted.contains(&rule.subject)) {
+    for rule in chain.ours.iter().filter(|rule| !desired.contains(&rule.subject)) {
         let mut request = encode::new_nft_message(encode::NFT_MSG_DELRULE, 0);
         request.string_attribute(NFTA_RULE_TABLE, TABLE);
         request.string_attribute(NFTA_RULE_CHAIN, CHAIN);
         request.put_bytes(NFTA_RULE_HANDLE, &rule.handle);
         messages.push(request);
     }
-    for subject in wanted.iter().filter(|subject| !chain.ours.iter().any(|rule| rule.subject == **subject)) {
+    for subject in desired.iter().filter(|subject| !chain.ours.iter().any(|rule| rule.subject == **subject)) {
         let rule = match subject.split_once(':') {
             Some(("i", link)) => ruleset::match_incoming_link(link, true),
             Some((_, link)) => ruleset::match_outgoing_link(link, true),

@@ -1,6 +1,6 @@
 //! Finds other programs' nftables chains, of any family, that drop forwarded or incoming traffic by default.
 //!
-//! Used by `foreign` and `diagnose`. What our own table accepts still has to pass every other chain of the hook.
+//! Used by `foreign` and `diagnose`. A packet that skep's table accepts must still pass every other chain on the hook.
 
 use std::io;
 
@@ -89,17 +89,17 @@ fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
     Some(false)
 }
 
-fn find_blocking_chains_on(socket: &NetlinkSocket, wanted: Hook) -> io::Result<Vec<BlockingChain>> {
+fn find_blocking_chains_on(socket: &NetlinkSocket, target_hook: Hook) -> io::Result<Vec<BlockingChain>> {
     let mut found = Vec::new();
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let attributes = Attributes::after_header(&payload, HEADER);
         let number = payload.first().copied().unwrap_or_default();
         let text = |kind| attributes.get(kind).map(|attribute| attribute.string_attribute()).unwrap_or_default();
-        let Some((_, family)) = FAMILIES.iter().find(|(known, _)| *known == number) else { continue };
+        let Some((_, family)) = FAMILIES.iter().find(|(nfproto, _)| *nfproto == number) else { continue };
         let (table, chain) = (text(NFTA_CHAIN_TABLE), text(NFTA_CHAIN_NAME));
         let hook =
             attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be_attribute());
-        if hook != Some(wanted as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
+        if hook != Some(target_hook as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
             continue;
         }
         let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be_attribute()) == Some(NF_DROP);
@@ -117,8 +117,9 @@ fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &
     let rules = socket.dump_all(request)?;
     // Some kernels ignore the filter and dump every chain.
     let last = rules.iter().map(|payload| Attributes::after_header(payload, HEADER)).rfind(|attributes| {
-        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string_attribute() == wanted);
-        is(NFTA_RULE_TABLE, table) && is(NFTA_RULE_CHAIN, chain)
+        let attribute_equals =
+            |kind, expected| attributes.get(kind).is_some_and(|name| name.string_attribute() == expected);
+        attribute_equals(NFTA_RULE_TABLE, table) && attribute_equals(NFTA_RULE_CHAIN, chain)
     });
     Ok(last.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
 }
@@ -132,7 +133,7 @@ fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
         ends = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
             "counter" | "log" => false,
             "reject" => true,
-            // As iptables writes it.
+            // The form in which iptables writes a reject.
             "target" => data()?.get(NFTA_TARGET_NAME)?.string_attribute() == "REJECT",
             "immediate" => {
                 let verdict = data()?.get(NFTA_IMMEDIATE_DATA)?.nested().get(NFTA_DATA_VERDICT)?.nested();

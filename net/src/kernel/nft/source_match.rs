@@ -71,21 +71,21 @@ impl SourceField {
 /// Rules that match double-tagged frames. Their addresses are not at the offsets that rules check, and a receiver
 /// strips all tags that name no VLAN.
 pub(crate) fn match_double_vlan_tagged() -> impl Iterator<Item = Rule> {
-    let behind =
+    let with_outer_tag =
         |outer| ETHERTYPES_TAGGED.map(|inner| concat_rule([match_ethertype(outer, 0), match_ethertype(inner, 1)]));
-    ETHERTYPES_TAGGED.into_iter().flat_map(behind)
+    ETHERTYPES_TAGGED.into_iter().flat_map(with_outer_tag)
 }
 
-/// Matches frames with an IPv4 packet and no tag, which most are.
+/// Matches untagged IPv4 frames, the common case.
 pub(crate) fn match_untagged_ipv4() -> Rule {
     match_ethertype(ETHERTYPE_IPV4, 0)
 }
 
 /// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
 pub(crate) fn match_other_ethertypes(with_ipv6: bool) -> Rule {
-    let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
+    let standard = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
     let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
-    usual.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
+    standard.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
 }
 
 /// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.
@@ -94,7 +94,7 @@ fn match_ethertype(kind: u16, tags: u32) -> Rule {
 }
 
 fn match_meta_protocol(kind: u16) -> Rule {
-    vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals_expression(&kind.to_be_bytes())]
+    vec![Expression::Meta { key: META_PROTOCOL, register: 0 }, equals_expression(&kind.to_be_bytes())]
 }
 
 fn equals_expression(value: &[u8]) -> Expression {
@@ -102,5 +102,5 @@ fn equals_expression(value: &[u8]) -> Expression {
 }
 
 fn payload_expression(base: u32, offset: u32, length: u32, word: u32) -> Expression {
-    Expression::Payload { base, offset, length, word }
+    Expression::Payload { base, offset, length, register: word }
 }

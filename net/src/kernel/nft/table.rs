@@ -24,20 +24,20 @@ const HEADER: usize = 4;
 const DORMANT: u32 = 1;
 const NF_ACCEPT: u32 = 1;
 
-/// A refused transaction.
+/// A transaction that the kernel rejected.
 #[derive(Debug)]
 pub(crate) struct TableError {
-    /// Which part was refused.
+    /// The part that was rejected.
     pub(crate) detail: String,
     pub(crate) source: io::Error,
 }
 
-/// The fingerprint of skep's table, whose maps should be those of `wanted`; `None` if it is missing or was not
+/// The fingerprint of skep's table, whose maps should be those of `desired`; `None` if it is missing or was not
 /// completely written by skep.
 pub(crate) fn read_table_fingerprint(
     socket: &NetlinkSocket,
     layer: Layer,
-    wanted: Option<&Ruleset>,
+    desired: Option<&Ruleset>,
 ) -> io::Result<Option<Fingerprint>> {
     let family = encode::nfproto(layer);
     let Some(flags) = read_table_flags(socket, family)? else { return Ok(None) };
@@ -54,10 +54,10 @@ pub(crate) fn read_table_fingerprint(
     };
     let is_ours =
         |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
-    let is_as_made = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
-    // A table without the chain is ours by name but not as we made it: never equal to a plan's.
-    let digest = digest.filter(|_| is_as_made).unwrap_or(0);
-    let maps = wanted.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
+    let is_unmodified = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
+    // A table without the chain has skep's name but is not as skep created it, so its digest must never match a plan's.
+    let digest = digest.filter(|_| is_unmodified).unwrap_or(0);
+    let maps = desired.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
     let mut elements = 0_u64;
     for map in maps {
         elements = elements.wrapping_add(map_elements_digest(socket, family, &map.name)?);
@@ -89,16 +89,16 @@ fn filter_own_table(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> 
 
 /// The digest of a map's elements; 0 if the map does not exist.
 fn map_elements_digest(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
-    let answers = match socket.dump_all(encode::list_elements(TABLE, map).with_address_family(family)) {
+    let replies = match socket.dump_all(encode::list_elements(TABLE, map).with_address_family(family)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
-        answers => answers?,
+        replies => replies?,
     };
     let elements =
-        answers.iter().flat_map(|payload| encode::parse_map_elements(Attributes::after_header(payload, HEADER)));
+        replies.iter().flat_map(|payload| encode::parse_map_elements(Attributes::after_header(payload, HEADER)));
     Ok(elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
 }
 
-/// Whether a chain of our table is there and has a rule.
+/// Whether a chain of skep's table exists and has a rule.
 pub(crate) fn chain_has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io::Result<bool> {
     let mut request = encode::new_nft_message(encode::NFT_MSG_GETRULE, 0);
     request.string_attribute(NFTA_RULE_TABLE, TABLE);
@@ -111,8 +111,8 @@ pub(crate) fn chain_has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str)
 pub(crate) fn read_ruleset_generation(socket: &NetlinkSocket) -> Option<u32> {
     const NFT_MSG_GETGEN: u16 = 16;
     const NFTA_GEN_ID: u16 = 1;
-    let answer = socket.request_single_reply(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
-    Attributes::after_header(&answer, HEADER).get(NFTA_GEN_ID)?.u32_be_attribute()
+    let reply = socket.request_single_reply(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
+    Attributes::after_header(&reply, HEADER).get(NFTA_GEN_ID)?.u32_be_attribute()
 }
 
 /// Whether there is a table of ours for a layer.
@@ -134,13 +134,13 @@ fn read_table_flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32
     }
 }
 
-/// Replaces our table by this one.
+/// Replaces skep's table with `ruleset`.
 pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), TableError> {
-    let asked = exists(socket, ruleset.layer);
-    let is_there = asked.map_err(|source| TableError { detail: "table".to_owned(), source })?;
+    let lookup = exists(socket, ruleset.layer);
+    let table_exists = lookup.map_err(|source| TableError { detail: "table".to_owned(), source })?;
     let mut labels = Vec::new();
     let mut messages = Vec::new();
-    for (label, message) in replacement_messages(ruleset, is_there) {
+    for (label, message) in replacement_messages(ruleset, table_exists) {
         labels.push(label);
         messages.push(message);
     }
@@ -149,7 +149,7 @@ pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), T
 
 /// Removes skep's table for a layer. Succeeds if it does not exist.
 pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableError> {
-    // Adding first makes removing one that does not exist succeed.
+    // Add the table first, so that the removal succeeds even if it did not exist.
     let messages = vec![encode::add_table(TABLE), encode::remove_table(TABLE)];
     commit_transaction(socket, layer, messages, &["table".to_owned(), "removal of the table".to_owned()])
 }
@@ -175,9 +175,9 @@ pub(super) fn digest_chain(digest: u64) -> Chain {
 
 /// The messages that replace the table, each with a description. The kernel rejects deleting a table that does not
 /// exist.
-fn replacement_messages(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
+fn replacement_messages(ruleset: &Ruleset, table_exists: bool) -> Vec<(String, Message)> {
     let mut messages = Vec::new();
-    if is_there {
+    if table_exists {
         messages.push(("removal of the table".to_owned(), encode::remove_table(TABLE)));
     }
     messages.push(("table".to_owned(), encode::add_table(TABLE)));

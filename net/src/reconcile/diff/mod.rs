@@ -15,48 +15,48 @@ use crate::model::{Family, Layer, Link, LinkKind, NetnsId, NetnsState, Plan};
 pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     let mut ops = Vec::new();
     let nothing = NetnsState::default();
-    for place in desired.places.keys().filter(|place| !observed.places.contains_key(place)) {
-        if let NetnsId::Named(name) = place {
+    for netns in desired.namespaces.keys().filter(|netns| !observed.namespaces.contains_key(netns)) {
+        if let NetnsId::Named(name) = netns {
             ops.push(Op::AddNamespace { name: name.clone() });
         }
     }
-    let mut places: Vec<&NetnsId> = observed.places.keys().chain(desired.places.keys()).collect();
-    places.sort();
-    places.dedup();
-    let pairs = places.into_iter().map(|place| {
-        let (old, new) = (observed.places.get(place), desired.places.get(place));
-        (place, old.unwrap_or(&nothing), new.unwrap_or(&nothing))
+    let mut namespaces: Vec<&NetnsId> = observed.namespaces.keys().chain(desired.namespaces.keys()).collect();
+    namespaces.sort();
+    namespaces.dedup();
+    let pairs = namespaces.into_iter().map(|netns| {
+        let (old, new) = (observed.namespaces.get(netns), desired.namespaces.get(netns));
+        (netns, old.unwrap_or(&nothing), new.unwrap_or(&nothing))
     });
     let pairs: Vec<(&NetnsId, &NetnsState, &NetnsState)> = pairs.collect();
-    for (place, old, new) in &pairs {
-        remove_links(place, old, new, is_encrypted_tunnel, &mut ops);
+    for (netns, old, new) in &pairs {
+        remove_links(netns, old, new, is_encrypted_tunnel, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        remove_stale_forwarding_state(place, old, new, &mut ops);
+    for (netns, old, new) in &pairs {
+        remove_stale_forwarding_state(netns, old, new, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        update_rules_before_links(place, old, new, &mut ops);
+    for (netns, old, new) in &pairs {
+        update_rules_before_links(netns, old, new, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        let goes = *place != &NetnsId::Host && !desired.places.contains_key(place);
-        // A bridge goes with its namespace: the kernel takes some 30 milliseconds for each link.
-        let is_spared = |link: &Link| link.kind == LinkKind::Loopback || goes && link.kind == LinkKind::Bridge;
-        remove_links(place, old, new, |link| !is_spared(link) && !is_encrypted_tunnel(link), &mut ops);
+    for (netns, old, new) in &pairs {
+        let is_removed = *netns != &NetnsId::Host && !desired.namespaces.contains_key(netns);
+        // Let a bridge be destroyed with its namespace: the kernel takes about 30 milliseconds to remove each link.
+        let is_spared = |link: &Link| link.kind == LinkKind::Loopback || is_removed && link.kind == LinkKind::Bridge;
+        remove_links(netns, old, new, |link| !is_spared(link) && !is_encrypted_tunnel(link), &mut ops);
     }
-    for (place, old, new) in &pairs {
-        set_ipsec_and_early_sysctls(place, old, new, &mut ops);
+    for (netns, old, new) in &pairs {
+        set_ipsec_and_early_sysctls(netns, old, new, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        add_links(place, old, new, desired, &mut ops);
+    for (netns, old, new) in &pairs {
+        add_links(netns, old, new, desired, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        configure_links(place, old, new, &mut ops);
+    for (netns, old, new) in &pairs {
+        configure_links(netns, old, new, &mut ops);
     }
-    for (place, old, new) in &pairs {
-        bring_up_links_and_routes(place, old, new, &mut ops);
+    for (netns, old, new) in &pairs {
+        bring_up_links_and_routes(netns, old, new, &mut ops);
     }
-    for place in observed.places.keys().filter(|place| !desired.places.contains_key(place)) {
-        if let NetnsId::Named(name) = place {
+    for netns in observed.namespaces.keys().filter(|netns| !desired.namespaces.contains_key(netns)) {
+        if let NetnsId::Named(name) = netns {
             ops.push(Op::RemoveNamespace { name: name.clone() });
         }
     }
@@ -91,52 +91,54 @@ fn keeps_serving_backend(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr,
         || new.iter().any(|(backend, weight)| *weight > 0 && old.get(backend).is_some_and(|weight| *weight > 0))
 }
 
-fn remove_stale_forwarding_state(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || place.clone();
+fn remove_stale_forwarding_state(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    let at = || netns.clone();
     for (mark, backends) in &old.services {
-        let Some(wanted) = new.services.get(mark) else {
-            ops.push(Op::RemoveService { place: at(), mark: *mark });
+        let Some(desired) = new.services.get(mark) else {
+            ops.push(Op::RemoveService { netns: at(), mark: *mark });
             continue;
         };
-        if keeps_serving_backend(backends, wanted) {
-            remove_or_drain_backends(place, *mark, backends, wanted, ops);
+        if keeps_serving_backend(backends, desired) {
+            remove_or_drain_backends(netns, *mark, backends, desired, ops);
         }
     }
-    let stays = |link: &String| link_is_kept(link, old, new);
+    let is_retained = |link: &String| link_is_kept(link, old, new);
     for ((link, address), mac) in &old.neighbours {
-        if stays(link) && !new.neighbours.contains_key(&(link.clone(), *address)) {
-            ops.push(Op::RemoveNeighbour { place: at(), link: link.clone(), address: *address, mac: *mac });
+        if is_retained(link) && !new.neighbours.contains_key(&(link.clone(), *address)) {
+            ops.push(Op::RemoveNeighbour { netns: at(), link: link.clone(), address: *address, mac: *mac });
         }
     }
     for ((link, mac), node) in &old.forwarding {
-        if stays(link) && new.forwarding.get(&(link.clone(), *mac)) != Some(node) {
-            ops.push(Op::RemoveForwarding { place: at(), link: link.clone(), mac: *mac, node: *node });
+        if is_retained(link) && new.forwarding.get(&(link.clone(), *mac)) != Some(node) {
+            ops.push(Op::RemoveForwarding { netns: at(), link: link.clone(), mac: *mac, node: *node });
         }
     }
-    for route in old.routes.difference(&new.routes).filter(|route| stays(&route.link)) {
-        ops.push(Op::RemoveRoute { place: at(), route: route.clone() });
+    for route in old.routes.difference(&new.routes).filter(|route| is_retained(&route.link)) {
+        ops.push(Op::RemoveRoute { netns: at(), route: route.clone() });
     }
-    for way in old.ways_back.difference(&new.ways_back).filter(|way| stays(&way.link)) {
-        ops.push(Op::RemoveWayBack { place: at(), way: way.clone() });
+    for return_route in
+        old.return_routes.difference(&new.return_routes).filter(|return_route| is_retained(&return_route.link))
+    {
+        ops.push(Op::RemoveWayBack { netns: at(), return_route: return_route.clone() });
     }
-    for (link, address) in old.addresses.difference(&new.addresses).filter(|(link, _)| stays(link)) {
-        ops.push(Op::RemoveAddress { place: at(), link: link.clone(), address: *address });
+    for (link, address) in old.addresses.difference(&new.addresses).filter(|(link, _)| is_retained(link)) {
+        ops.push(Op::RemoveAddress { netns: at(), link: link.clone(), address: *address });
     }
-    let gone = |layer: &Layer| old.table(*layer).is_some() && new.table(*layer).is_none();
-    ops.extend(Layer::ALL.into_iter().filter(gone).map(|layer| Op::RemoveFirewall { place: at(), layer }));
+    let is_removed = |layer: &Layer| old.table(*layer).is_some() && new.table(*layer).is_none();
+    ops.extend(Layer::ALL.into_iter().filter(is_removed).map(|layer| Op::RemoveFirewall { netns: at(), layer }));
 }
 
 /// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
 /// no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
 /// refused.
-fn update_rules_before_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    sync_virtual_services(place, old, new, |mark| service_precedes_link_changes(old, new, mark), ops);
-    set_firewalls(place, old, new, |layer| rules_precede_link_changes(old, new, layer), ops);
+fn update_rules_before_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    sync_virtual_services(netns, old, new, |mark| service_precedes_link_changes(old, new, mark), ops);
+    set_firewalls(netns, old, new, |layer| rules_precede_link_changes(old, new, layer), ops);
 }
 
 /// Updates the tables of the chosen layers whose rules differ.
 fn set_firewalls(
-    place: &NetnsId,
+    netns: &NetnsId,
     old: &NetnsState,
     new: &NetnsState,
     chosen: impl Fn(Layer) -> bool,
@@ -144,10 +146,10 @@ fn set_firewalls(
 ) {
     for layer in Layer::ALL.into_iter().filter(|layer| chosen(*layer)) {
         let before = old.table(layer);
-        if let Some(firewall) = new.table(layer).filter(|wanted| before != Some(*wanted)) {
+        if let Some(firewall) = new.table(layer).filter(|desired| before != Some(*desired)) {
             let before = before.and_then(|firewall| firewall.ruleset.clone());
             let ruleset = firewall.ruleset.clone().unwrap_or_default();
-            ops.push(Op::SetFirewall { place: place.clone(), ruleset, before });
+            ops.push(Op::SetFirewall { netns: netns.clone(), ruleset, before });
         }
     }
 }
@@ -162,17 +164,17 @@ fn service_precedes_link_changes(old: &NetnsState, new: &NetnsState, mark: u32) 
 
 /// Removes deleted backends and sets draining ones to weight 0.
 fn remove_or_drain_backends(
-    place: &NetnsId,
+    netns: &NetnsId,
     mark: u32,
     old: &BTreeMap<Ipv4Addr, u32>,
     new: &BTreeMap<Ipv4Addr, u32>,
     ops: &mut Vec<Op>,
 ) {
     for (backend, weight) in old {
-        let (place, backend) = (place.clone(), *backend);
+        let (netns, backend) = (netns.clone(), *backend);
         match new.get(&backend) {
-            None => ops.push(Op::RemoveBackend { place, mark, backend }),
-            Some(0) if *weight != 0 => ops.push(Op::SetBackend { place, mark, backend, weight: 0 }),
+            None => ops.push(Op::RemoveBackend { netns, mark, backend }),
+            Some(0) if *weight != 0 => ops.push(Op::SetBackend { netns, mark, backend, weight: 0 }),
             Some(_) => {}
         }
     }
@@ -180,13 +182,13 @@ fn remove_or_drain_backends(
 
 /// Whether the link is the tunnel of an encrypted overlay, which must not outlive its encryption rules.
 fn is_encrypted_tunnel(link: &Link) -> bool {
-    matches!(link.kind, LinkKind::Vxlan { sealed: true, .. })
+    matches!(link.kind, LinkKind::Vxlan { encrypted: true, .. })
 }
 
 /// Removes the chosen links that do not survive. Removing one end of a veth pair removes the other; listing both is
 /// harmless.
 fn remove_links(
-    place: &NetnsId,
+    netns: &NetnsId,
     old: &NetnsState,
     new: &NetnsState,
     chosen: impl Fn(&Link) -> bool,
@@ -194,43 +196,43 @@ fn remove_links(
 ) {
     for (name, link) in &old.links {
         if chosen(link) && !link_is_kept(name, old, new) {
-            ops.push(Op::RemoveLink { place: place.clone(), link: name.clone() });
+            ops.push(Op::RemoveLink { netns: netns.clone(), link: name.clone() });
         }
     }
 }
 
 /// Sets the namespace's sysctls, which new links inherit, and the encryption that must exist before a tunnel carries
 /// traffic.
-fn set_ipsec_and_early_sysctls(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let before = old.sealing.clone().unwrap_or_default();
-    if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
-        ops.push(Op::SetSealing { place: place.clone(), sealing, before });
+fn set_ipsec_and_early_sysctls(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    let before = old.ipsec.clone().unwrap_or_default();
+    if let Some(ipsec) = new.ipsec.clone().filter(|ipsec| !ipsec.is_met_by(&before)) {
+        ops.push(Op::SetSealing { netns: netns.clone(), ipsec, before });
     }
     let is_early = |name: &str| link_of_sysctl(name, new).is_none() && !needs_netfilter_module(name);
     let differs = |name: &str, value: &String| is_early(name) && old.sysctls.get(name) != Some(value);
-    set_sysctls(place, new, differs, ops);
+    set_sysctls(netns, new, differs, ops);
 }
 
-fn set_sysctls(place: &NetnsId, new: &NetnsState, differs: impl Fn(&str, &String) -> bool, ops: &mut Vec<Op>) {
+fn set_sysctls(netns: &NetnsId, new: &NetnsState, differs: impl Fn(&str, &String) -> bool, ops: &mut Vec<Op>) {
     let values = new.sysctls.iter().filter(|(name, value)| differs(name, value));
     let values: BTreeMap<String, String> = values.map(|(name, value)| (name.clone(), value.clone())).collect();
     if !values.is_empty() {
-        ops.push(Op::SetSysctls { place: place.clone(), values });
+        ops.push(Op::SetSysctls { netns: netns.clone(), values });
     }
 }
 
-/// Whether a setting may be missing until the first rules have had the kernel load its module.
+/// Whether a sysctl may be missing until the first rules make the kernel load its module.
 fn needs_netfilter_module(sysctl: &str) -> bool {
     sysctl.starts_with("net/netfilter/")
 }
 
-/// The link whose setting this is.
+/// The link that a sysctl belongs to.
 fn link_of_sysctl<'a>(sysctl: &str, space: &'a NetnsState) -> Option<&'a String> {
     sysctl.split('/').find_map(|part| space.links.get_key_value(part)).map(|(link, _)| link)
 }
 
-fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan, ops: &mut Vec<Op>) {
-    // Bridges first: they are what the others become ports of.
+fn add_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan, ops: &mut Vec<Op>) {
+    // Bridges first, because the other links become their ports.
     let rank = |link: &Link| u8::from(link.kind != LinkKind::Bridge);
     let mut links: Vec<(&String, &Link)> = new.links.iter().collect();
     links.sort_by_key(|(name, link)| (rank(link), *name));
@@ -240,98 +242,98 @@ fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
         if fresh && !inner && link.kind != LinkKind::Loopback {
             let inner_mac = match &link.kind {
                 LinkKind::Veth { peer: Some((other, peer)), .. } => {
-                    desired.places.get(other).and_then(|space| space.links.get(peer)).and_then(|peer| peer.mac)
+                    desired.namespaces.get(other).and_then(|space| space.links.get(peer)).and_then(|peer| peer.mac)
                 }
                 _ => None,
             };
-            ops.push(Op::AddLink { place: place.clone(), name: name.clone(), link: link.clone(), inner_mac });
+            ops.push(Op::AddLink { netns: netns.clone(), name: name.clone(), link: link.clone(), inner_mac });
         }
         let change = match old.links.get(name).filter(|_| !fresh) {
             Some(before) => link_needs_update(before, link),
             None => link.master.is_some(),
         };
         if change {
-            ops.push(Op::ChangeLink { place: place.clone(), name: name.clone(), link: link.clone() });
+            ops.push(Op::ChangeLink { netns: netns.clone(), name: name.clone(), link: link.clone() });
         }
     }
 }
 
-fn configure_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || place.clone();
-    let kept = |link: &String| link_is_kept(link, old, new);
+fn configure_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    let at = || netns.clone();
+    let is_retained = |link: &String| link_is_kept(link, old, new);
     // A recreated link has default sysctls, and they determine which addresses it may have.
     let differs = |name: &str, value: &String| {
-        link_of_sysctl(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
+        link_of_sysctl(name, new).is_some_and(|link| !is_retained(link) || old.sysctls.get(name) != Some(value))
     };
-    set_sysctls(place, new, differs, ops);
+    set_sysctls(netns, new, differs, ops);
     for (link, address) in &new.addresses {
-        if !(kept(link) && old.addresses.contains(&(link.clone(), *address))) {
-            ops.push(Op::AddAddress { place: at(), link: link.clone(), address: *address });
+        if !(is_retained(link) && old.addresses.contains(&(link.clone(), *address))) {
+            ops.push(Op::AddAddress { netns: at(), link: link.clone(), address: *address });
         }
     }
     for ((link, address), mac) in &new.neighbours {
-        if !(kept(link) && old.neighbours.get(&(link.clone(), *address)) == Some(mac)) {
-            ops.push(Op::SetNeighbour { place: at(), link: link.clone(), address: *address, mac: *mac });
+        if !(is_retained(link) && old.neighbours.get(&(link.clone(), *address)) == Some(mac)) {
+            ops.push(Op::SetNeighbour { netns: at(), link: link.clone(), address: *address, mac: *mac });
         }
     }
     for ((link, mac), node) in &new.forwarding {
-        if !(kept(link) && old.forwarding.get(&(link.clone(), *mac)) == Some(node)) {
-            ops.push(Op::SetForwarding { place: at(), link: link.clone(), mac: *mac, node: *node });
+        if !(is_retained(link) && old.forwarding.get(&(link.clone(), *mac)) == Some(node)) {
+            ops.push(Op::SetForwarding { netns: at(), link: link.clone(), mac: *mac, node: *node });
         }
     }
-    set_firewalls(place, old, new, |layer| !rules_precede_link_changes(old, new, layer), ops);
-    set_sysctls(place, new, |name, value| needs_netfilter_module(name) && old.sysctls.get(name) != Some(value), ops);
+    set_firewalls(netns, old, new, |layer| !rules_precede_link_changes(old, new, layer), ops);
+    set_sysctls(netns, new, |name, value| needs_netfilter_module(name) && old.sysctls.get(name) != Some(value), ops);
 }
 
-fn bring_up_links_and_routes(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || place.clone();
-    let kept = |link: &String| link_is_kept(link, old, new);
+fn bring_up_links_and_routes(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    let at = || netns.clone();
+    let is_retained = |link: &String| link_is_kept(link, old, new);
     for (name, link) in &new.links {
-        let before = old.links.get(name).filter(|_| kept(name));
+        let before = old.links.get(name).filter(|_| is_retained(name));
         if before.map_or(link.up, |before| before.up != link.up) {
-            ops.push(Op::RaiseLink { place: at(), link: name.clone(), up: link.up });
+            ops.push(Op::RaiseLink { netns: at(), link: name.clone(), up: link.up });
         }
     }
     for route in &new.routes {
-        if !(kept(&route.link) && old.routes.contains(route)) {
-            ops.push(Op::AddRoute { place: at(), route: route.clone() });
+        if !(is_retained(&route.link) && old.routes.contains(route)) {
+            ops.push(Op::AddRoute { netns: at(), route: route.clone() });
         }
     }
-    for way in &new.ways_back {
-        if !(kept(&way.link) && old.ways_back.contains(way)) {
-            ops.push(Op::AddWayBack { place: at(), way: way.clone() });
+    for return_route in &new.return_routes {
+        if !(is_retained(&return_route.link) && old.return_routes.contains(return_route)) {
+            ops.push(Op::AddWayBack { netns: at(), return_route: return_route.clone() });
         }
     }
-    sync_virtual_services(place, old, new, |mark| !service_precedes_link_changes(old, new, mark), ops);
+    sync_virtual_services(netns, old, new, |mark| !service_precedes_link_changes(old, new, mark), ops);
 }
 
 /// Syncs the backends of the chosen virtual services.
 fn sync_virtual_services(
-    place: &NetnsId,
+    netns: &NetnsId,
     old: &NetnsState,
     new: &NetnsState,
     chosen: impl Fn(u32) -> bool,
     ops: &mut Vec<Op>,
 ) {
-    let at = || place.clone();
+    let at = || netns.clone();
     for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
         let before = old.services.get(mark);
         if before.is_none() {
-            ops.push(Op::AddService { place: at(), mark: *mark });
+            ops.push(Op::AddService { netns: at(), mark: *mark });
         }
-        let known = if before.is_some() { old.balances.get(mark).copied() } else { Some(Balance::default()) };
-        if let Some(balance) = new.balances.get(mark).copied().filter(|balance| known != Some(*balance)) {
-            ops.push(Op::SetBalance { place: at(), mark: *mark, balance });
+        let current = if before.is_some() { old.balances.get(mark).copied() } else { Some(Balance::default()) };
+        if let Some(balance) = new.balances.get(mark).copied().filter(|balance| current != Some(*balance)) {
+            ops.push(Op::SetBalance { netns: at(), mark: *mark, balance });
         }
         for (backend, weight) in backends {
-            let known = before.and_then(|before| before.get(backend));
-            let drained = *weight == 0 && known.is_some();
-            if known != Some(weight) && !drained {
-                ops.push(Op::SetBackend { place: at(), mark: *mark, backend: *backend, weight: *weight });
+            let current = before.and_then(|before| before.get(backend));
+            let drained = *weight == 0 && current.is_some();
+            if current != Some(weight) && !drained {
+                ops.push(Op::SetBackend { netns: at(), mark: *mark, backend: *backend, weight: *weight });
             }
         }
         if let Some(replaced) = before.filter(|before| !keeps_serving_backend(before, backends)) {
-            remove_or_drain_backends(place, *mark, replaced, backends, ops);
+            remove_or_drain_backends(netns, *mark, replaced, backends, ops);
         }
     }
 }

@@ -20,16 +20,16 @@ use crate::model::{Family, Firewall};
 use crate::reconcile::apply;
 use crate::reconcile::apply::Kernel;
 
-/// Namespaces that obey the kernel's rules: what hangs on something needs it to be there.
+/// Model namespaces that follow the kernel's rules: an object can only be attached to one that exists.
 pub(crate) struct Model(pub(crate) Plan);
 
 impl Model {
-    fn refuse(what: &str) -> Result<()> {
-        Err(Error::InvalidIntent { subject: "model".to_owned(), reason: what.to_owned() })
+    fn refuse(reason: &str) -> Result<()> {
+        Err(Error::InvalidIntent { subject: "model".to_owned(), reason: reason.to_owned() })
     }
 
-    fn with_link(&mut self, place: &NetnsId, link: &str, change: impl FnOnce(&mut NetnsState)) -> Result<()> {
-        match self.0.places.get_mut(place) {
+    fn with_link(&mut self, netns: &NetnsId, link: &str, change: impl FnOnce(&mut NetnsState)) -> Result<()> {
+        match self.0.namespaces.get_mut(netns) {
             Some(space) if space.links.contains_key(link) => {
                 change(space);
                 Ok(())
@@ -38,14 +38,14 @@ impl Model {
         }
     }
 
-    fn drop_link(&mut self, place: &NetnsId, name: &str) {
-        let Some(space) = self.0.places.get_mut(place) else { return };
+    fn drop_link(&mut self, netns: &NetnsId, name: &str) {
+        let Some(space) = self.0.namespaces.get_mut(netns) else { return };
         let Some(link) = space.links.remove(name) else { return };
-        space.addresses.retain(|(on, _)| on != name);
+        space.addresses.retain(|(device, _)| device != name);
         space.routes.retain(|route| route.link != name);
-        space.ways_back.retain(|way| way.link != name);
-        space.neighbours.retain(|(on, _), _| on != name);
-        space.forwarding.retain(|(on, _), _| on != name);
+        space.return_routes.retain(|return_route| return_route.link != name);
+        space.neighbours.retain(|(device, _), _| device != name);
+        space.forwarding.retain(|(device, _), _| device != name);
         space.sysctls.retain(|key, _| !key.contains(&format!("/{name}/")));
         for other in space.links.values_mut().filter(|other| other.master.as_deref() == Some(name)) {
             other.master = None;
@@ -55,34 +55,34 @@ impl Model {
         }
     }
 
-    fn add_link(&mut self, place: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
-        let made = Link { up: false, master: None, port: PortMode::default(), ..link.clone() };
+    fn add_link(&mut self, netns: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
+        let created = Link { up: false, master: None, port: PortMode::default(), ..link.clone() };
         if let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind {
-            let kind = LinkKind::Veth { peer: Some((place.clone(), name.to_owned())), outer: false };
+            let kind = LinkKind::Veth { peer: Some((netns.clone(), name.to_owned())), outer: false };
             let inner = Link { mac: inner_mac, mtu: link.mtu, up: false, ..Link::new(kind) };
             self.insert(other, peer, inner)?;
         }
-        self.insert(place, name, made)
+        self.insert(netns, name, created)
     }
 
-    fn insert(&mut self, place: &NetnsId, name: &str, link: Link) -> Result<()> {
-        let taken = self.0.places.get_mut(place).map(|space| space.links.insert(name.to_owned(), link));
-        if taken == Some(None) { Ok(()) } else { Self::refuse(name) }
+    fn insert(&mut self, netns: &NetnsId, name: &str, link: Link) -> Result<()> {
+        let previous = self.0.namespaces.get_mut(netns).map(|space| space.links.insert(name.to_owned(), link));
+        if previous == Some(None) { Ok(()) } else { Self::refuse(name) }
     }
 
-    fn change_link(&mut self, place: &NetnsId, name: &str, wanted: &Link) -> Result<()> {
-        let master = wanted.master.clone();
-        if let (Some(master), Some(space)) = (&master, self.0.places.get(place))
+    fn change_link(&mut self, netns: &NetnsId, name: &str, desired: &Link) -> Result<()> {
+        let master = desired.master.clone();
+        if let (Some(master), Some(space)) = (&master, self.0.namespaces.get(netns))
             && !space.links.contains_key(master)
         {
             return Self::refuse(master);
         }
-        self.with_link(place, name, |space| {
+        self.with_link(netns, name, |space| {
             let link = space.links.get_mut(name).unwrap();
-            link.mac = wanted.mac.or(link.mac);
-            link.mtu = wanted.mtu.or(link.mtu);
+            link.mac = desired.mac.or(link.mac);
+            link.mtu = desired.mtu.or(link.mtu);
             link.master = master.or(link.master.take());
-            link.port = wanted.port;
+            link.port = desired.port;
         })
     }
 }
@@ -93,33 +93,33 @@ impl Kernel for Model {
             Op::AddNamespace { name } => {
                 let loopback = Link { up: false, ..Link::new(LinkKind::Loopback) };
                 let space = NetnsState { links: [("lo".to_owned(), loopback)].into(), ..NetnsState::default() };
-                if self.0.places.insert(NetnsId::Named(name.clone()), space).is_some() {
+                if self.0.namespaces.insert(NetnsId::Named(name.clone()), space).is_some() {
                     return Self::refuse(&name);
                 }
             }
             Op::RemoveNamespace { name } => {
-                let place = NetnsId::Named(name.clone());
+                let netns = NetnsId::Named(name.clone());
                 let is_left = |link: &Link| !matches!(link.kind, LinkKind::Loopback | LinkKind::Bridge);
-                if self.0.places.get(&place).is_none_or(|space| space.links.values().any(is_left)) {
+                if self.0.namespaces.get(&netns).is_none_or(|space| space.links.values().any(is_left)) {
                     return Self::refuse(&name);
                 }
-                self.0.places.remove(&place);
+                self.0.namespaces.remove(&netns);
             }
-            Op::RemoveLink { place, link } => self.drop_link(&place, &link),
-            Op::AddLink { place, name, link, inner_mac } => self.add_link(&place, &name, &link, inner_mac)?,
-            Op::ChangeLink { place, name, link } => self.change_link(&place, &name, &link)?,
-            Op::RaiseLink { place, link, up } => {
-                self.with_link(&place, &link, |space| space.links.get_mut(&link).unwrap().up = up)?;
+            Op::RemoveLink { netns, link } => self.drop_link(&netns, &link),
+            Op::AddLink { netns, name, link, inner_mac } => self.add_link(&netns, &name, &link, inner_mac)?,
+            Op::ChangeLink { netns, name, link } => self.change_link(&netns, &name, &link)?,
+            Op::RaiseLink { netns, link, up } => {
+                self.with_link(&netns, &link, |space| space.links.get_mut(&link).unwrap().up = up)?;
             }
-            Op::AddAddress { place, link, address } => {
-                self.with_link(&place, &link, |space| assert!(space.addresses.insert((link.clone(), address))))?;
+            Op::AddAddress { netns, link, address } => {
+                self.with_link(&netns, &link, |space| assert!(space.addresses.insert((link.clone(), address))))?;
             }
-            Op::RemoveAddress { place, link, address } => {
-                self.with_link(&place, &link, |space| assert!(space.addresses.remove(&(link.clone(), address))))?;
+            Op::RemoveAddress { netns, link, address } => {
+                self.with_link(&netns, &link, |space| assert!(space.addresses.remove(&(link.clone(), address))))?;
             }
-            Op::AddRoute { place, route } => {
+            Op::AddRoute { netns, route } => {
                 let link = route.link.clone();
-                self.with_link(&place, &link, |space| {
+                self.with_link(&netns, &link, |space| {
                     assert!(space.links[&link].up, "a route needs its link up");
                     space.routes.insert(route);
                 })?;
@@ -127,95 +127,99 @@ impl Kernel for Model {
             Op::RestoreSubnet { .. } | Op::OpenPort { .. } | Op::Unpin { .. } => {
                 unreachable!("no plan has what the kernel does by itself")
             }
-            Op::RemoveRoute { place, route } => {
-                self.with_link(&place, &route.link, |space| assert!(space.routes.remove(&route)))?;
+            Op::RemoveRoute { netns, route } => {
+                self.with_link(&netns, &route.link, |space| assert!(space.routes.remove(&route)))?;
             }
-            Op::AddWayBack { place, way } => {
-                let link = way.link.clone();
-                self.with_link(&place, &link, |space| {
+            Op::AddWayBack { netns, return_route } => {
+                let link = return_route.link.clone();
+                self.with_link(&netns, &link, |space| {
                     assert!(space.links[&link].up, "a route needs its link up");
-                    space.ways_back.insert(way);
+                    space.return_routes.insert(return_route);
                 })?;
             }
-            Op::RemoveWayBack { place, way } => {
-                self.with_link(&place, &way.link, |space| assert!(space.ways_back.remove(&way)))?;
+            Op::RemoveWayBack { netns, return_route } => {
+                self.with_link(&netns, &return_route.link, |space| assert!(space.return_routes.remove(&return_route)))?;
             }
-            Op::SetNeighbour { place, link, address, mac } => {
-                self.with_link(&place, &link, |space| {
+            Op::SetNeighbour { netns, link, address, mac } => {
+                self.with_link(&netns, &link, |space| {
                     space.neighbours.insert((link.clone(), address), mac);
                 })?;
             }
-            Op::RemoveNeighbour { place, link, address, .. } => {
-                self.with_link(&place, &link, |space| {
+            Op::RemoveNeighbour { netns, link, address, .. } => {
+                self.with_link(&netns, &link, |space| {
                     assert!(space.neighbours.remove(&(link.clone(), address)).is_some());
                 })?;
             }
-            Op::SetForwarding { place, link, mac, node } => {
-                self.with_link(&place, &link, |space| {
+            Op::SetForwarding { netns, link, mac, node } => {
+                self.with_link(&netns, &link, |space| {
                     space.forwarding.insert((link.clone(), mac), node);
                 })?;
             }
-            Op::RemoveForwarding { place, link, mac, .. } => {
-                self.with_link(&place, &link, |space| {
+            Op::RemoveForwarding { netns, link, mac, .. } => {
+                self.with_link(&netns, &link, |space| {
                     assert!(space.forwarding.remove(&(link.clone(), mac)).is_some());
                 })?;
             }
-            Op::SetSysctls { place, values } => {
-                self.0.places.get_mut(&place).unwrap().sysctls.extend(values);
+            Op::SetSysctls { netns, values } => {
+                self.0.namespaces.get_mut(&netns).unwrap().sysctls.extend(values);
             }
-            Op::SetFirewall { place, ruleset, .. } => {
-                let space = self.0.places.get_mut(&place).unwrap();
+            Op::SetFirewall { netns, ruleset, .. } => {
+                let space = self.0.namespaces.get_mut(&netns).unwrap();
                 *table(space, ruleset.layer) = Some(Firewall::new(Ruleset::clone(&ruleset)));
             }
-            Op::AmendFirewall { place, before, ruleset, .. } => {
-                let table = table(self.0.places.get_mut(&place).unwrap(), ruleset.layer).as_mut().unwrap();
+            Op::AmendFirewall { netns, before, ruleset, .. } => {
+                let table = table(self.0.namespaces.get_mut(&netns).unwrap(), ruleset.layer).as_mut().unwrap();
                 let digest = ruleset.digest_after_replacing(table.fingerprint.digest, &before);
-                *table = Firewall::new(amended(table.ruleset.as_deref().unwrap().clone(), &before, &ruleset));
+                *table =
+                    Firewall::new(with_delta_applied(table.ruleset.as_deref().unwrap().clone(), &before, &ruleset));
                 assert_eq!(table.fingerprint.digest, digest);
             }
-            Op::SetSealing { place, sealing, .. } => {
-                self.0.places.get_mut(&place).unwrap().sealing = Some(sealing);
+            Op::SetSealing { netns, ipsec, .. } => {
+                self.0.namespaces.get_mut(&netns).unwrap().ipsec = Some(ipsec);
             }
-            Op::RemoveFirewall { place, layer } => *table(self.0.places.get_mut(&place).unwrap(), layer) = None,
-            Op::AddService { place, mark } => {
-                self.0.places.get_mut(&place).unwrap().services.insert(mark, Default::default());
-                self.0.places.get_mut(&place).unwrap().balances.insert(mark, Balance::default());
+            Op::RemoveFirewall { netns, layer } => *table(self.0.namespaces.get_mut(&netns).unwrap(), layer) = None,
+            Op::AddService { netns, mark } => {
+                self.0.namespaces.get_mut(&netns).unwrap().services.insert(mark, Default::default());
+                self.0.namespaces.get_mut(&netns).unwrap().balances.insert(mark, Balance::default());
             }
-            Op::SetBalance { place, mark, balance } => {
-                self.0.places.get_mut(&place).unwrap().balances.insert(mark, balance);
+            Op::SetBalance { netns, mark, balance } => {
+                self.0.namespaces.get_mut(&netns).unwrap().balances.insert(mark, balance);
             }
-            Op::RemoveService { place, mark } => {
-                self.0.places.get_mut(&place).unwrap().services.remove(&mark).unwrap();
-                self.0.places.get_mut(&place).unwrap().balances.remove(&mark).unwrap();
+            Op::RemoveService { netns, mark } => {
+                self.0.namespaces.get_mut(&netns).unwrap().services.remove(&mark).unwrap();
+                self.0.namespaces.get_mut(&netns).unwrap().balances.remove(&mark).unwrap();
             }
-            Op::SetBackend { place, mark, backend, weight } => {
-                self.0.places.get_mut(&place).unwrap().services.get_mut(&mark).unwrap().insert(backend, weight);
+            Op::SetBackend { netns, mark, backend, weight } => {
+                self.0.namespaces.get_mut(&netns).unwrap().services.get_mut(&mark).unwrap().insert(backend, weight);
             }
-            Op::RemoveBackend { place, mark, backend } => {
-                self.0.places.get_mut(&place).unwrap().services.get_mut(&mark).unwrap().remove(&backend).unwrap();
+            Op::RemoveBackend { netns, mark, backend } => {
+                self.0.namespaces.get_mut(&netns).unwrap().services.get_mut(&mark).unwrap().remove(&backend).unwrap();
             }
         }
         Ok(())
     }
 }
 
-/// A table in which one part has taken the place of another, all of which has to be there.
-fn amended(mut whole: Ruleset, before: &Ruleset, after: &Ruleset) -> Ruleset {
+/// The table with `before` replaced by `after`; all of `before` must be present in it.
+fn with_delta_applied(mut full: Ruleset, before: &Ruleset, after: &Ruleset) -> Ruleset {
     fn exchange<T: PartialEq + Clone + std::fmt::Debug>(all: &mut Vec<T>, before: &[T], after: &[T]) {
-        for gone in before.iter().filter(|part| !after.contains(part)) {
-            all.remove(all.iter().position(|part| part == gone).unwrap_or_else(|| panic!("{gone:?} is not there")));
+        for removed in before.iter().filter(|part| !after.contains(part)) {
+            all.remove(
+                all.iter().position(|part| part == removed).unwrap_or_else(|| panic!("{removed:?} is not there")),
+            );
         }
         all.extend(after.iter().filter(|part| !before.contains(part)).cloned());
     }
-    let own = |of: &Ruleset| of.maps.iter().filter(|map| map.is_anonymous()).cloned().collect::<Vec<_>>();
-    exchange(&mut whole.chains, &before.chains, &after.chains);
-    exchange(&mut whole.maps, &own(before), &own(after));
-    for map in whole.maps.iter_mut().filter(|map| !map.is_anonymous()) {
-        let elements = |of: &Ruleset| of.maps.iter().find(|it| it.name == map.name).map(|it| it.elements.clone());
+    let anonymous_maps =
+        |rules: &Ruleset| rules.maps.iter().filter(|map| map.is_anonymous()).cloned().collect::<Vec<_>>();
+    exchange(&mut full.chains, &before.chains, &after.chains);
+    exchange(&mut full.maps, &anonymous_maps(before), &anonymous_maps(after));
+    for map in full.maps.iter_mut().filter(|map| !map.is_anonymous()) {
+        let elements = |rules: &Ruleset| rules.maps.iter().find(|it| it.name == map.name).map(|it| it.elements.clone());
         let (before, after) = (elements(before).unwrap_or_default(), elements(after).unwrap_or_default());
         exchange(&mut map.elements, &before, &after);
     }
-    whole
+    full
 }
 
 fn table(space: &mut NetnsState, layer: Layer) -> &mut Option<Firewall> {
@@ -226,7 +230,7 @@ fn table(space: &mut NetnsState, layer: Layer) -> &mut Option<Firewall> {
     }
 }
 
-/// A plan from octets: every octet decides about one thing, so that two plans share much.
+/// Builds a plan from bytes. Each byte decides one thing, so two plans have much in common.
 fn plan_of(octets: &[u8]) -> Plan {
     let octets = std::cell::RefCell::new(octets.iter().copied());
     let next = || octets.borrow_mut().next().unwrap_or(0);
@@ -234,8 +238,8 @@ fn plan_of(octets: &[u8]) -> Plan {
     plan.namespace_mut(&NetnsId::Host);
     let inner: Vec<NetnsId> =
         ["a", "b"].into_iter().filter(|_| next() % 4 > 0).map(|name| NetnsId::Named(name.to_owned())).collect();
-    for place in inner.iter().chain([&NetnsId::Host]) {
-        let space = plan.namespace_mut(place);
+    for netns in inner.iter().chain([&NetnsId::Host]) {
+        let space = plan.namespace_mut(netns);
         for name in ["br0", "br1"].into_iter().filter(|_| next() % 2 > 0) {
             let link =
                 Link { mtu: Some(1400 + u32::from(next() % 2)), up: next() % 4 > 0, ..Link::new(LinkKind::Bridge) };
@@ -248,7 +252,7 @@ fn plan_of(octets: &[u8]) -> Plan {
                 vni: 4096 + u32::from(next() % 2),
                 port: 4789 + u16::from(next() % 2),
                 local: Ipv4Addr::LOCALHOST,
-                sealed: next() % 2 > 0,
+                encrypted: next() % 2 > 0,
             };
             let master = space.links.contains_key("br0").then(|| "br0".to_owned());
             space.links.insert("vxlan0".to_owned(), Link { master, ..Link::new(kind) });
@@ -275,15 +279,15 @@ fn plan_of(octets: &[u8]) -> Plan {
         }
     }
     for number in 0..3 {
-        let Some(place) = inner.get(usize::from(next() % 3)) else { continue };
+        let Some(netns) = inner.get(usize::from(next() % 3)) else { continue };
         let (outer, name) = (format!("skv{number}"), format!("eth{number}"));
-        let master = plan.places[&NetnsId::Host].links.contains_key("br0").then(|| "br0".to_owned());
+        let master = plan.namespaces[&NetnsId::Host].links.contains_key("br0").then(|| "br0".to_owned());
         let port = PortMode { isolated: master.is_some() && next() % 2 > 0, hairpin: false };
-        let kind = LinkKind::Veth { peer: Some((place.clone(), name.clone())), outer: true };
+        let kind = LinkKind::Veth { peer: Some((netns.clone(), name.clone())), outer: true };
         plan.namespace_mut(&NetnsId::Host).links.insert(outer.clone(), Link { master, port, ..Link::new(kind) });
         let kind = LinkKind::Veth { peer: Some((NetnsId::Host, outer)), outer: false };
         let mac = Some(MacAddress([2, 0x42, 0, 0, 0, next() % 2]));
-        let space = plan.namespace_mut(place);
+        let space = plan.namespace_mut(netns);
         space.links.insert(name.clone(), Link { mac, ..Link::new(kind) });
         let address = Ipv4Net::new(Ipv4Addr::new(10, number, 0, 2 + next() % 2), 24).unwrap();
         space.addresses.insert((name.clone(), address.into()));
@@ -294,20 +298,20 @@ fn plan_of(octets: &[u8]) -> Plan {
     plan
 }
 
-/// What the model holds beyond what the plan names.
+/// The objects in the model that are not in the plan.
 pub(crate) fn extras(model: &Plan, plan: &Plan) -> Vec<String> {
     let mut extras = Vec::new();
-    for (place, space) in &model.places {
-        let Some(wanted) = plan.places.get(place) else {
-            extras.push(place.to_string());
+    for (netns, space) in &model.namespaces {
+        let Some(desired) = plan.namespaces.get(netns) else {
+            extras.push(netns.to_string());
             continue;
         };
-        // A loopback comes with its namespace.
+        // The loopback link is created with its namespace.
         let names = |space: &NetnsState| -> BTreeSet<String> {
             space.links.keys().filter(|name| *name != "lo").cloned().collect()
         };
-        if names(space) != names(wanted) || space.addresses != wanted.addresses || space.routes != wanted.routes {
-            extras.push(format!("{place}: {space:?}"));
+        if names(space) != names(desired) || space.addresses != desired.addresses || space.routes != desired.routes {
+            extras.push(format!("{netns}: {space:?}"));
         }
     }
     extras
@@ -317,13 +321,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn nothing_is_done_when_nothing_differs(octets in proptest::collection::vec(any::<u8>(), 0..120)) {
+    fn diff_of_equal_network_plans_is_empty(octets in proptest::collection::vec(any::<u8>(), 0..120)) {
         let plan = plan_of(&octets);
         prop_assert_eq!(diff(&plan, &plan), vec![]);
     }
 
     #[test]
-    fn carrying_the_operations_out_reaches_the_plan(
+    fn applying_network_diff_reaches_the_desired_plan(
         from in proptest::collection::vec(any::<u8>(), 0..120),
         to in proptest::collection::vec(any::<u8>(), 0..120),
     ) {
@@ -335,7 +339,7 @@ proptest! {
     }
 
     #[test]
-    fn tearing_down_leaves_nothing(octets in proptest::collection::vec(any::<u8>(), 0..120)) {
+    fn network_teardown_leaves_only_an_empty_host_namespace(octets in proptest::collection::vec(any::<u8>(), 0..120)) {
         let from = plan_of(&octets);
         let mut to = Plan::default();
         to.namespace_mut(&NetnsId::Host);
@@ -347,16 +351,16 @@ proptest! {
 }
 
 #[test]
-fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
+fn diff_sets_rules_before_link_up_and_removes_services_before_links() {
     let mut plan = Plan::default();
-    let place = NetnsId::Named("a".to_owned());
-    let space = plan.namespace_mut(&place);
-    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: false };
+    let netns = NetnsId::Named("a".to_owned());
+    let space = plan.namespace_mut(&netns);
+    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, encrypted: false };
     space.links.insert("br0".to_owned(), Link::new(LinkKind::Bridge));
     space.links.insert("vxlan0".to_owned(), Link::new(tunnel));
     space.firewall = Some(Firewall::new(Ruleset::default()));
     space.services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
-    let position = |ops: &[Op], wanted: &dyn Fn(&Op) -> bool| ops.iter().position(wanted).unwrap();
+    let position = |ops: &[Op], predicate: &dyn Fn(&Op) -> bool| ops.iter().position(predicate).unwrap();
     let up = diff(&Plan::default(), &plan);
     let rules = position(&up, &|op| matches!(op, Op::SetFirewall { .. }));
     assert!(rules < position(&up, &|op| matches!(op, Op::RaiseLink { .. })));
@@ -369,9 +373,9 @@ fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
 }
 
 #[test]
-fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
+fn encrypted_overlay_tunnel_is_removed_before_firewall_rules() {
     let mut plan = Plan::default();
-    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: true };
+    let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, encrypted: true };
     plan.namespace_mut(&NetnsId::Named("a".to_owned())).links.insert("vxlan0".to_owned(), Link::new(tunnel));
     plan.namespace_mut(&NetnsId::Host).firewall = Some(Firewall::new(Ruleset::default()));
     let ops = diff(&plan, &Plan::default());
@@ -382,12 +386,12 @@ fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
 }
 
 #[test]
-fn who_takes_over_a_service_comes_before_who_served_it_goes() {
-    let place = NetnsId::Named("a".to_owned());
+fn new_ipvs_backend_is_added_before_last_serving_one_is_removed() {
+    let netns = NetnsId::Named("a".to_owned());
     let plan = |backends: &[(u8, u32)]| {
         let mut plan = Plan::default();
         let backends = backends.iter().map(|(last, weight)| (Ipv4Addr::new(10, 0, 0, *last), *weight));
-        plan.namespace_mut(&place).services.insert(1, backends.collect());
+        plan.namespace_mut(&netns).services.insert(1, backends.collect());
         plan
     };
     for (from, to) in [([(1, 0), (2, 1)], vec![(1, 1), (2, 0)]), ([(1, 1), (2, 0)], vec![(2, 1)])] {
@@ -396,7 +400,7 @@ fn who_takes_over_a_service_comes_before_who_served_it_goes() {
         for op in diff(&from, &to) {
             model.execute(&op).unwrap();
             assert!(
-                model.0.places[&place].services[&1].values().any(|weight| *weight > 0),
+                model.0.namespaces[&netns].services[&1].values().any(|weight| *weight > 0),
                 "nobody serves after {op:?}"
             );
         }
@@ -405,19 +409,19 @@ fn who_takes_over_a_service_comes_before_who_served_it_goes() {
 }
 
 #[test]
-fn ipvs_knows_a_service_before_rules_leave_it_its_clients() {
-    let place = NetnsId::Named("a".to_owned());
+fn ipvs_service_is_added_before_its_firewall_rules() {
+    let netns = NetnsId::Named("a".to_owned());
     let mut before = Plan::default();
-    before.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset::default()));
+    before.namespace_mut(&netns).firewall = Some(Firewall::new(Ruleset::default()));
     let mut after = before.clone();
     let chains = vec![Chain::regular_chain("mark".to_owned(), Vec::new())];
-    after.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
-    after.namespace_mut(&place).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
+    after.namespace_mut(&netns).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
+    after.namespace_mut(&netns).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
     let ops = diff(&before, &after);
     assert!(matches!(ops[..], [Op::AddService { .. }, Op::SetBackend { .. }, Op::SetFirewall { .. }]), "{ops:?}");
 }
 
-/// Fails at the operations of this number, and counts.
+/// A kernel that counts operations and fails at the positions in `at`.
 struct Failing {
     at: Vec<usize>,
     done: usize,
@@ -431,8 +435,8 @@ impl Kernel for Failing {
 }
 
 #[test]
-fn the_way_up_ends_at_the_first_failure_and_the_way_down_goes_on() {
-    let ops = vec![Op::RemoveFirewall { place: NetnsId::Host, layer: Family::Ipv4.into() }; 5];
+fn network_setup_stops_at_first_failure_but_teardown_continues() {
+    let ops = vec![Op::RemoveFirewall { netns: NetnsId::Host, layer: Family::Ipv4.into() }; 5];
     let mut kernel = Failing { at: vec![2, 4], done: 0 };
     assert!(apply::execute_until_error(&mut kernel, &ops).is_err());
     assert_eq!(kernel.done, 2);

@@ -9,23 +9,23 @@ use crate::common::udp::{sender, socket_in, soon_echoes};
 use crate::common::{Machine, Outside, container, on_a_host, published};
 
 #[test]
-fn a_sender_over_udp_reaches_a_port_published_meanwhile() {
+fn existing_udp_flow_reaches_newly_published_port() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
-        machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
+        let host = Machine::new();
+        let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
+        host.net.connect(&container(&host, 1, "bridge")).unwrap();
         let client = in_namespace(&outside.path, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         client.send_to(b"early", (Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
-        let mut intent = container(&machine, 2, "bridge");
+        let mut intent = container(&host, 2, "bridge");
         let port = PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) };
         intent.ports.push(port);
-        let sandbox = machine.net.connect(&intent).unwrap();
+        let sandbox = host.net.connect(&intent).unwrap();
         let server =
             in_namespace(&sandbox.namespace, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 99)).unwrap()).unwrap();
         server.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         let mut octets = [0; 8];
-        // The way to a container that is new may take a moment.
+        // A new container may take a moment to become reachable.
         let received = (0..20).find_map(|_| {
             client.send_to(b"late", (Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
             server.recv_from(&mut octets).ok()
@@ -38,48 +38,48 @@ fn a_sender_over_udp_reaches_a_port_published_meanwhile() {
 }
 
 #[test]
-fn a_sender_over_udp_follows_a_container_to_its_other_network() {
+fn udp_flow_follows_container_to_another_network() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
-        machine.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
+        let host = Machine::new();
+        let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
+        host.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
         let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
-        let on = |network| SandboxIntent { ports: ports.clone(), ..container(&machine, 1, network) };
-        let server = socket_in(&machine.net.connect(&on("bridge")).unwrap().namespace, 99);
+        let intent_on = |network| SandboxIntent { ports: ports.clone(), ..container(&host, 1, network) };
+        let server = socket_in(&host.net.connect(&intent_on("bridge")).unwrap().namespace, 99);
         let client = in_namespace(&outside.path, || sender(Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
         assert!(soon_echoes(&client, &server));
-        machine.net.connect(&on("other")).unwrap();
+        host.net.connect(&intent_on("other")).unwrap();
         assert!(soon_echoes(&client, &server));
     });
 }
 
 #[test]
-fn a_sender_over_udp_follows_a_container_to_its_new_way_out() {
+fn udp_flow_follows_container_after_default_route_change() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let outside = Outside::new(&machine, "192.0.2.1/24", "192.0.2.9/24");
-        machine.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
+        let host = Machine::new();
+        let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
+        host.net.networks().create(&NetworkSpec { name: "other".to_owned(), ..NetworkSpec::default() }).unwrap();
         let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
-        let mut intent = SandboxIntent { ports, ..container(&machine, 1, "bridge") };
-        let server = socket_in(&machine.net.connect(&intent).unwrap().namespace, 99);
+        let mut intent = SandboxIntent { ports, ..container(&host, 1, "bridge") };
+        let server = socket_in(&host.net.connect(&intent).unwrap().namespace, 99);
         let client = in_namespace(&outside.path, || sender(Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
         assert!(soon_echoes(&client, &server));
-        let other = container(&machine, 1, "other").endpoints.remove(0);
+        let other = container(&host, 1, "other").endpoints.remove(0);
         intent.endpoints.push(EndpointIntent { gateway_priority: 5, ..other });
-        machine.net.connect(&intent).unwrap();
+        host.net.connect(&intent).unwrap();
         assert!(soon_echoes(&client, &server));
     });
 }
 
 #[test]
-fn a_sender_to_any_address_of_the_loopback_reaches_a_port_published_meanwhile() {
+fn udp_flow_to_any_loopback_address_reaches_newly_published_port() {
     on_a_host(|| {
-        let machine = Machine::new();
-        machine.net.connect(&container(&machine, 1, "bridge")).unwrap();
+        let host = Machine::new();
+        host.net.connect(&container(&host, 1, "bridge")).unwrap();
         let client = sender(Ipv4Addr::new(127, 0, 1, 1), 9999);
         client.send(b"early").unwrap();
         let ports = vec![PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) }];
-        let sandbox = machine.net.connect(&SandboxIntent { ports, ..container(&machine, 2, "bridge") }).unwrap();
+        let sandbox = host.net.connect(&SandboxIntent { ports, ..container(&host, 2, "bridge") }).unwrap();
         assert!(soon_echoes(&client, &socket_in(&sandbox.namespace, 99)));
     });
 }

@@ -16,33 +16,33 @@ const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const PORTS: DnsPorts = DnsPorts { udp: 5301, tcp: 5302 };
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The namespace of a container whose questions are led on.
-fn redirected(machine: &Machine) -> PathBuf {
-    machine.net.connect(&container(machine, 1, "bridge")).unwrap();
-    machine.net.redirect_dns(&id(1), PORTS).unwrap();
-    // Connecting again, without saying where, keeps it.
-    let sandbox = machine.net.connect(&container(machine, 1, "bridge")).unwrap();
+/// The namespace of a container whose DNS queries are redirected.
+fn redirected(host: &Machine) -> PathBuf {
+    host.net.connect(&container(host, 1, "bridge")).unwrap();
+    host.net.redirect_dns(&id(1), PORTS).unwrap();
+    // Reconnecting without DNS ports keeps the redirect.
+    let sandbox = host.net.connect(&container(host, 1, "bridge")).unwrap();
     assert_eq!(sandbox.dns, Some(PORTS));
     sandbox.namespace
 }
 
-/// Asks over both protocols, beside a name server of the container's own.
+/// Queries over UDP and TCP, while the container runs its own name server on port 53.
 fn exchange(namespace: &Path) {
     in_namespace(namespace, || {
-        let _own = (UdpSocket::bind("0.0.0.0:53").unwrap(), TcpListener::bind("0.0.0.0:53").unwrap());
+        let _container_server = (UdpSocket::bind("0.0.0.0:53").unwrap(), TcpListener::bind("0.0.0.0:53").unwrap());
         let [server, client] =
             [(RESOLVER, PORTS.udp), (Ipv4Addr::UNSPECIFIED, 0)].map(|at| UdpSocket::bind(at).unwrap());
         client.connect((RESOLVER, 53)).unwrap();
         for socket in [&server, &client] {
             socket.set_read_timeout(Some(LIMIT)).unwrap();
         }
-        // Only of a datagram that is sent in parts is the checksum made, and checked.
+        // The checksum is computed and verified only for a datagram that is sent in parts.
         SockRef::from(&client).send_with_flags(b"in parts: ", nix::libc::MSG_MORE).unwrap();
-        for question in ["in parts: who?", "who?"] {
+        for query in ["in parts: who?", "who?"] {
             let mut octets = [0; 16];
             client.send(b"who?").unwrap();
             let (length, peer) = server.recv_from(&mut octets).unwrap();
-            assert_eq!(&octets[..length], question.as_bytes());
+            assert_eq!(&octets[..length], query.as_bytes());
             server.send_to(b"answer", peer).unwrap();
             assert_eq!(client.recv(&mut octets).unwrap(), 6);
         }
@@ -55,20 +55,20 @@ fn exchange(namespace: &Path) {
 }
 
 #[test]
-fn no_connection_is_tracked_for_the_sake_of_names() {
+fn dns_redirect_creates_no_conntrack_entries() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let namespace = redirected(&machine);
+        let host = Machine::new();
+        let namespace = redirected(&host);
         exchange(&namespace);
         assert_eq!(inside(&namespace, "conntrack", &["--count"]).trim(), "0");
     });
 }
 
 #[test]
-fn answers_belong_to_their_questions_for_a_containers_own_firewall() {
+fn redirected_dns_replies_pass_stateful_firewall_in_container() {
     on_a_host(|| {
-        let machine = Machine::new();
-        let namespace = redirected(&machine);
+        let host = Machine::new();
+        let namespace = redirected(&host);
         for hook in ["input", "output"] {
             let rules = "ct state established accept; ct state new ip daddr 127.0.0.11 th dport != 53 accept; drop";
             let table =
@@ -80,9 +80,9 @@ fn answers_belong_to_their_questions_for_a_containers_own_firewall() {
 }
 
 #[test]
-fn names_are_asked_for_in_a_user_namespace() {
+fn dns_redirect_works_in_user_namespace() {
     on_a_host(|| {
-        let (machine, mut unshare) = (Machine::new(), Command::new("unshare"));
+        let (host, mut unshare) = (Machine::new(), Command::new("unshare"));
         unshare.args(["-U", "-n", "sh", "-c", "echo; cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = unshare.spawn().unwrap();
         holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
@@ -91,7 +91,7 @@ fn names_are_asked_for_in_a_user_namespace() {
             std::fs::write(format!("/proc/{}/{map}", holder.id()), "0 0 4294967295").unwrap();
         }
         holder.wait().unwrap();
-        machine.net.provide_namespace(&id(1), || Ok(namespace.into())).unwrap();
-        exchange(&redirected(&machine));
+        host.net.provide_namespace(&id(1), || Ok(namespace.into())).unwrap();
+        exchange(&redirected(&host));
     });
 }

@@ -17,7 +17,7 @@ use skep_net::{
     in_namespace,
 };
 
-/// Runs a test body as the only inhabitant of a machine.
+/// Runs a test body on an isolated host.
 pub(crate) fn on_a_host(body: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new().spawn(move || {
         isolate();
@@ -34,7 +34,7 @@ fn isolate() {
     run("ip", &["link", "set", "lo", "up"]);
 }
 
-/// Whether bridged frames pass the rules for routed packets, where the kernel can do that.
+/// Sets whether bridged frames pass the rules for routed packets, if the kernel supports that.
 pub(crate) fn filter_bridged(value: &str) {
     for calls in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
         let path = Path::new("/proc/sys/net/bridge").join(calls);
@@ -44,7 +44,7 @@ pub(crate) fn filter_bridged(value: &str) {
     }
 }
 
-/// Test set-up only: the product calls no program.
+/// For test setup only: the product runs no external commands.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().unwrap();
     assert!(
@@ -74,7 +74,7 @@ impl Machine {
 
     pub(crate) fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("skep-net-test-").tempdir().unwrap();
-        // A mount of its own, so that namespaces bound in it go with it.
+        // Use a separate mount, so that the namespaces bound in it are released with it.
         mount(Some("tmpfs"), directory.path(), Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
         Self { net, directory }
@@ -101,15 +101,15 @@ pub(crate) fn id(number: u32) -> SandboxId {
     SandboxId::new(format!("{number:012x}{:052x}", 0)).unwrap()
 }
 
-/// A container's leg on a network of the machine's.
-pub(crate) fn leg(machine: &Machine, network: &str) -> EndpointIntent {
-    EndpointIntent::new(NetworkRef::Local(machine.net.networks().get(network).unwrap().id))
+/// A container's endpoint on one of the host's networks.
+pub(crate) fn endpoint_on(host: &Machine, network: &str) -> EndpointIntent {
+    EndpointIntent::new(NetworkRef::Local(host.net.networks().get(network).unwrap().id))
 }
 
-/// A container on such a network.
-pub(crate) fn container(machine: &Machine, number: u32, network: &str) -> SandboxIntent {
+/// A container on one of the host's networks.
+pub(crate) fn container(host: &Machine, number: u32, network: &str) -> SandboxIntent {
     let mut intent = SandboxIntent::new(id(number), format!("c{number}"));
-    intent.endpoints.push(leg(machine, network));
+    intent.endpoints.push(endpoint_on(host, network));
     intent
 }
 
@@ -119,21 +119,21 @@ pub(crate) fn published(host_ip: Option<Ipv4Addr>, host_port: Option<u16>, conta
 }
 
 /// Connects the first container, whose port 80 is published as 8080.
-pub(crate) fn connect_web(machine: &Machine, network: &str, host_ip: Option<Ipv4Addr>) -> Sandbox {
-    let mut web = container(machine, 1, network);
+pub(crate) fn connect_web(host: &Machine, network: &str, host_ip: Option<Ipv4Addr>) -> Sandbox {
+    let mut web = container(host, 1, network);
     web.ports.push(published(host_ip, Some(8080), 80));
-    machine.net.connect(&web).unwrap()
+    host.net.connect(&web).unwrap()
 }
 
-/// A TCP server that answers each connection with its name and the peer's address, for as long as this lives: its socket holds
-/// the namespace that it is in.
+/// A TCP server that responds to each connection with its name and the peer's address, until it is dropped. Its socket keeps its namespace
+/// alive.
 pub(crate) struct Server {
     listener: TcpListener,
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Its thread is told.
+        // Shutting down the listener ends its thread.
         nix::sys::socket::shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both).ok();
     }
 }
@@ -145,7 +145,7 @@ impl Server {
         Self::serve(listener, name)
     }
 
-    /// The same over IPv6.
+    /// Like `start`, over IPv6.
     pub(crate) fn start_ipv6(path: &Path, port: u16, name: &str) -> Self {
         let listener = in_namespace(path, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).unwrap()).unwrap();
         Self::serve(listener, name)
@@ -158,7 +158,7 @@ impl Server {
 
     fn serve(listener: TcpListener, name: &str) -> Self {
         let name = name.to_owned();
-        let own = listener.try_clone().unwrap();
+        let handle = listener.try_clone().unwrap();
         std::thread::spawn(move || {
             let mut open = Vec::new();
             for stream in listener.incoming().map_while(Result::ok).map(Arc::new) {
@@ -171,50 +171,50 @@ impl Server {
                     let _ = stream.read(&mut [0; 16]);
                 });
             }
-            // Who waits for a client's last word holds the namespace, for ever if the link goes first: another test's child has
-            // the client's socket, too, until it executes its program.
+            // A thread that waits for a client to close holds the namespace, forever if the link is removed first: another test's child
+            // process also holds the client's socket until it calls exec.
             for stream in open.iter().filter_map(std::sync::Weak::upgrade) {
                 let _ = stream.shutdown(std::net::Shutdown::Both);
             }
         });
-        Self { listener: own }
+        Self { listener: handle }
     }
 }
 
-/// What a server at this address answers, or why none does. One that is there has its time.
-pub(crate) fn ask(address: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
+/// The response of the server at this address, or the error. A server that accepts gets ample time to respond.
+pub(crate) fn tcp_request(address: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
     let target = SocketAddr::new(address.into(), port);
     let mut stream = TcpStream::connect_timeout(&target, Duration::from_secs(3))?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
-/// The same, asked in a namespace.
-pub(crate) fn ask_in(path: &Path, address: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
+/// Like `ask`, from inside a namespace.
+pub(crate) fn tcp_request_in(path: &Path, address: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
     let address = address.into();
-    in_namespace(path, || ask(address, port)).unwrap()
+    in_namespace(path, || tcp_request(address, port)).unwrap()
 }
 
-/// Asks until there is an answer: a link's carrier and a bridge's port take a moment.
-pub(crate) fn ask_patiently(path: Option<&Path>, address: impl Into<IpAddr>, port: u16) -> String {
+/// Retries until there is a response: a link's carrier and a bridge's port take a moment to come up.
+pub(crate) fn tcp_request_with_retries(path: Option<&Path>, address: impl Into<IpAddr>, port: u16) -> String {
     let address = address.into();
     let end = Instant::now() + Duration::from_secs(60);
     loop {
-        let answer = match path {
-            Some(path) => ask_in(path, address, port),
-            None => ask(address, port),
+        let response = match path {
+            Some(path) => tcp_request_in(path, address, port),
+            None => tcp_request(address, port),
         };
-        match answer {
-            Ok(answer) => return answer,
+        match response {
+            Ok(response) => return response,
             Err(failure) if Instant::now() > end => panic!("{address}:{port} {path:?}: {failure}"),
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
-/// Waits until no link of a container is left beside the calling thread: they end with their namespaces, which is the kernel's work.
+/// Waits until no container link is left in the calling thread's namespace. The kernel removes them asynchronously with their namespaces.
 #[track_caller]
 pub(crate) fn until_links_are_gone() {
     let end = Instant::now() + Duration::from_secs(60);
@@ -228,23 +228,23 @@ pub(crate) fn until_links_are_gone() {
     }
 }
 
-/// A second machine, joined to this one by a cable: a namespace with an address and no more.
+/// A second host, linked to this one: a namespace with only an address.
 pub(crate) struct Outside {
     pub path: PathBuf,
 }
 
 impl Outside {
-    /// The cable's near end is named `up0` here and has `here`; the far one `eth0` and `there`.
-    pub(crate) fn new(machine: &Machine, here: &str, there: &str) -> Self {
-        let path = machine.directory.path().join("outside");
+    /// The link's local end is `up0` with `local_address`; its remote end is `eth0` with `remote_address`.
+    pub(crate) fn new(host: &Machine, local_address: &str, remote_address: &str) -> Self {
+        let path = host.directory.path().join("outside");
         make_namespace(&path);
         run("ip", &["link", "add", "up0", "type", "veth", "peer", "name", "far0"]);
         move_link("far0", &path);
-        run("ip", &["addr", "add", here, "dev", "up0"]);
+        run("ip", &["addr", "add", local_address, "dev", "up0"]);
         run("ip", &["link", "set", "up0", "up"]);
         inside(&path, "ip", &["link", "set", "lo", "up"]);
         inside(&path, "ip", &["link", "set", "far0", "name", "eth0"]);
-        inside(&path, "ip", &["addr", "add", there, "dev", "eth0"]);
+        inside(&path, "ip", &["addr", "add", remote_address, "dev", "eth0"]);
         inside(&path, "ip", &["link", "set", "eth0", "up"]);
         Self { path }
     }
@@ -280,7 +280,7 @@ pub(crate) fn send(path: &Path, source: impl Into<IpAddr>, target: impl Into<IpA
 
 const LISTENER: u16 = 9000;
 
-/// Hears the datagrams that reach a namespace.
+/// Receives the datagrams that reach a namespace.
 pub(crate) struct Listener(UdpSocket);
 
 impl Listener {
@@ -290,8 +290,8 @@ impl Listener {
         Self(socket)
     }
 
-    /// The next one.
-    pub(crate) fn hear(&self) -> String {
+    /// Receives the next datagram.
+    pub(crate) fn receive_text(&self) -> String {
         let mut buffer = [0; 64];
         let length = self.0.recv(&mut buffer).unwrap();
         String::from_utf8(buffer[..length].to_vec()).unwrap()

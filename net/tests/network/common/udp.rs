@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_net::in_namespace;
 
-/// So often a sender tries: connections are forgotten beside the change that makes them stale.
+/// How often a sender tries: conntrack entries are flushed concurrently with the change that makes them stale.
 const TRIES: usize = 100;
 
 pub(crate) fn socket(port: u16) -> UdpSocket {
@@ -19,26 +19,27 @@ pub(crate) fn socket_in(namespace: &Path, port: u16) -> UdpSocket {
     in_namespace(namespace, || socket(port)).unwrap()
 }
 
-/// One that takes answers from nobody else.
+/// A connected socket, which accepts replies only from its target.
 pub(crate) fn sender(to: impl Into<IpAddr>, port: u16) -> UdpSocket {
     let sender = socket(0);
     sender.connect((to.into(), port)).unwrap();
     sender
 }
 
-/// Whether the server hears one more datagram, and the sender its answer.
+/// Whether the server receives a new datagram, and the sender its reply.
 pub(crate) fn echoes(sender: &UdpSocket, server: &UdpSocket) -> bool {
-    let said = format!("{:?}", std::time::Instant::now());
-    let hear = |socket: &UdpSocket| loop {
-        let mut heard = [0; 128];
-        let (length, from) = socket.recv_from(&mut heard).ok()?;
-        if heard[..length] == *said.as_bytes() {
+    let payload = format!("{:?}", std::time::Instant::now());
+    let receive = |socket: &UdpSocket| loop {
+        let mut buffer = [0; 128];
+        let (length, from) = socket.recv_from(&mut buffer).ok()?;
+        if buffer[..length] == *payload.as_bytes() {
             return Some(from);
         }
     };
-    // The refusal of an earlier one is told here.
-    (0..2).any(|_| sender.send(said.as_bytes()).is_ok())
-        && hear(server).is_some_and(|from| server.send_to(said.as_bytes(), from).is_ok() && hear(sender).is_some())
+    // Try twice: the first send may report that an earlier datagram was refused.
+    (0..2).any(|_| sender.send(payload.as_bytes()).is_ok())
+        && receive(server)
+            .is_some_and(|from| server.send_to(payload.as_bytes(), from).is_ok() && receive(sender).is_some())
 }
 
 pub(crate) fn soon_echoes(sender: &UdpSocket, server: &UdpSocket) -> bool {

@@ -18,78 +18,78 @@ use skep_net::{
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, connect_task, intent, leave_quietly, network, running, wire,
 };
-use crate::common::{ask_patiently, id, inside, on_a_host};
+use crate::common::{id, inside, on_a_host, tcp_request_with_retries};
 
-/// An intent for each number: every bit decides one thing.
+/// Derives an intent from a number: each bit selects one variation.
 fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
     let bits = number.wrapping_mul(0x9E37_79B1) >> 16;
-    let is = |bit: u32| bits & (1 << bit) != 0;
-    let tasks = TASKS.into_iter().filter(|task| is(task.number));
-    let tasks: Vec<Task> = tasks.map(|task| Task { serving: is(2 + task.number), ..task }).collect();
-    let mut wanted = intent(nodes, &nodes[0], &tasks);
-    let app = &mut wanted.networks[1];
-    app.internal = is(5);
-    app.mtu = is(6).then_some(1300);
-    app.more_subnets = is(7).then(|| "10.20.0.1/24".parse().unwrap()).into_iter().collect();
-    if is(8) {
-        wanted.networks[usize::from(is(0))].lb_address = None;
+    let has_bit = |bit: u32| bits & (1 << bit) != 0;
+    let tasks = TASKS.into_iter().filter(|task| has_bit(task.number));
+    let tasks: Vec<Task> = tasks.map(|task| Task { serving: has_bit(2 + task.number), ..task }).collect();
+    let mut desired = intent(nodes, &nodes[0], &tasks);
+    let app = &mut desired.networks[1];
+    app.internal = has_bit(5);
+    app.mtu = has_bit(6).then_some(1300);
+    app.more_subnets = has_bit(7).then(|| "10.20.0.1/24".parse().unwrap()).into_iter().collect();
+    if has_bit(8) {
+        desired.networks[usize::from(has_bit(0))].lb_address = None;
     }
-    wanted.services.change(
+    desired.services.change(
         |_| true,
         |service| {
-            service.vip = service.vip.filter(|_| is(9));
-            service.balance = [Balance::RoundRobin, Balance::Source][usize::from(is(10))];
-            service.idle_seconds = is(11).then_some(600);
-            service.ports.iter_mut().for_each(|port| port.masquerade = is(12));
-            service.ports.retain(|_| is(13));
+            service.vip = service.vip.filter(|_| has_bit(9));
+            service.balance = [Balance::RoundRobin, Balance::Source][usize::from(has_bit(10))];
+            service.idle_seconds = has_bit(11).then_some(600);
+            service.ports.iter_mut().for_each(|port| port.masquerade = has_bit(12));
+            service.ports.retain(|_| has_bit(13));
         },
     );
-    if is(14) && is(15) {
-        wanted.networks.remove(usize::from(is(0)));
+    if has_bit(14) && has_bit(15) {
+        desired.networks.remove(usize::from(has_bit(0)));
     }
-    wanted
+    desired
 }
 
 #[test]
-fn one_intent_after_the_other_is_met_at_one_go() {
+fn each_successive_node_intent_converges_in_one_apply() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         for number in 1..=32 {
-            let wanted = any(&nodes, number);
-            let [first, second] = [(); 2].map(|()| nodes[0].run(|net| net.apply_node(&wanted)).unwrap());
-            assert!(first.failures.is_empty(), "{first:?} of {wanted:?}");
-            assert_eq!(second.operations, 0, "after {first:?} of {wanted:?}");
+            let desired = any(&nodes, number);
+            let [first, second] = [(); 2].map(|()| nodes[0].run(|net| net.apply_node(&desired)).unwrap());
+            assert!(first.failures.is_empty(), "{first:?} of {desired:?}");
+            assert_eq!(second.operations, 0, "after {first:?} of {desired:?}");
         }
         leave_quietly(&nodes);
     });
 }
 
-/// What a node is told of so many services, each with a published port, and with three tasks on the nodes in turn.
+/// A node's intent with `services` services, each with a published port and three tasks spread round robin over the nodes.
 fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
-    let mut wanted = intent(nodes, node, &[]);
-    wanted.services.retain(|_| false);
-    for network in &mut wanted.networks {
+    let mut desired = intent(nodes, node, &[]);
+    desired.services.retain(|_| false);
+    for network in &mut desired.networks {
         network.subnet = Ipv4Net::new(network.subnet.network(), 16).unwrap();
     }
     for number in 0..services {
         let (id, [high, low]) = (ServiceId::new(format!("s{number}")).unwrap(), number.to_be_bytes());
-        for (on, second) in [(INGRESS, 0), (APP, 10)] {
+        for (network_id, second) in [(INGRESS, 0), (APP, 10)] {
             let address = |kind: u8| Ipv4Addr::new(10, second, 4 * kind + high, low);
             let (published, protocol) = (10_000 + number, PortProtocol::Tcp);
             let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade: false };
-            wanted.services.insert(ServiceIntent {
+            desired.services.insert(ServiceIntent {
                 id: id.clone(),
                 name: id.to_string(),
                 aliases: Vec::new(),
-                network: network(on),
+                network: network(network_id),
                 vip: Some(address(1)),
                 balance: Balance::default(),
                 idle_seconds: None,
-                ports: Some(port).filter(|_| on == INGRESS).into_iter().collect(),
+                ports: Some(port).filter(|_| network_id == INGRESS).into_iter().collect(),
             });
-            wanted.endpoints.extend((2..5).map(|kind| {
+            desired.endpoints.extend((2..5).map(|kind| {
                 Arc::new(OverlayEndpoint {
-                    network: network(on),
+                    network: network(network_id),
                     address: address(kind),
                     node_address: nodes[(usize::from(low) + usize::from(kind)) % 2].address,
                     service: Some(id.clone()),
@@ -100,25 +100,25 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
             }));
         }
     }
-    wanted
+    desired
 }
 
-/// A task of the last of so many services.
-fn last_task(wanted: &NodeIntent, services: u16) -> OverlayEndpoint {
+/// A task of the last of `services` services.
+fn last_task(desired: &NodeIntent, services: u16) -> OverlayEndpoint {
     let id = ServiceId::new(format!("s{}", services - 1)).unwrap();
-    let tasks = wanted.endpoints.on_network(&network(APP)).filter(|it| it.service.as_ref() == Some(&id));
+    let tasks = desired.endpoints.on_network(&network(APP)).filter(|it| it.service.as_ref() == Some(&id));
     OverlayEndpoint::clone(tasks.last().unwrap())
 }
 
 #[test]
-fn a_change_costs_the_same_among_any_number_of_services() {
+fn backend_change_cost_is_independent_of_service_count() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let operations = |services: u16, serving: bool| {
-            let mut wanted = with_services(&nodes, &nodes[0], services);
-            let task = last_task(&wanted, services);
-            wanted.endpoints.insert(OverlayEndpoint { serving, ..task });
-            let report = nodes[0].run(|net| net.apply_node(&wanted)).unwrap();
+            let mut desired = with_services(&nodes, &nodes[0], services);
+            let task = last_task(&desired, services);
+            desired.endpoints.insert(OverlayEndpoint { serving, ..task });
+            let report = nodes[0].run(|net| net.apply_node(&desired)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
             report.operations
         };
@@ -128,7 +128,7 @@ fn a_change_costs_the_same_among_any_number_of_services() {
         });
         assert_eq!(costs[0], costs[1]);
         assert_eq!(operations(200, false), 0);
-        // What was changed step by step is what would be made anew.
+        // The incrementally updated state equals what a full rebuild would create.
         assert_eq!(operations(200, true), costs[0]);
         assert_eq!(operations(200, true), 0);
         leave_quietly(&nodes);
@@ -136,35 +136,35 @@ fn a_change_costs_the_same_among_any_number_of_services() {
 }
 
 #[test]
-fn a_task_comes_and_goes_without_a_look_at_what_others_have() {
+fn task_connect_and_disconnect_update_only_that_tasks_rules() {
     on_a_host(|| {
         let (_machine, nodes, _tasks) = running();
         let (node, new) = (&nodes[0], Task { number: 3, node: 0, app: 6, ingress: 9, serving: false });
         let tasks = [TASKS[0], TASKS[1], new];
         apply(&nodes, &tasks);
         let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &tasks))).unwrap().operations;
-        let nft = |words: &str| inside(&node.path, "nft", &[words]);
-        let come = || drop(connect_task(&nodes, new));
+        let nft = |command: &str| inside(&node.path, "nft", &[command]);
+        let attach = || drop(connect_task(&nodes, new));
         let [mesh, overlay] = ["ingress_sbox", "1-app0000000"].map(|name| node.net.paths().namespace_file(name));
-        let links = || [&node.path, &mesh, &overlay].map(|place| inside(place, "ip", &["-o", "link"]).lines().count());
-        let without = links();
-        let go = || {
+        let links = || [&node.path, &mesh, &overlay].map(|netns| inside(netns, "ip", &["-o", "link"]).lines().count());
+        let baseline = links();
+        let detach = || {
             node.run(|net| net.disconnect(&id(new.number))).unwrap();
-            // They end with its namespace, which is the kernel's work.
+            // The kernel removes the task's links asynchronously, with its namespace.
             let end = Instant::now() + Duration::from_secs(60);
-            while links() != without {
+            while links() != baseline {
                 assert!(Instant::now() < end, "its links stay");
                 std::thread::sleep(Duration::from_millis(10));
             }
         };
-        for change in [&come as &dyn Fn(), &go] {
+        for change in [&attach as &dyn Fn(), &detach] {
             nft("add element ip skep bridges { stranger }");
             change();
             assert!(nft("list set ip skep bridges").contains("stranger"));
             assert_eq!([repair(), repair()], [1, 0], "nothing else is amiss");
         }
-        // Where its share cannot be added or taken out, all is made anew.
-        for change in [&come as &dyn Fn(), &go] {
+        // If the task's rules cannot be added or removed incrementally, all rules are rebuilt.
+        for change in [&attach as &dyn Fn(), &detach] {
             nft("flush ruleset");
             change();
             assert_eq!(repair(), 0);
@@ -174,10 +174,10 @@ fn a_task_comes_and_goes_without_a_look_at_what_others_have() {
 }
 
 #[test]
-fn others_know_of_a_backend_that_was_written_down_alone() {
+fn backend_change_stored_as_delta_is_visible_to_other_readers() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
-        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
+        let (node, mut desired) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
         let paths = node.net.paths();
         let (record, names) = (paths.run_root.join("net/node.json"), paths.dns_records(&network(APP)));
         let files = || [&record, &names].map(|path| fs::read(path).unwrap());
@@ -192,109 +192,110 @@ fn others_know_of_a_backend_that_was_written_down_alone() {
                 .filter(|it| it.is_ipv4())
                 .count()
         };
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         let written = files();
-        wanted.endpoints.remove(&last_task(&wanted, 200).key());
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().operations > 0);
+        desired.endpoints.remove(&last_task(&desired, 200).key());
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().operations > 0);
         assert!(files() == written && tasks() == 2);
-        // As an agent that has started anew, and whoever else reads the record.
+        // Read the record as a restarted agent, or any other process, would.
         let other = Net::open(paths.clone()).unwrap();
         let differences = node.run(|_| other.diagnose_and_repair(false)).unwrap();
         assert!(!format!("{differences:?}").contains("missing"), "{differences:?}");
-        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        assert_eq!(node.run(|net| net.apply_node(&desired)).unwrap().operations, 0);
         assert!(files() != written && tasks() == 2, "at rest the files say all by themselves");
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn others_know_of_services_that_were_written_down_alone() {
+fn service_changes_stored_as_deltas_are_visible_to_other_readers() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
-        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
+        let (node, mut desired) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
         let record = || fs::read(node.net.paths().run_root.join("net/node.json")).unwrap();
-        let apply = |wanted: &NodeIntent| assert!(node.run(|net| net.apply_node(wanted)).unwrap().failures.is_empty());
+        let apply =
+            |desired: &NodeIntent| assert!(node.run(|net| net.apply_node(desired)).unwrap().failures.is_empty());
         let mut take = |name: &str| {
             let id = ServiceId::new(name).unwrap();
-            [INGRESS, APP].map(|on| wanted.services.remove(&(network(on), id.clone())).unwrap())
+            [INGRESS, APP].map(|network_id| desired.services.remove(&(network(network_id), id.clone())).unwrap())
         };
         let [first, second] = ["s198", "s199"].map(&mut take);
-        apply(&wanted);
+        apply(&desired);
         let written = record();
-        // One goes, one gets its mark, one has another port, and one comes with a new mark.
-        wanted.services.retain(|service| service.name != "s0");
-        wanted.services.extend(first);
-        apply(&wanted);
-        wanted.services.change(|it| it.name == "s1" && !it.ports.is_empty(), |it| it.ports[0].published = 9999);
-        wanted.services.extend(second);
-        apply(&wanted);
+        // One service is removed, one reuses its mark, one changes its port, and one is added with a new mark.
+        desired.services.retain(|service| service.name != "s0");
+        desired.services.extend(first);
+        apply(&desired);
+        desired.services.change(|it| it.name == "s1" && !it.ports.is_empty(), |it| it.ports[0].published = 9999);
+        desired.services.extend(second);
+        apply(&desired);
         assert!(record() == written);
         let other = Net::open(node.net.paths().clone()).unwrap();
         let findings = || format!("{:?}", node.run(|_| other.diagnose_and_repair(false)).unwrap());
-        let amended = findings();
-        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        let with_deltas = findings();
+        assert_eq!(node.run(|net| net.apply_node(&desired)).unwrap().operations, 0);
         assert!(record() != written, "at rest it says all by itself");
-        assert_eq!(amended, findings());
+        assert_eq!(with_deltas, findings());
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
+fn backend_change_after_nft_flush_restores_all_rules() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
-        let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
-        wanted.services.change(|_| true, |service| service.balance = Balance::Source);
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        let (node, mut desired) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
+        desired.services.change(|_| true, |service| service.balance = Balance::Source);
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         inside(&node.net.paths().namespace_file("ingress_sbox"), "nft", &["flush", "ruleset"]);
-        wanted.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
-        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        desired.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
+        assert_eq!(node.run(|net| net.apply_node(&desired)).unwrap().operations, 0);
         leave_quietly(&nodes);
     });
 }
 
-/// What the kernel was told of a node's networks, in each of its namespaces.
-fn told(node: &Node) -> BTreeSet<String> {
+/// The kernel's network configuration in each of a node's namespaces.
+fn kernel_state(node: &Node) -> BTreeSet<String> {
     const QUESTIONS: [&str; 5] =
         ["ip -4 -o addr", "ip -4 route", "ip neigh show nud permanent", "bridge fdb", "nft list ruleset"];
     let others = fs::read_dir(node.net.paths().namespaces_directory()).unwrap().map(|entry| entry.unwrap().path());
-    let mut told = BTreeSet::new();
-    for place in others.chain([node.path.clone()]) {
-        for question in QUESTIONS {
-            let (program, arguments) = question.split_once(' ').unwrap();
-            let answer = inside(&place, program, &arguments.split(' ').collect::<Vec<_>>());
-            // Without those that links give themselves.
-            let lines = answer.lines().filter(|line| program != "bridge" || line.contains(" dst "));
+    let mut state = BTreeSet::new();
+    for netns in others.chain([node.path.clone()]) {
+        for command in QUESTIONS {
+            let (program, arguments) = command.split_once(' ').unwrap();
+            let output = inside(&netns, program, &arguments.split(' ').collect::<Vec<_>>());
+            // Skip the FDB entries that links create automatically.
+            let lines = output.lines().filter(|line| program != "bridge" || line.contains(" dst "));
             let line = |line: &str| line.replace("linkdown", "").trim().to_owned();
-            told.extend(lines.map(|it| format!("{}: {question}: {}", place.display(), line(it))));
+            state.extend(lines.map(|it| format!("{}: {command}: {}", netns.display(), line(it))));
         }
     }
-    told
+    state
 }
 
 #[test]
-fn five_hundred_services_that_are_gone_leave_nothing() {
+fn removing_500_services_leaves_no_kernel_state() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
-        let told_with = |services| {
+        let state_with = |services| {
             nodes.each_ref().map(|node| {
-                let wanted = with_services(&nodes, node, services);
-                let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+                let desired = with_services(&nodes, node, services);
+                let report = node.run(|net| net.apply_node(&desired)).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
-                told(node)
+                kernel_state(node)
             })
         };
-        let before = told_with(0);
-        let full = told_with(500);
+        let before = state_with(0);
+        let full = state_with(500);
         assert!(before.iter().zip(&full).all(|(before, full)| full.difference(before).count() > 500));
-        assert_eq!(told_with(0), before);
+        assert_eq!(state_with(0), before);
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn the_shim_of_a_drained_task_does_not_read_who_else_is_in_the_swarm() {
+fn shim_disconnects_drained_task_without_reading_full_node_record() {
     on_a_host(|| {
         let (_machine, nodes, _tasks) = running();
         let (node, drained) = (&nodes[0], Task { number: 3, node: 0, app: 6, ingress: 9, serving: false });
@@ -317,53 +318,53 @@ fn the_shim_of_a_drained_task_does_not_read_who_else_is_in_the_swarm() {
 }
 
 #[test]
-fn a_node_that_leaves_leads_the_clients_of_the_mesh_to_others() {
+fn draining_node_forwards_mesh_clients_to_other_nodes() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let servers = super::serve(&tasks);
         nodes[0].run(Net::drain_local_tasks);
-        let answers = super::spread(4, || ask_patiently(None, nodes[0].address, 8080));
-        assert_eq!(answers, [("web2".to_owned(), 4)].into());
+        let responses = super::spread(4, || tcp_request_with_retries(None, nodes[0].address, 8080));
+        assert_eq!(responses, [("web2".to_owned(), 4)].into());
         drop(servers);
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn who_waits_has_his_turn_before_all_that_is_new_is_made() {
+fn large_node_apply_yields_the_lock_to_waiters() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &[]);
         let records = nodes[0].net.paths().run_root.join("net");
         let services = || fs::read_to_string(records.join("node.json")).unwrap().matches("\"vip\"").count();
-        let (before, wanted) = (services(), with_services(&nodes, &nodes[0], 500));
-        // As whoever wants to start a container.
+        let (before, desired) = (services(), with_services(&nodes, &nodes[0], 500));
+        // Register as a waiter, as a process that starts a container does.
         let waiting = File::open(records.join(".waiting")).unwrap();
         waiting.lock_shared().unwrap();
         std::thread::scope(|scope| {
-            let applying = scope.spawn(|| nodes[0].run(|net| net.apply_node(&wanted)).unwrap());
+            let applying = scope.spawn(|| nodes[0].run(|net| net.apply_node(&desired)).unwrap());
             while services() == before && !applying.is_finished() {
                 std::thread::yield_now();
             }
             let lock = File::open(records.join(".lock")).unwrap();
             lock.lock().unwrap();
-            assert!(services() < wanted.services.len());
+            assert!(services() < desired.services.len());
             drop((lock, waiting));
             assert!(applying.join().unwrap().failures.is_empty());
         });
-        assert_eq!(services(), wanted.services.len());
+        assert_eq!(services(), desired.services.len());
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn another_tunnel_that_has_the_port_for_itself_is_named() {
+fn vxlan_port_conflict_error_names_the_other_tunnel() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let node = &nodes[0];
-        let wanted = intent(&nodes, node, &TASKS);
-        let apply = || node.run(|net| net.apply_node(&wanted)).unwrap();
-        // One that takes the packets of all identifiers shares its port with no other.
+        let desired = intent(&nodes, node, &TASKS);
+        let apply = || node.run(|net| net.apply_node(&desired)).unwrap();
+        // An `external` VXLAN link receives all VNIs, so it cannot share its port.
         inside(&node.path, "ip", &["link", "add", "other", "type", "vxlan", "external", "dstport", "4789"]);
         inside(&node.path, "ip", &["link", "set", "other", "up"]);
         let reasons: Vec<String> = apply().failures.into_iter().map(|failure| failure.error.to_string()).collect();
@@ -375,50 +376,50 @@ fn another_tunnel_that_has_the_port_for_itself_is_named() {
     });
 }
 
-/// What is damaged elsewhere tells whether everything was looked at.
+/// Unrelated damage reveals whether a full scan took place.
 #[test]
-fn what_cannot_be_made_is_tried_again_alone() {
+fn failed_overlay_is_retried_without_a_full_scan() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let node = &nodes[0];
         inside(&node.path, "ip", &["link", "add", "other", "type", "vxlan", "id", "4097", "dstport", "4789"]);
-        let failed = |wanted: &NodeIntent| {
-            let report = node.run(|net| net.apply_node(wanted)).unwrap();
+        let failed = |desired: &NodeIntent| {
+            let report = node.run(|net| net.apply_node(desired)).unwrap();
             report.failures.into_iter().map(|failure| failure.network).collect::<Vec<_>>()
         };
-        let mut wanted = intent(&nodes, node, &TASKS);
-        let began = Instant::now();
-        assert_eq!(failed(&wanted), [Some(network(APP))]);
+        let mut desired = intent(&nodes, node, &TASKS);
+        let started = Instant::now();
+        assert_eq!(failed(&desired), [Some(network(APP))]);
         let mesh = node.net.paths().namespace_file("ingress_sbox");
         let has_rules = || inside(&mesh, "nft", &["list", "tables"]).contains("table ip skep");
         inside(&mesh, "nft", &["delete", "table", "ip", "skep"]);
-        let mut further = wanted.networks[1].clone();
+        let mut further = desired.networks[1].clone();
         (further.id, further.name, further.vni) = (network("further000000000000000000c"), "further".to_owned(), 4098);
         (further.subnet, further.gateway) = ("10.30.0.0/24".parse().unwrap(), [10, 30, 0, 1].into());
         (further.ipv6_subnet, further.lb_address) = (None, Some([10, 30, 0, 2].into()));
-        wanted.networks.push(further);
-        assert_eq!(failed(&wanted), [Some(network(APP))]);
-        // After ten seconds everything is looked at in any case.
-        assert!(!has_rules() || began.elapsed() > Duration::from_secs(10));
-        // The same again is a look at everything.
-        assert_eq!(failed(&wanted), [Some(network(APP))]);
+        desired.networks.push(further);
+        assert_eq!(failed(&desired), [Some(network(APP))]);
+        // After ten seconds a full scan happens regardless.
+        assert!(!has_rules() || started.elapsed() > Duration::from_secs(10));
+        // Applying an unchanged intent triggers a full scan.
+        assert_eq!(failed(&desired), [Some(network(APP))]);
         assert!(has_rules());
         inside(&node.path, "ip", &["link", "del", "other"]);
-        assert!(failed(&wanted).is_empty());
-        assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+        assert!(failed(&desired).is_empty());
+        assert_eq!(node.run(|net| net.apply_node(&desired)).unwrap().operations, 0);
         leave_quietly(&nodes);
     });
 }
 
-/// What leaves the names of all chains, the number of rules and the elements of all maps as they were.
+/// Covers changes that preserve all chain names, the number of rules and all map elements.
 #[test]
-fn what_others_change_in_our_rules_is_put_back() {
+fn external_changes_to_nft_rules_are_reverted() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS);
         let nft = |arguments: &[&str]| inside(&nodes[0].path, "nft", arguments);
-        let wanted = intent(&nodes, &nodes[0], &TASKS);
-        let operations = || nodes[0].run(|net| net.apply_node(&wanted)).unwrap().operations;
+        let desired = intent(&nodes, &nodes[0], &TASKS);
+        let operations = || nodes[0].run(|net| net.apply_node(&desired)).unwrap().operations;
         assert_eq!(operations(), 0);
         let before = nft(&["list", "table", "ip", "skep"]);
         let listed = nft(&["-a", "list", "chain", "ip", "skep", "guard"]);
@@ -438,15 +439,15 @@ fn what_others_change_in_our_rules_is_put_back() {
 }
 
 #[test]
-fn a_backend_that_is_back_at_once_keeps_the_connections_that_it_gets() {
+fn immediately_readded_backend_keeps_its_new_connections() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let listener = in_namespace(&tasks[1].namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 99)).unwrap());
         let listener = listener.unwrap();
         let apply_here = |tasks: &[Task]| {
-            let wanted = intent(&nodes, &nodes[1], tasks);
-            assert!(nodes[1].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let desired = intent(&nodes, &nodes[1], tasks);
+            assert!(nodes[1].run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         };
         for _ in 0..20 {
             apply_here(&[]);
@@ -454,7 +455,7 @@ fn a_backend_that_is_back_at_once_keeps_the_connections_that_it_gets() {
             let mut stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 99)).unwrap()).unwrap();
             stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
             let (mut accepted, _) = listener.accept().unwrap();
-            // Whoever still cuts those of before has time to.
+            // Give any pending flush of the old connections time to run.
             std::thread::sleep(Duration::from_millis(50));
             accepted.write_all(b"x").unwrap();
             stream.read_exact(&mut [0]).unwrap();
@@ -464,34 +465,34 @@ fn a_backend_that_is_back_at_once_keeps_the_connections_that_it_gets() {
 }
 
 #[test]
-fn an_address_is_lent_to_whom_the_node_was_told_of() {
+fn overlay_address_is_leased_only_to_the_container_in_the_intent() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS);
-        let is_lent =
+        let is_leased =
             |node: &Node, last, name| node.run(|net| net.is_address_leased(&network(APP), app(last), name)).unwrap();
-        assert!(is_lent(&nodes[1], 10, "cli"));
-        assert!(!is_lent(&nodes[1], 10, "next"), "it is still that of who had it before");
-        assert!(!is_lent(&nodes[0], 10, "cli"), "on another node");
-        assert!(!is_lent(&nodes[1], 5, "web.2"), "a task's");
+        assert!(is_leased(&nodes[1], 10, "cli"));
+        assert!(!is_leased(&nodes[1], 10, "next"), "it is still that of who had it before");
+        assert!(!is_leased(&nodes[0], 10, "cli"), "on another node");
+        assert!(!is_leased(&nodes[1], 5, "web.2"), "a task's");
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_service_that_cannot_be_holds_up_no_other_on_its_network() {
+fn conflicting_service_does_not_block_others_on_its_network() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = super::running();
         let _servers = super::serve(&tasks);
         for (serving, name) in [(&TASKS[..1], "web1 "), (&TASKS[1..], "web2 ")] {
-            let mut wanted = intent(&nodes, &nodes[0], serving);
-            let web = ServiceIntent::clone(wanted.services.iter().find(|it| !it.ports.is_empty()).unwrap());
+            let mut desired = intent(&nodes, &nodes[0], serving);
+            let web = ServiceIntent::clone(desired.services.iter().find(|it| !it.ports.is_empty()).unwrap());
             let id = ServiceId::new("rival").unwrap();
-            wanted.services.insert(ServiceIntent { name: id.to_string(), id, vip: Some(super::ingress(6)), ..web });
-            let report = nodes[0].run(|net| net.apply_node(&wanted)).unwrap();
+            desired.services.insert(ServiceIntent { name: id.to_string(), id, vip: Some(super::ingress(6)), ..web });
+            let report = nodes[0].run(|net| net.apply_node(&desired)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
             assert!(format!("{report:?}").contains("service rival"), "{report:?}");
-            assert!((0..4).all(|_| ask_patiently(None, nodes[0].address, 8080).starts_with(name)));
+            assert!((0..4).all(|_| tcp_request_with_retries(None, nodes[0].address, 8080).starts_with(name)));
         }
         leave_quietly(&nodes);
     });

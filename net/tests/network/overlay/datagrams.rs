@@ -8,24 +8,24 @@ use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, ingress, intent, leave_quietly, network, running, wire,
 };
 use crate::common::udp::{echoes, sender, socket_in, soon_echoes};
-use crate::common::{Server, ask, ask_patiently, inside, on_a_host, run};
+use crate::common::{Server, inside, on_a_host, run, tcp_request, tcp_request_with_retries};
 
 pub(super) fn udp(published: u16, target: u16) -> PublishedPort {
     PublishedPort { host_ip: None, published, target, protocol: PortProtocol::Udp, masquerade: false }
 }
 
-/// Has the service and one task of it publish these ports, in the order that is the harder one for the host's rules.
+/// Publishes these ports on the service and one of its tasks, in the order that is harder for the host's rules.
 pub(super) fn publish(nodes: &[Node; 2], task: Task, sandbox: &Sandbox, ports: &[PublishedPort]) {
     for node in nodes {
-        let mut wanted = intent(nodes, node, &[task]);
-        wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        let mut desired = intent(nodes, node, &[task]);
+        desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
     }
     nodes[task.node].run(|net| net.update_mesh_ports(&sandbox.id, &network(INGRESS), ports)).unwrap();
 }
 
 #[test]
-fn who_appears_as_the_balancer_is_answered() {
+fn masqueraded_udp_mesh_clients_get_replies() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         run("ip", &["addr", "add", "2001:db8::1/64", "dev", "wire", "nodad"]);
@@ -48,7 +48,7 @@ fn who_appears_as_the_balancer_is_answered() {
 }
 
 #[test]
-fn who_sent_while_there_was_no_task_reaches_the_next() {
+fn udp_flow_started_without_backends_reaches_the_next_task() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -66,12 +66,12 @@ fn who_sent_while_there_was_no_task_reaches_the_next() {
 }
 
 #[test]
-fn senders_follow_a_port_that_leads_elsewhere_or_is_closed() {
+fn udp_flows_follow_retargeted_or_unpublished_mesh_port() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let [old, new] = [98, 99].map(|port| socket_in(&tasks[0].namespace, port));
         publish(&nodes, TASKS[0], &tasks[0], &[udp(9999, 98)]);
-        // The host leads to its own task by itself once both have the port.
+        // The host forwards directly to its local task once both service and task have the port.
         publish(&nodes, TASKS[0], &tasks[0], &[udp(9999, 98)]);
         let senders = nodes.each_ref().map(|node| sender(node.address, 9999));
         let reach = |server: &UdpSocket| senders.each_ref().map(|sender| soon_echoes(sender, server));
@@ -87,26 +87,26 @@ fn senders_follow_a_port_that_leads_elsewhere_or_is_closed() {
 }
 
 #[test]
-fn senders_follow_a_port_to_another_service() {
+fn udp_flows_follow_mesh_port_to_another_service() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let servers = tasks.each_ref().map(|task| socket_in(&task.namespace, 99));
         let other = ServiceId::new("other").unwrap();
         let senders = nodes.each_ref().map(|node| sender(node.address, 9999));
-        // Both are on the mesh all along.
+        // Both services stay on the mesh throughout.
         let mut ports = [udp(9999, 99), udp(9000, 99)];
         for server in &servers {
             for (node, (task, port)) in nodes.iter().zip(tasks.iter().zip(&ports)) {
-                let mut wanted = intent(&nodes, node, &TASKS);
-                wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports[..1].to_vec());
-                let web = wanted.services.iter().find(|it| it.network == network(INGRESS)).unwrap();
+                let mut desired = intent(&nodes, node, &TASKS);
+                desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports[..1].to_vec());
+                let web = desired.services.iter().find(|it| it.network == network(INGRESS)).unwrap();
                 let (id, name, ports) = (other.clone(), other.to_string(), ports[1..].to_vec());
                 let second = ServiceIntent { id, name, ports, vip: Some(ingress(6)), ..ServiceIntent::clone(web) };
-                wanted.services.insert(second);
-                let mut moved = wanted.endpoints.remove(&(network(INGRESS), ingress(TASKS[1].ingress))).unwrap();
+                desired.services.insert(second);
+                let mut moved = desired.endpoints.remove(&(network(INGRESS), ingress(TASKS[1].ingress))).unwrap();
                 std::sync::Arc::make_mut(&mut moved).service = Some(other.clone());
-                wanted.endpoints.insert(moved);
-                assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+                desired.endpoints.insert(moved);
+                assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
                 node.run(|net| net.update_mesh_ports(&task.id, &network(INGRESS), std::slice::from_ref(port))).unwrap();
             }
             assert_eq!(senders.each_ref().map(|sender| soon_echoes(sender, server)), [true; 2]);
@@ -117,21 +117,21 @@ fn senders_follow_a_port_to_another_service() {
 }
 
 #[test]
-fn the_host_leads_to_a_tasks_new_port_at_once() {
+fn host_forwards_to_new_task_target_port_immediately() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS[..1]);
         let task = super::connect_task(&nodes, TASKS[0]);
         let _servers = [(80, "old"), (81, "new")].map(|(port, name)| Server::start(&task.namespace, port, name));
-        assert!(ask_patiently(None, nodes[0].address, 8080).starts_with("old "));
+        assert!(tcp_request_with_retries(None, nodes[0].address, 8080).starts_with("old "));
         publish(&nodes, TASKS[0], &task, &[PublishedPort { protocol: PortProtocol::Tcp, ..udp(8080, 81) }]);
-        assert!(ask(nodes[0].address, 8080).unwrap().starts_with("new "));
+        assert!(tcp_request(nodes[0].address, 8080).unwrap().starts_with("new "));
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn the_flows_in_a_tunnel_are_spread_and_do_not_fill_the_nodes_tables() {
+fn vxlan_flows_are_spread_without_filling_node_conntrack() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let server = socket_in(&tasks[0].namespace, 99);
@@ -149,37 +149,37 @@ fn the_flows_in_a_tunnel_are_spread_and_do_not_fill_the_nodes_tables() {
 }
 
 #[test]
-fn a_service_costs_no_more_beside_one_that_takes_datagrams() {
+fn udp_service_adds_no_netlink_cost_to_other_service_changes() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let messages = [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| {
-            let mut wanted = intent(&nodes, &nodes[0], &TASKS[1..]);
+            let mut desired = intent(&nodes, &nodes[0], &TASKS[1..]);
             let ports = vec![PublishedPort { protocol, ..udp(9999, 99) }];
-            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.clone());
-            assert!(nodes[0].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
-            let web = wanted.services.iter().find(|it| it.network == network(INGRESS)).unwrap();
+            desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.clone());
+            assert!(nodes[0].run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
+            let web = desired.services.iter().find(|it| it.network == network(INGRESS)).unwrap();
             let (id, name) = (ServiceId::new("other").unwrap(), "other".to_owned());
             let ports = vec![PublishedPort { protocol: PortProtocol::Tcp, ..udp(9000, 80) }];
             let other = ServiceIntent { id, name, ports, vip: Some(ingress(6)), ..ServiceIntent::clone(web) };
-            wanted.services.insert(other);
-            nodes[0].run(|net| net.apply_node(&wanted)).unwrap().messages
+            desired.services.insert(other);
+            nodes[0].run(|net| net.apply_node(&desired)).unwrap().messages
         });
         assert_eq!(messages[0], messages[1], "all connections of the machine were looked through");
         leave_quietly(&nodes);
     });
 }
 
-/// Has both nodes apply what the tasks are, with the mesh's ports, after a change of it.
+/// Applies an intent with these tasks and mesh ports on both nodes, after editing it with `change`.
 fn apply_with(nodes: &[Node; 2], tasks: &[Task], ports: &[PublishedPort], change: impl Fn(&mut NodeIntent)) {
     for node in nodes {
-        let mut wanted = intent(nodes, node, tasks);
-        wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
-        change(&mut wanted);
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+        let mut desired = intent(nodes, node, tasks);
+        desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
+        change(&mut desired);
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
     }
 }
 
-/// Has each task take these ports.
+/// Opens these ports on each task.
 fn open(nodes: &[Node; 2], tasks: &[Sandbox; 2], ports: &[PublishedPort]) {
     for (node, task) in nodes.iter().zip(tasks) {
         node.run(|net| net.update_mesh_ports(&task.id, &network(INGRESS), ports)).unwrap();
@@ -187,7 +187,7 @@ fn open(nodes: &[Node; 2], tasks: &[Sandbox; 2], ports: &[PublishedPort]) {
 }
 
 #[test]
-fn who_gets_no_answers_has_left_a_task_before_it_is_stopped() {
+fn one_way_udp_flows_leave_a_task_before_it_is_stopped() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let (ports, client) = ([udp(9999, 99)], connect(&nodes[1], 3, &[(APP, app(10))]));
@@ -196,20 +196,20 @@ fn who_gets_no_answers_has_left_a_task_before_it_is_stopped() {
         apply_with(&nodes, &[TASKS[0], Task { serving: false, ..TASKS[1] }], &ports, |_| ());
         let inner = in_namespace(&client.namespace, || sender(app(2), 99)).unwrap();
         let senders = [inner, sender(nodes[0].address, 9999), sender(nodes[1].address, 9999)];
-        let is_heard = |sender: &UdpSocket, server: &UdpSocket| {
+        let is_received = |sender: &UdpSocket, server: &UdpSocket| {
             sender.send(b"log").unwrap();
             (0..25).any(|_| server.recv(&mut [0; 8]).is_ok())
         };
-        assert_eq!(senders.each_ref().map(|sender| is_heard(sender, &servers[0])), [true; 3]);
+        assert_eq!(senders.each_ref().map(|sender| is_received(sender, &servers[0])), [true; 3]);
         apply_with(&nodes, &TASKS, &ports, |_| ());
         apply_with(&nodes, &[Task { serving: false, ..TASKS[0] }, TASKS[1]], &ports, |_| ());
-        assert_eq!(senders.each_ref().map(|sender| is_heard(sender, &servers[1])), [true; 3]);
+        assert_eq!(senders.each_ref().map(|sender| is_received(sender, &servers[1])), [true; 3]);
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn senders_are_shut_out_of_a_port_that_is_now_at_one_address_alone() {
+fn udp_flows_are_cut_when_mesh_port_is_restricted_to_one_address() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let server = socket_in(&tasks[0].namespace, 99);
@@ -228,25 +228,25 @@ fn senders_are_shut_out_of_a_port_that_is_now_at_one_address_alone() {
 }
 
 #[test]
-fn senders_follow_a_virtual_address_to_another_service() {
+fn udp_flows_follow_vip_to_another_service() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let sender = in_namespace(&client.namespace, || sender(app(2), 99)).unwrap();
         let other = ServiceId::new("other").unwrap();
-        for (task, [own, others]) in tasks.iter().zip([[app(2), app(3)], [app(3), app(2)]]) {
-            apply_with(&nodes, &TASKS, &[], |wanted| {
-                wanted.services.change(|it| it.network == network(APP), |it| it.vip = Some(own));
-                let web = ServiceIntent::clone(wanted.services.iter().find(|it| it.network == network(APP)).unwrap());
-                wanted.services.insert(ServiceIntent {
+        for (task, [web_vip, other_vip]) in tasks.iter().zip([[app(2), app(3)], [app(3), app(2)]]) {
+            apply_with(&nodes, &TASKS, &[], |desired| {
+                desired.services.change(|it| it.network == network(APP), |it| it.vip = Some(web_vip));
+                let web = ServiceIntent::clone(desired.services.iter().find(|it| it.network == network(APP)).unwrap());
+                desired.services.insert(ServiceIntent {
                     id: other.clone(),
                     name: other.to_string(),
-                    vip: Some(others),
+                    vip: Some(other_vip),
                     ..web
                 });
-                let mut moved = wanted.endpoints.remove(&(network(APP), app(TASKS[1].app))).unwrap();
+                let mut moved = desired.endpoints.remove(&(network(APP), app(TASKS[1].app))).unwrap();
                 std::sync::Arc::make_mut(&mut moved).service = Some(other.clone());
-                wanted.endpoints.insert(moved);
+                desired.endpoints.insert(moved);
             });
             assert!(soon_echoes(&sender, &socket_in(&task.namespace, 99)), "{}", task.id);
         }
@@ -255,7 +255,7 @@ fn senders_follow_a_virtual_address_to_another_service() {
 }
 
 #[test]
-fn a_task_that_takes_a_port_after_its_node_gets_no_more_than_its_share() {
+fn mesh_stays_balanced_when_task_opens_port_after_its_node() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = super::serve(&tasks);
@@ -263,16 +263,16 @@ fn a_task_that_takes_a_port_after_its_node_gets_no_more_than_its_share() {
         apply_with(&nodes, &TASKS, &ports, |_| ());
         open(&nodes, &tasks, &ports);
         for node in &nodes {
-            ask_patiently(None, node.address, 8080);
-            let answers = super::spread(40, || ask(node.address, 8080).unwrap());
-            assert_eq!(answers.into_values().collect::<Vec<_>>(), [20, 20]);
+            tcp_request_with_retries(None, node.address, 8080);
+            let responses = super::spread(40, || tcp_request(node.address, 8080).unwrap());
+            assert_eq!(responses.into_values().collect::<Vec<_>>(), [20, 20]);
         }
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn senders_appear_as_their_port_has_it_now() {
+fn udp_source_address_follows_port_masquerade_setting() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let server = socket_in(&tasks[0].namespace, 99);
@@ -281,13 +281,13 @@ fn senders_appear_as_their_port_has_it_now() {
         for masquerade in [false, true, false] {
             apply_with(&nodes, &TASKS[..1], &[PublishedPort { masquerade, ..udp(9999, 99) }], |_| ());
             for (sender, balancer) in senders.iter().zip([ingress(2), ingress(3)]) {
-                let wanted = if masquerade { balancer } else { Ipv4Addr::new(192, 0, 2, 1) };
-                let seen = || sender.send(b"who?").and_then(|_| server.recv_from(&mut [0; 8]));
+                let expected = if masquerade { balancer } else { Ipv4Addr::new(192, 0, 2, 1) };
+                let probe = || sender.send(b"who?").and_then(|_| server.recv_from(&mut [0; 8]));
                 let is_seen = (0..100).any(|_| {
                     std::thread::sleep(std::time::Duration::from_millis(50));
-                    seen().is_ok_and(|(_, from)| from.ip().to_canonical() == wanted)
+                    probe().is_ok_and(|(_, from)| from.ip().to_canonical() == expected)
                 });
-                assert!(is_seen && soon_echoes(sender, &server), "as {wanted} by way of {balancer}");
+                assert!(is_seen && soon_echoes(sender, &server), "as {expected} by way of {balancer}");
             }
         }
         leave_quietly(&nodes);

@@ -3,42 +3,42 @@
 use std::net::IpAddr;
 
 use super::{APP, app, app_ipv6, connect, ingress, leave_quietly, running, serve};
-use crate::common::{Listener, ask_patiently, inside, on_a_host, run, send};
+use crate::common::{Listener, inside, on_a_host, run, send, tcp_request_with_retries};
 
 #[test]
-fn nobody_takes_an_address_on_an_overlay() {
+fn container_cannot_spoof_addresses_on_an_overlay() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
         let thief = connect(&nodes[1], 10, &[(APP, app(10))]);
         let listeners = tasks.each_ref().map(|task| Listener::start(&task.namespace));
-        // A neighbour's, one's on the other node, a service's, the gateway's, the balancer's, and one that is nobody's yet.
+        // The addresses of a local task, a remote task, a service, the gateway and the balancer, and an unassigned one.
         for last in [5, 4, 2, 1, 21, 77] {
-            for (address, own) in
+            for (address, assigned) in
                 [(IpAddr::from(app(last)), IpAddr::from(app(10))), (app_ipv6(last).into(), app_ipv6(10).into())]
             {
                 let flag = if address.is_ipv6() { "nodad" } else { "noprefixroute" };
                 inside(&thief.namespace, "ip", &["addr", "add", &address.to_string(), "dev", "eth0", flag]);
                 for (listener, task) in listeners.iter().zip([4, 5]).filter(|(_, task)| *task != last) {
                     let target = if address.is_ipv4() { app(task).into() } else { IpAddr::from(app_ipv6(task)) };
-                    send(&thief.namespace, own, target, "hello");
-                    assert_eq!(listener.hear(), "hello");
+                    send(&thief.namespace, assigned, target, "hello");
+                    assert_eq!(listener.receive_text(), "hello");
                     send(&thief.namespace, address, target, "stolen");
-                    send(&thief.namespace, own, target, "own");
-                    assert_eq!(listener.hear(), "own", "{address}");
+                    send(&thief.namespace, assigned, target, "own");
+                    assert_eq!(listener.receive_text(), "own", "{address}");
                 }
                 let length = if address.is_ipv4() { 32 } else { 128 };
                 inside(&thief.namespace, "ip", &["addr", "del", &format!("{address}/{length}"), "dev", "eth0"]);
             }
         }
-        assert!(ask_patiently(Some(&thief.namespace), app(2), 80).starts_with("web"));
+        assert!(tcp_request_with_retries(Some(&thief.namespace), app(2), 80).starts_with("web"));
         leave_quietly(&nodes);
     });
 }
 
-/// A machine on the wire between the nodes that makes frames of an overlay itself.
+/// A host on the underlay that forges overlay frames.
 #[test]
-fn a_stranger_on_the_wire_is_on_no_overlay() {
+fn vxlan_packets_from_unknown_hosts_are_dropped() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let tunnel = ["link", "add", "strange", "type", "vxlan", "id", "4097", "dstport", "4789", "nolearning"];
@@ -48,25 +48,25 @@ fn a_stranger_on_the_wire_is_on_no_overlay() {
         let mac = skep_net::mac_of(app(4)).to_string();
         run("ip", &["neigh", "add", "10.10.0.4", "lladdr", &mac, "dev", "strange", "nud", "permanent"]);
         let listener = Listener::start(&tasks[0].namespace);
-        let here = std::path::Path::new("/proc/thread-self/ns/net");
-        let say = |text: &str| send(here, app(77), app(4), text);
-        say("strange");
+        let current_netns = std::path::Path::new("/proc/thread-self/ns/net");
+        let inject = |text: &str| send(current_netns, app(77), app(4), text);
+        inject("strange");
         send(&tasks[1].namespace, app(5), app(4), "known");
-        assert_eq!(listener.hear(), "known");
+        assert_eq!(listener.receive_text(), "known");
         inside(&nodes[0].path, "nft", &["flush", "chain", "ip", "skep", "strangers"]);
-        say("strange");
-        assert_eq!(listener.hear(), "strange", "which is why there is a rule");
+        inject("strange");
+        assert_eq!(listener.receive_text(), "strange", "which is why there is a rule");
         run("ip", &["link", "del", "strange"]);
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_container_makes_no_frames_of_overlays() {
+fn container_cannot_inject_vxlan_packets() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let forger = connect(&nodes[1], 10, &[(APP, app(10))]);
-        let ip = |words: &str| inside(&forger.namespace, "ip", &words.split(' ').collect::<Vec<_>>());
+        let ip = |args: &str| inside(&forger.namespace, "ip", &args.split(' ').collect::<Vec<_>>());
         ip("link add forged type vxlan id 4097 dstport 4789 nolearning remote 192.0.2.11");
         ip("addr add 10.10.0.77/32 dev forged");
         ip("link set forged up");
@@ -75,17 +75,17 @@ fn a_container_makes_no_frames_of_overlays() {
         let listener = Listener::start(&tasks[0].namespace);
         send(&forger.namespace, app(77), app(4), "forged");
         send(&tasks[1].namespace, app(5), app(4), "known");
-        assert_eq!(listener.hear(), "known");
+        assert_eq!(listener.receive_text(), "known");
         inside(&nodes[1].path, "nft", &["flush", "chain", "ip", "skep", "guard"]);
         send(&forger.namespace, app(77), app(4), "forged");
-        assert_eq!(listener.hear(), "forged", "which is why there is a rule");
+        assert_eq!(listener.receive_text(), "forged", "which is why there is a rule");
         ip("link del forged");
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn the_meshs_network_leads_to_no_other_address_of_a_task() {
+fn ingress_network_cannot_reach_other_addresses_of_a_task() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let mesh = nodes[0].net.paths().namespace_file("ingress_sbox");
@@ -94,10 +94,10 @@ fn the_meshs_network_leads_to_no_other_address_of_a_task() {
         let listener = Listener::start(&tasks[0].namespace);
         send(&mesh, ingress(2), app(4), "around");
         send(&tasks[1].namespace, app(5), app(4), "known");
-        assert_eq!(listener.hear(), "known");
+        assert_eq!(listener.receive_text(), "known");
         inside(&tasks[0].namespace, "nft", &["flush", "chain", "ip", "skep", "mesh-in"]);
         send(&mesh, ingress(2), app(4), "around");
-        assert_eq!(listener.hear(), "around", "which is why there is a rule");
+        assert_eq!(listener.receive_text(), "around", "which is why there is a rule");
         leave_quietly(&nodes);
     });
 }

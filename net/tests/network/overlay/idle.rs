@@ -8,10 +8,10 @@ use skep_net::{Backend, Balance, PortProtocol, PublishedPort, ServiceIntent, in_
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
-use crate::common::{ask, ask_in, ask_patiently, inside, on_a_host};
+use crate::common::{inside, on_a_host, tcp_request, tcp_request_in, tcp_request_with_retries};
 
 #[test]
-fn idle_connections_of_a_service_have_its_time_out() {
+fn service_idle_timeout_is_set_on_its_connections() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -22,22 +22,22 @@ fn idle_connections_of_a_service_have_its_time_out() {
         };
         for seconds in [600, 90] {
             for node in &nodes {
-                let mut wanted = intent(&nodes, node, &TASKS);
-                wanted.services.change(|_| true, |service| service.idle_seconds = Some(seconds));
-                let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+                let mut desired = intent(&nodes, node, &TASKS);
+                desired.services.change(|_| true, |service| service.idle_seconds = Some(seconds));
+                let report = node.run(|net| net.apply_node(&desired)).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
-                assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
+                assert_eq!(node.run(|net| net.apply_node(&desired)).unwrap().operations, 0);
             }
             for rules in rules() {
                 assert!(rules.contains(&format!("ct timeout set \"idle-tcp-{seconds}\"")), "{rules}");
                 assert!(rules.contains(&format!("unreplied : {seconds}, replied : {seconds}")), "{rules}");
                 assert_eq!(rules.matches("ct timeout idle-").count(), 2, "{rules}");
             }
-            ask_patiently(Some(&client.namespace), app(2), 80);
-            assert_eq!(spread(6, || ask_in(&client.namespace, app(2), 80).unwrap()), half_each(6));
+            tcp_request_with_retries(Some(&client.namespace), app(2), 80);
+            assert_eq!(spread(6, || tcp_request_in(&client.namespace, app(2), 80).unwrap()), half_each(6));
             for node in &nodes {
-                ask_patiently(None, node.address, 8080);
-                assert_eq!(spread(6, || ask(node.address, 8080).unwrap()), half_each(6));
+                tcp_request_with_retries(None, node.address, 8080);
+                assert_eq!(spread(6, || tcp_request(node.address, 8080).unwrap()), half_each(6));
             }
         }
         apply(&nodes, &TASKS);
@@ -47,25 +47,25 @@ fn idle_connections_of_a_service_have_its_time_out() {
 }
 
 #[test]
-fn a_balancer_keeps_a_port_for_as_long_as_its_task_does() {
+fn balancer_tracks_time_wait_connections_for_at_least_60_seconds() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let (_servers, balancer) = (serve(&tasks), nodes[1].net.paths().namespace_file("lb_app000000"));
-        let is_kept = |_| {
-            ask_patiently(Some(&client.namespace), app(2), 80);
+        let is_tracked = |_| {
+            tcp_request_with_retries(Some(&client.namespace), app(2), 80);
             let ended = inside(&balancer, "conntrack", &["-L", "-p", "tcp", "--state", "TIME_WAIT"]);
-            let mut left = ended.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u32>().ok());
-            left.any(|seconds| seconds >= 60)
+            let mut remaining = ended.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u32>().ok());
+            remaining.any(|seconds| seconds >= 60)
         };
-        assert!((0..20).any(is_kept));
+        assert!((0..20).any(is_tracked));
         leave_quietly(&nodes);
     });
 }
 
-/// None of these changes replaces a task, and each has another part of the kernel choose backends where there is IPVS.
+/// None of these changes replaces a task; with IPVS, each moves backend selection to a different part of the kernel.
 #[test]
-fn connections_outlast_a_change_of_how_their_service_is_balanced() {
+fn connections_survive_change_of_service_balancing_method() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -80,9 +80,9 @@ fn connections_outlast_a_change_of_how_their_service_is_balanced() {
         let mut open = Vec::new();
         for (number, change) in changes.into_iter().enumerate() {
             for node in &nodes {
-                let mut wanted = intent(&nodes, node, &TASKS[..1]);
-                wanted.services.change(|_| true, change);
-                assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+                let mut desired = intent(&nodes, node, &TASKS[..1]);
+                desired.services.change(|_| true, change);
+                assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
             }
             let inner = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
             open.push((inner, listener.accept().unwrap().0));
@@ -99,14 +99,14 @@ fn connections_outlast_a_change_of_how_their_service_is_balanced() {
     });
 }
 
-/// A client's segment far beyond the window, made of the packet that accepted his connection.
+/// A client segment far outside the window, built from the SYN-ACK of its connection.
 fn stray_segment(accepted: &[u8]) -> Vec<u8> {
     let (addresses, tcp) = (&accepted[12..20], &accepted[20..]);
     let number = |at: usize| u32::from_be_bytes(tcp[at..at + 4].try_into().unwrap());
     let mut segment = [&tcp[2..4], &tcp[..2]].concat();
     segment.extend(number(8).wrapping_add(1 << 28).to_be_bytes());
     segment.extend(number(4).wrapping_add(1).to_be_bytes());
-    // The header's length, ACK, a window, room for the checksum, nothing urgent, and data.
+    // Header length, ACK flag, window, checksum placeholder, no urgent pointer, and data.
     segment.extend([0x50_u8, 0x10, 1, 0, 0, 0, 0, 0, b'!', b'!']);
     let summed = [addresses, [0, 6, 0, 22].as_slice(), segment.as_slice()].concat();
     let sum: u32 = summed.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
@@ -115,7 +115,7 @@ fn stray_segment(accepted: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_connection_outlasts_a_segment_outside_of_its_window() {
+fn service_connection_survives_out_of_window_segment() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -125,10 +125,10 @@ fn a_connection_outlasts_a_segment_outside_of_its_window() {
         let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)).unwrap());
         let outside = std::path::Path::new("/proc/thread-self/ns/net");
         let published = nodes.each_ref().map(|node| (outside, node.address, 8080));
-        for (place, address, port) in [(client.namespace.as_path(), app(2), 80_u16), published[0], published[1]] {
-            let raw = in_namespace(place, raw).unwrap();
+        for (netns, address, port) in [(client.namespace.as_path(), app(2), 80_u16), published[0], published[1]] {
+            let raw = in_namespace(netns, raw).unwrap();
             raw.connect((address, 0)).unwrap();
-            let stream = in_namespace(place, || TcpStream::connect((address, port)).unwrap()).unwrap();
+            let stream = in_namespace(netns, || TcpStream::connect((address, port)).unwrap()).unwrap();
             let (server, mut accepted) = (listener.accept().unwrap().0, [0_u8; 128]);
             let length = raw.recv(&mut accepted).unwrap();
             raw.send_to(&stray_segment(&accepted[..length]), (address, 0)).unwrap();
@@ -142,11 +142,11 @@ fn a_connection_outlasts_a_segment_outside_of_its_window() {
 }
 
 #[test]
-fn clients_of_the_mesh_are_refused_by_a_node_that_has_left() {
+fn mesh_connections_are_reset_after_node_leaves() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         apply(&nodes, &TASKS[..1]);
-        // As a single container's rules would, these keep the kernel translating.
+        // These rules keep NAT active in the kernel, as a standalone container's rules would.
         let others =
             "add table ip others { chain out { type nat hook postrouting priority 100; oifname vpn masquerade; }; }";
         inside(&nodes[1].path, "nft", &[others]);
@@ -155,34 +155,34 @@ fn clients_of_the_mesh_are_refused_by_a_node_that_has_left() {
         let mut stream = TcpStream::connect((nodes[1].address, 8080)).unwrap();
         leave_quietly(&nodes);
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let asked = stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
-        assert_eq!(asked.unwrap_err().kind(), ErrorKind::ConnectionReset);
+        let result = stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::ConnectionReset);
     });
 }
 
 #[test]
-fn the_task_with_the_fewest_connections_gets_the_next_where_there_is_ipvs() {
+fn least_connections_balancing_picks_least_loaded_task_with_ipvs() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let _servers = serve(&tasks);
         let balance_over = |count: usize| {
-            let mut wanted = intent(&nodes, &nodes[1], &TASKS[..count]);
-            wanted.services.change(|_| true, |service| service.balance = Balance::LeastConnections);
-            assert!(nodes[1].run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let mut desired = intent(&nodes, &nodes[1], &TASKS[..count]);
+            desired.services.change(|_| true, |service| service.balance = Balance::LeastConnections);
+            assert!(nodes[1].run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         };
         balance_over(1);
-        ask_patiently(Some(&client.namespace), app(2), 80);
+        tcp_request_with_retries(Some(&client.namespace), app(2), 80);
         let listener =
             in_namespace(&tasks[0].namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap()).unwrap();
         let open = || in_namespace(&client.namespace, || TcpStream::connect((app(2), 7000)).unwrap()).unwrap();
-        // More than are made below, however long those still count.
+        // Hold more connections than are opened below, however long those keep counting.
         let _held = [(); 6].map(|()| (open(), listener.accept().unwrap()));
         balance_over(2);
-        let answers = spread(4, || ask_in(&client.namespace, app(2), 80).unwrap());
+        let responses = spread(4, || tcp_request_in(&client.namespace, app(2), 80).unwrap());
         match nodes[1].net.load_balancer() {
-            Backend::Ipvs => assert_eq!(answers.get("web2"), Some(&4), "{answers:?}"),
-            Backend::Nftables => assert_eq!(answers, half_each(4)),
+            Backend::Ipvs => assert_eq!(responses.get("web2"), Some(&4), "{responses:?}"),
+            Backend::Nftables => assert_eq!(responses, half_each(4)),
         }
         leave_quietly(&nodes);
     });

@@ -1,7 +1,7 @@
-//! Overlays, virtual addresses and the routing mesh between two machines, on a real kernel.
+//! Tests of overlays, virtual IPs and the routing mesh between two hosts, on a real kernel.
 //!
-//! The load balancer is the one the kernel has: nftables here, IPVS where ip_vs is loaded. With `SKEP_LAB_MIXED`, as in the
-//! lab, the first machine has nftables all the same.
+//! The load balancer depends on the kernel: IPVS where `ip_vs` is loaded, otherwise nftables. With `SKEP_LAB_MIXED`, as in the lab, the
+//! first node uses nftables regardless.
 
 mod changes;
 mod checksums;
@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::common::{
-    Machine, Server, ask, ask_in, ask_patiently, id, inside, make_namespace, move_link, on_a_host, run,
-    until_links_are_gone,
+    Machine, Server, id, inside, make_namespace, move_link, on_a_host, run, tcp_request, tcp_request_in,
+    tcp_request_with_retries, until_links_are_gone,
 };
 use skep_net::{
     Backend, Balance, EndpointIntent, Error, Net, NetPaths, NetworkId, NetworkRef, NodeIntent, OverlayEndpoint,
@@ -36,7 +36,7 @@ use socket2::{Domain, Socket, Type};
 const INGRESS: &str = "ingress00000000000000000a";
 const APP: &str = "app0000000000000000000000b";
 
-/// A node: a machine of its own on the common wire.
+/// A node: a separate host on the shared underlay.
 struct Node {
     path: PathBuf,
     net: Net,
@@ -45,7 +45,7 @@ struct Node {
 }
 
 impl Node {
-    /// Runs something as a program on this node.
+    /// Runs `work` in this node's network namespace.
     fn run<T: Send>(&self, work: impl FnOnce(&Net) -> T + Send) -> T {
         in_namespace(&self.path, || work(&self.net)).unwrap()
     }
@@ -55,7 +55,7 @@ impl Node {
     }
 }
 
-/// A wire with two nodes and, at 192.0.2.1, this thread's own namespace; what it stands on goes with the machine.
+/// An underlay with two nodes and, at 192.0.2.1, this thread's namespace. Dropping the `Machine` removes its resources.
 fn wire() -> (Machine, [Node; 2]) {
     let machine = Machine::new();
     run("ip", &["link", "add", "wire", "type", "bridge"]);
@@ -66,12 +66,15 @@ fn wire() -> (Machine, [Node; 2]) {
         std::fs::create_dir_all(&directory).unwrap();
         let path = directory.join("host");
         make_namespace(&path);
-        let (near, far) = (format!("near{index}"), format!("far{index}"));
-        run("ip", &["link", "add", &near, "mtu", "1400", "type", "veth", "peer", "name", &far, "mtu", "1400"]);
-        run("ip", &["link", "set", &near, "master", "wire", "up"]);
-        move_link(&far, &path);
+        let (bridge_end, node_end) = (format!("near{index}"), format!("far{index}"));
+        run(
+            "ip",
+            &["link", "add", &bridge_end, "mtu", "1400", "type", "veth", "peer", "name", &node_end, "mtu", "1400"],
+        );
+        run("ip", &["link", "set", &bridge_end, "master", "wire", "up"]);
+        move_link(&node_end, &path);
         inside(&path, "ip", &["link", "set", "lo", "up"]);
-        inside(&path, "ip", &["link", "set", &far, "name", "eth0"]);
+        inside(&path, "ip", &["link", "set", &node_end, "name", "eth0"]);
         let address = Ipv4Addr::new(192, 0, 2, 11 + index as u8);
         inside(&path, "ip", &["addr", "add", &format!("{address}/24"), "dev", "eth0"]);
         inside(&path, "ip", &["link", "set", "eth0", "up"]);
@@ -113,7 +116,7 @@ fn app_ipv6(last: u8) -> Ipv6Addr {
     format!("fd00:4097::{}", app(last)).parse().unwrap()
 }
 
-/// The cluster's view, as it would come to this node.
+/// The intent that the cluster would send to this node.
 fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
     let mut intent = NodeIntent::new(format!("node{}", node.index), node.address);
     intent.untranslated = true;
@@ -132,15 +135,15 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
         encrypted: false,
         lb_address: Some(lb),
     };
-    let own = node.index as u8;
+    let offset = node.index as u8;
     intent.networks = vec![
-        overlay(INGRESS, "ingress", "10.0.0.0/24", 4096, true, ingress(2 + own)),
-        overlay(APP, "app", "10.10.0.0/24", 4097, false, app(20 + own)),
+        overlay(INGRESS, "ingress", "10.0.0.0/24", 4096, true, ingress(2 + offset)),
+        overlay(APP, "app", "10.10.0.0/24", 4097, false, app(20 + offset)),
     ];
-    let endpoint = |id: &str, address, on: &Node| OverlayEndpoint {
+    let endpoint = |id: &str, address, host: &Node| OverlayEndpoint {
         network: network(id),
         address,
-        node_address: on.address,
+        node_address: host.address,
         service: None,
         serving: true,
         draining: false,
@@ -152,14 +155,14 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
     }
     let web = ServiceId::new("web").unwrap();
     for task in tasks {
-        let on = &nodes[task.node];
+        let host = &nodes[task.node];
         for (id, address) in [(APP, app(task.app)), (INGRESS, ingress(task.ingress))] {
             intent.endpoints.insert(OverlayEndpoint {
                 service: Some(web.clone()),
                 serving: task.serving,
                 draining: !task.serving,
                 names: vec![format!("web.{}", task.number)],
-                ..endpoint(id, address, on)
+                ..endpoint(id, address, host)
             });
         }
     }
@@ -184,19 +187,19 @@ fn intent(nodes: &[Node; 2], node: &Node, tasks: &[Task]) -> NodeIntent {
 
 fn apply(nodes: &[Node; 2], tasks: &[Task]) {
     for node in nodes {
-        let wanted = intent(nodes, node, tasks);
-        let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+        let desired = intent(nodes, node, tasks);
+        let report = node.run(|net| net.apply_node(&desired)).unwrap();
         assert!(report.failures.is_empty(), "{report:?}");
     }
 }
 
-fn sandbox(number: u32, name: &str, legs: &[(&str, Ipv4Addr)]) -> SandboxIntent {
-    let mut wanted = SandboxIntent::new(id(number), name);
-    for (id, address) in legs {
-        let mut leg = EndpointIntent::new(NetworkRef::Overlay(network(id)));
-        leg.address = Some(*address);
+fn sandbox(number: u32, name: &str, attachments: &[(&str, Ipv4Addr)]) -> SandboxIntent {
+    let mut desired = SandboxIntent::new(id(number), name);
+    for (id, address) in attachments {
+        let mut endpoint = EndpointIntent::new(NetworkRef::Overlay(network(id)));
+        endpoint.address = Some(*address);
         if *id == INGRESS {
-            leg.published = vec![PublishedPort {
+            endpoint.published = vec![PublishedPort {
                 host_ip: None,
                 published: 8080,
                 target: 80,
@@ -204,21 +207,21 @@ fn sandbox(number: u32, name: &str, legs: &[(&str, Ipv4Addr)]) -> SandboxIntent 
                 masquerade: false,
             }];
         }
-        wanted.endpoints.push(leg);
+        desired.endpoints.push(endpoint);
     }
-    wanted
+    desired
 }
 
-fn connect(node: &Node, number: u32, legs: &[(&str, Ipv4Addr)]) -> Sandbox {
-    let wanted = sandbox(number, &format!("c{number}"), legs);
-    node.run(|net| net.connect(&wanted)).unwrap()
+fn connect(node: &Node, number: u32, attachments: &[(&str, Ipv4Addr)]) -> Sandbox {
+    let desired = sandbox(number, &format!("c{number}"), attachments);
+    node.run(|net| net.connect(&desired)).unwrap()
 }
 
 fn connect_task(nodes: &[Node; 2], task: Task) -> Sandbox {
     connect(&nodes[task.node], task.number, &[(INGRESS, ingress(task.ingress)), (APP, app(task.app))])
 }
 
-/// The wire, with both tasks running, and known everywhere.
+/// The underlay, with both tasks running and known to both nodes.
 fn running() -> (Machine, [Node; 2], [Sandbox; 2]) {
     let (machine, nodes) = wire();
     apply(&nodes, &TASKS);
@@ -227,19 +230,19 @@ fn running() -> (Machine, [Node; 2], [Sandbox; 2]) {
     (machine, nodes, tasks)
 }
 
-/// Both tasks answer at port 80, as `web1` and `web2`.
+/// Starts a server on port 80 in both tasks, named `web1` and `web2`.
 fn serve(tasks: &[Sandbox; 2]) -> [Server; 2] {
     [("web1", &tasks[0]), ("web2", &tasks[1])].map(|(name, task)| Server::start(&task.namespace, 80, name))
 }
 
-/// How often each server answered.
-fn spread(count: usize, mut question: impl FnMut() -> String) -> BTreeMap<String, usize> {
-    let mut answers = BTreeMap::new();
+/// Counts the responses from each server.
+fn spread(count: usize, mut request: impl FnMut() -> String) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
     for _ in 0..count {
-        let answer = question();
-        *answers.entry(answer.split(' ').next().unwrap().to_owned()).or_insert(0) += 1;
+        let response = request();
+        *counts.entry(response.split(' ').next().unwrap().to_owned()).or_insert(0) += 1;
     }
-    answers
+    counts
 }
 
 fn half_each(count: usize) -> BTreeMap<String, usize> {
@@ -247,50 +250,51 @@ fn half_each(count: usize) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn services_are_reached_by_virtual_address_and_through_the_mesh() {
+fn services_are_reachable_by_vip_and_through_the_routing_mesh() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         apply(&nodes, &TASKS);
-        let names: Vec<(&str, u32)> = tasks[0].endpoints.iter().map(|leg| (leg.interface.as_str(), leg.mtu)).collect();
-        // The wire's 1400 octets less the tunnel's 50.
+        let names: Vec<(&str, u32)> =
+            tasks[0].endpoints.iter().map(|attachment| (attachment.interface.as_str(), attachment.mtu)).collect();
+        // The underlay's MTU of 1400 minus 50 bytes of VXLAN overhead.
         assert_eq!(names, [("eth0", 1350), ("eth1", 1350), ("eth2", 1500)]);
         assert!(tasks[0].endpoints[2].default_route);
         let servers = serve(&tasks);
         count_tunnelled(&nodes[0]);
 
         // From container to container, over the tunnel.
-        let direct = ask_patiently(Some(&client.namespace), app(4), 80);
+        let direct = tcp_request_with_retries(Some(&client.namespace), app(4), 80);
         assert_eq!(direct, "web1 10.10.0.10");
         assert!(tunnelled(&nodes[0]) > 0);
         through_the_tunnel(&tasks[0].namespace, &client.namespace);
-        // By the virtual address: from a client, and from the very tasks behind it.
-        for asker in [&client, &tasks[0], &tasks[1]] {
-            ask_patiently(Some(&asker.namespace), app(2), 80);
-            let answers = spread(6, || ask_in(&asker.namespace, app(2), 80).unwrap());
-            assert_eq!(answers, half_each(6), "{}", asker.id);
+        // Through the VIP: from a client, and from the service's own tasks.
+        for caller in [&client, &tasks[0], &tasks[1]] {
+            tcp_request_with_retries(Some(&caller.namespace), app(2), 80);
+            let responses = spread(6, || tcp_request_in(&caller.namespace, app(2), 80).unwrap());
+            assert_eq!(responses, half_each(6), "{}", caller.id);
         }
         inside(&client.namespace, "busybox", &["ping", "-c", "1", "-W", "3", "10.10.0.2"]);
         // Through the mesh: from outside, and from the node itself.
         for node in &nodes {
-            ask_patiently(None, node.address, 8080);
-            assert_eq!(spread(6, || ask(node.address, 8080).unwrap()), half_each(6));
+            tcp_request_with_retries(None, node.address, 8080);
+            assert_eq!(spread(6, || tcp_request(node.address, 8080).unwrap()), half_each(6));
             let local = node.address;
-            assert_eq!(spread(4, || ask_in(&node.path, local, 8080).unwrap()), half_each(4));
-            assert_eq!(spread(4, || ask_in(&node.path, Ipv4Addr::LOCALHOST, 8080).unwrap()), half_each(4));
+            assert_eq!(spread(4, || tcp_request_in(&node.path, local, 8080).unwrap()), half_each(4));
+            assert_eq!(spread(4, || tcp_request_in(&node.path, Ipv4Addr::LOCALHOST, 8080).unwrap()), half_each(4));
         }
-        let from_container = spread(4, || ask_in(&client.namespace, nodes[0].address, 8080).unwrap());
+        let from_container = spread(4, || tcp_request_in(&client.namespace, nodes[0].address, 8080).unwrap());
         assert_eq!(from_container, half_each(4));
-        // On the mesh's network nothing but the published port is there.
+        // Only the published port is reachable on the ingress network.
         let closed = Server::start(&tasks[0].namespace, 81, "closed");
         let mesh = nodes[1].net.paths().namespace_file("ingress_sbox");
-        assert!(ask_in(&mesh, ingress(7), 81).is_err());
-        // Out into the world, as the node.
+        assert!(tcp_request_in(&mesh, ingress(7), 81).is_err());
+        // Outbound traffic has the node's source address.
         let _far = Server::start_here(Ipv4Addr::new(192, 0, 2, 1), 9000, "far");
-        assert_eq!(ask_in(&client.namespace, Ipv4Addr::new(192, 0, 2, 1), 9000).unwrap(), "far 192.0.2.12");
-        // Containers meet on their overlays only, not on the gateway bridge.
+        assert_eq!(tcp_request_in(&client.namespace, Ipv4Addr::new(192, 0, 2, 1), 9000).unwrap(), "far 192.0.2.12");
+        // Containers reach each other only on their overlays, not on the gateway bridge.
         let neighbour = tasks[1].endpoints[2].address.addr();
-        assert!(ask_in(&client.namespace, neighbour, 80).is_err());
+        assert!(tcp_request_in(&client.namespace, neighbour, 80).is_err());
 
         names_are_written(&nodes[0]);
         users_see_the_balancer(&nodes[0]);
@@ -303,51 +307,51 @@ fn services_are_reached_by_virtual_address_and_through_the_mesh() {
 }
 
 #[test]
-fn a_port_of_the_mesh_is_at_the_address_that_was_asked_for() {
+fn mesh_port_is_published_only_on_the_requested_address() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
         for node in &nodes {
-            let mut wanted = intent(&nodes, node, &TASKS);
-            wanted
+            let mut desired = intent(&nodes, node, &TASKS);
+            desired
                 .services
                 .change(|it| !it.ports.is_empty(), |it| it.ports[0].host_ip = Some(Ipv4Addr::LOCALHOST.into()));
-            let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+            let report = node.run(|net| net.apply_node(&desired)).unwrap();
             assert!(report.failures.is_empty(), "{report:?}");
         }
         for node in &nodes {
-            ask_patiently(Some(&node.path), Ipv4Addr::LOCALHOST, 8080);
-            assert!(ask_in(&node.path, node.address, 8080).is_err());
-            assert!(ask(node.address, 8080).is_err());
+            tcp_request_with_retries(Some(&node.path), Ipv4Addr::LOCALHOST, 8080);
+            assert!(tcp_request_in(&node.path, node.address, 8080).is_err());
+            assert!(tcp_request(node.address, 8080).is_err());
         }
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_client_keeps_its_task_where_that_is_wanted() {
+fn source_balancing_pins_a_client_to_one_task() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let _servers = serve(&tasks);
-        let answers = |balance| {
+        let responses = |balance| {
             for node in &nodes {
-                let mut wanted = intent(&nodes, node, &TASKS);
-                wanted.services.change(|_| true, |service| service.balance = balance);
-                let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+                let mut desired = intent(&nodes, node, &TASKS);
+                desired.services.change(|_| true, |service| service.balance = balance);
+                let report = node.run(|net| net.apply_node(&desired)).unwrap();
                 assert!(report.failures.is_empty(), "{report:?}");
             }
-            ask_patiently(Some(&client.namespace), app(2), 80);
-            let from_container = spread(6, || ask_in(&client.namespace, app(2), 80).unwrap());
-            (from_container, nodes.each_ref().map(|node| spread(6, || ask(node.address, 8080).unwrap())))
+            tcp_request_with_retries(Some(&client.namespace), app(2), 80);
+            let from_container = spread(6, || tcp_request_in(&client.namespace, app(2), 80).unwrap());
+            (from_container, nodes.each_ref().map(|node| spread(6, || tcp_request(node.address, 8080).unwrap())))
         };
-        let (from_container, [one, two]) = answers(Balance::Source);
+        let (from_container, [one, two]) = responses(Balance::Source);
         assert_eq!((from_container.len(), one.len()), (1, 1), "{from_container:?} {one:?}");
         assert_eq!(one, two, "whichever node is asked");
         for balance in [Balance::LeastConnections, Balance::RoundRobin] {
-            let (from_container, through_the_mesh) = answers(balance);
+            let (from_container, through_the_mesh) = responses(balance);
             assert_eq!(from_container.len(), 2, "{balance:?}");
-            assert!(through_the_mesh.iter().all(|answers| answers.len() == 2), "{balance:?}");
+            assert!(through_the_mesh.iter().all(|responses| responses.len() == 2), "{balance:?}");
         }
         leave_quietly(&nodes);
     });
@@ -362,7 +366,7 @@ fn names_are_written(node: &Node) {
     assert_eq!(records.get("cli").unwrap().addresses, both(10));
 }
 
-/// What the tutorial looks at with the ordinary tools.
+/// Checks the state that the tutorial inspects with standard tools.
 fn users_see_the_balancer(node: &Node) {
     let mesh = node.net.paths().namespace_file("ingress_sbox");
     let rules = inside(&mesh, "nft", &["list", "table", "ip", "skep"]);
@@ -370,7 +374,7 @@ fn users_see_the_balancer(node: &Node) {
     assert!(!masking.is_empty() && masking.iter().all(|rule| rule.contains("fully-random")), "{rules}");
     match node.net.load_balancer() {
         Backend::Nftables => {
-            // Its own node's task is reached from the host.
+            // The host forwards to the node's local task directly.
             assert!(rules.contains("elements = { 0x01010000 : 10.0.0.8 }"), "{rules}");
             assert!(rules.contains("ct mark set numgen inc mod 1 offset 16842752"), "{rules}");
             assert!(rules.contains(". 8080 : goto service-101"), "{rules}");
@@ -384,8 +388,8 @@ fn users_see_the_balancer(node: &Node) {
     let addresses = inside(&mesh, "ip", &["-br", "addr"]);
     assert!(addresses.contains("10.0.0.2/24 10.0.0.5/32"), "{addresses}");
     let tunnel = tunnel(node);
-    for wanted in ["vxlan id 4097 local 192.0.2.11", "dstport 4789", "nolearning proxy l2miss l3miss", "mtu 1350"] {
-        assert!(tunnel.contains(wanted), "{wanted}: {tunnel}");
+    for expected in ["vxlan id 4097 local 192.0.2.11", "dstport 4789", "nolearning proxy l2miss l3miss", "mtu 1350"] {
+        assert!(tunnel.contains(expected), "{expected}: {tunnel}");
     }
 }
 
@@ -402,12 +406,12 @@ fn count_tunnelled(node: &Node) {
 
 fn tunnelled(node: &Node) -> u64 {
     let text = inside(&node.path, "nft", &["list", "counter", "ip", "probe", "tunnelled"]);
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let position = words.iter().position(|word| *word == "packets").unwrap();
-    words[position + 1].parse().unwrap()
+    let tokens: Vec<&str> = text.split_whitespace().collect();
+    let position = tokens.iter().position(|token| *token == "packets").unwrap();
+    tokens[position + 1].parse().unwrap()
 }
 
-/// More than a segment, so that offloads and the MTU show.
+/// Sends more than one segment, to exercise offloads and the MTU.
 fn through_the_tunnel(server: &Path, client: &Path) {
     const LENGTH: usize = 2 << 20;
     let listener = in_namespace(server, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap()).unwrap();
@@ -422,7 +426,7 @@ fn through_the_tunnel(server: &Path, client: &Path) {
     assert_eq!(octets.len(), LENGTH);
 }
 
-/// Leaves the swarm: nothing of it stays.
+/// Leaves the swarm and checks that no state remains.
 fn leave(nodes: &[Node; 2]) {
     inside(&nodes[0].path, "nft", &["delete table ip probe"]);
     for node in nodes {
@@ -448,7 +452,7 @@ fn leave_quietly(nodes: &[Node; 2]) {
 }
 
 #[test]
-fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
+fn draining_task_keeps_its_connections_and_gets_no_new_ones() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -457,8 +461,8 @@ fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
             in_namespace(&task.namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap()).unwrap()
         });
         let _servers = serve(&tasks);
-        ask_patiently(Some(&client.namespace), app(2), 80);
-        // Two connections, one to each: the first server's stays open while it drains.
+        tcp_request_with_retries(Some(&client.namespace), app(2), 80);
+        // One connection to each task; the first task's stays open while it drains.
         let open = || in_namespace(&client.namespace, || TcpStream::connect((app(2), 7000)).unwrap()).unwrap();
         let mut streams = [open(), open()];
         let mut accepted = listeners.each_ref().map(|listener| listener.accept().unwrap().0);
@@ -466,10 +470,13 @@ fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
         draining[0].serving = false;
         apply(&nodes, &draining);
         assert_eq!(
-            spread(6, || ask_in(&client.namespace, app(2), 80).unwrap()),
+            spread(6, || tcp_request_in(&client.namespace, app(2), 80).unwrap()),
             BTreeMap::from([("web2".to_owned(), 6)])
         );
-        assert_eq!(spread(6, || ask(nodes[0].address, 8080).unwrap()), BTreeMap::from([("web2".to_owned(), 6)]));
+        assert_eq!(
+            spread(6, || tcp_request(nodes[0].address, 8080).unwrap()),
+            BTreeMap::from([("web2".to_owned(), 6)])
+        );
         for stream in &mut accepted {
             stream.write_all(b"still here").unwrap();
         }
@@ -481,46 +488,49 @@ fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
         drop(streams);
         let mut stream = open();
         let mut octets = [0; 4];
-        let mut held = listeners[1].accept().unwrap().0;
-        held.write_all(b"open").unwrap();
+        let mut server_end = listeners[1].accept().unwrap().0;
+        server_end.write_all(b"open").unwrap();
         stream.read_exact(&mut octets).unwrap();
-        // Gone altogether: not even its neighbour entries stay on the other node.
+        // Once the task is removed, even its neighbour entries are gone from the other node.
         nodes[0].run(|net| net.disconnect(&id(1))).unwrap();
         apply(&nodes, &TASKS[1..]);
         let overlay = nodes[1].net.paths().namespace_file("1-app0000000");
         assert!(!inside(&overlay, "ip", &["neigh"]).contains("10.10.0.4 "));
         assert!(!inside(&overlay, "bridge", &["fdb"]).contains("02:42:0a:0a:00:04"));
-        assert_eq!(spread(4, || ask(nodes[0].address, 8080).unwrap()), BTreeMap::from([("web2".to_owned(), 4)]));
-        // No task at all: refused, not left hanging; an open connection is ended, not left hanging.
+        assert_eq!(
+            spread(4, || tcp_request(nodes[0].address, 8080).unwrap()),
+            BTreeMap::from([("web2".to_owned(), 4)])
+        );
+        // Without any task, new connections are refused and open ones are reset; neither hangs.
         apply(&nodes, &[]);
         stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-        // It is cut a moment after the change: until then the task, which is still there, takes what is sent.
+        // The connection is cut shortly after the change; until then the still running task accepts data.
         let mut send = || stream.write_all(b"anybody?").and_then(|()| stream.read(&mut octets)).map_err(|it| it.kind());
-        let ended = (0..100).map(|_| send()).find(|answer| *answer != Err(std::io::ErrorKind::WouldBlock));
+        let ended = (0..100).map(|_| send()).find(|result| *result != Err(std::io::ErrorKind::WouldBlock));
         assert_eq!(ended, Some(Err(std::io::ErrorKind::ConnectionReset)));
-        drop(held);
+        drop(server_end);
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_task_keeps_its_ports_while_its_service_is_updated() {
+fn task_keeps_its_ports_while_its_service_is_updated() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
-        ask_patiently(None, nodes[0].address, 8080);
+        tcp_request_with_retries(None, nodes[0].address, 8080);
         for node in &nodes {
-            let mut wanted = intent(&nodes, node, &TASKS);
-            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].target = 81);
-            assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let mut desired = intent(&nodes, node, &TASKS);
+            desired.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].target = 81);
+            assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         }
-        assert_eq!(spread(6, || ask(nodes[0].address, 8080).unwrap()), half_each(6));
+        assert_eq!(spread(6, || tcp_request(nodes[0].address, 8080).unwrap()), half_each(6));
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
+fn existing_udp_flow_reaches_newly_published_mesh_port() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let task = TASKS[0];
@@ -528,7 +538,7 @@ fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
         let client = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let target = (nodes[0].address, 9999);
-        // Tracked as an attempt to reach the machine itself.
+        // Conntrack records this as a flow to the node itself.
         client.send_to(b"anybody?", target).unwrap();
         let port = PublishedPort {
             host_ip: None,
@@ -537,13 +547,13 @@ fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
             protocol: PortProtocol::Udp,
             masquerade: false,
         };
-        let mut wanted = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
-        wanted.endpoints[0].published = vec![port.clone()];
-        let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
+        let mut desired = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
+        desired.endpoints[0].published = vec![port.clone()];
+        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
         for node in &nodes {
-            let mut wanted = intent(&nodes, node, &[task]);
-            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
-            assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let mut desired = intent(&nodes, node, &[task]);
+            desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
+            assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         }
         let server =
             in_namespace(&sandbox.namespace, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 99)).unwrap()).unwrap();
@@ -557,10 +567,10 @@ fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
         assert_eq!(&octets[..length], b"hello");
         server.send_to(b"answer", peer).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        // A refusal of the first attempt may come before.
-        let answered = (0..3).find_map(|_| client.recv_from(&mut octets).ok());
+        // An error for the first datagram may arrive before the reply.
+        let reply = (0..3).find_map(|_| client.recv_from(&mut octets).ok());
         assert_eq!(
-            answered.map(|(length, from)| (octets[..length].to_vec(), from.port())),
+            reply.map(|(length, from)| (octets[..length].to_vec(), from.port())),
             Some((b"answer".to_vec(), 9999))
         );
         leave_quietly(&nodes);
@@ -568,22 +578,22 @@ fn a_sender_over_udp_reaches_a_port_that_the_mesh_publishes_meanwhile() {
 }
 
 #[test]
-fn host_mode_ports_lead_over_the_gateway_bridge() {
+fn host_mode_ports_are_forwarded_over_the_gateway_bridge() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &[]);
-        let mut wanted = sandbox(5, "hostp", &[(APP, app(30))]);
-        wanted.ports.push(PortMapping {
+        let mut desired = sandbox(5, "hostp", &[(APP, app(30))]);
+        desired.ports.push(PortMapping {
             host_ip: None,
             host_port: Some(8090),
             container_port: 80,
             protocol: PortProtocol::Tcp,
         });
-        let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
+        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
         let _server = Server::start(&sandbox.namespace, 80, "hostp");
-        assert_eq!(ask_patiently(None, nodes[0].address, 8090), "hostp 192.0.2.1");
-        // The mesh's ports are taken for containers, too.
-        let mut second = wanted.clone();
+        assert_eq!(tcp_request_with_retries(None, nodes[0].address, 8090), "hostp 192.0.2.1");
+        // Containers cannot publish ports that the mesh uses.
+        let mut second = desired.clone();
         second.id = id(6);
         second.endpoints[0].address = Some(app(31));
         second.ports[0].host_port = Some(8080);
@@ -592,19 +602,20 @@ fn host_mode_ports_lead_over_the_gateway_bridge() {
             failure,
             "Bind for 0.0.0.0:8080 failed: port is already allocated (by service web): publish another one"
         );
-        // A port of a container that a service asks for later stays the container's, and that is told.
+        // A container keeps its port when a service requests it later, and the conflict is reported.
         let mut later = intent(&nodes, &nodes[0], &[]);
         later.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].published = 8090);
         let report = nodes[0].run(|net| net.apply_node(&later)).unwrap();
-        let taken: Vec<_> = report.displaced.iter().map(|port| (port.port, &*port.service, &*port.container)).collect();
-        assert_eq!(taken, [(8090, "web", "hostp")]);
-        assert_eq!(ask_patiently(None, nodes[0].address, 8090), "hostp 192.0.2.1");
+        let displaced: Vec<_> =
+            report.displaced.iter().map(|port| (port.port, &*port.service, &*port.container)).collect();
+        assert_eq!(displaced, [(8090, "web", "hostp")]);
+        assert_eq!(tcp_request_with_retries(None, nodes[0].address, 8090), "hostp 192.0.2.1");
         leave_quietly(&nodes);
     });
 }
 
 #[test]
-fn what_cannot_be_made_is_refused_with_a_reason() {
+fn overlay_setup_failures_are_reported_with_a_reason() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let node = &nodes[0];
@@ -615,52 +626,52 @@ fn what_cannot_be_made_is_refused_with_a_reason() {
         assert_eq!(failure.network.as_ref(), Some(&network(APP)));
         assert!(matches!(failure.error, Error::InvalidIntent { .. }));
         node.run(Net::teardown_node).unwrap();
-        let wanted = sandbox(1, "early", &[(APP, app(30))]);
-        assert!(matches!(node.run(|net| net.connect(&wanted)), Err(Error::OverlayNotHere { .. })));
-        // Another program on the tunnel's port.
+        let desired = sandbox(1, "early", &[(APP, app(30))]);
+        assert!(matches!(node.run(|net| net.connect(&desired)), Err(Error::OverlayNotHere { .. })));
+        // Another process has bound the VXLAN port.
         let squatter = in_namespace(&node.path, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 4789)).unwrap()).unwrap();
-        let taken = intent(&nodes, node, &[]);
-        let report = node.run(|net| net.apply_node(&taken)).unwrap();
+        let conflicting = intent(&nodes, node, &[]);
+        let report = node.run(|net| net.apply_node(&conflicting)).unwrap();
         assert_eq!(report.failures.len(), 2, "{report:?}");
         for failure in &report.failures {
             assert!(matches!(failure.error, Error::VxlanPortTaken { port: 4789, .. }), "{failure:?}");
         }
         // Another port is free; and afterwards the first one is, too.
-        let elsewhere = NodeIntent { data_path_port: 4790, ..taken.clone() };
-        assert!(node.run(|net| net.apply_node(&elsewhere)).unwrap().failures.is_empty());
+        let other_port = NodeIntent { data_path_port: 4790, ..conflicting.clone() };
+        assert!(node.run(|net| net.apply_node(&other_port)).unwrap().failures.is_empty());
         assert!(tunnel(node).contains("dstport 4790"), "{}", tunnel(node));
         drop(squatter);
-        assert!(node.run(|net| net.apply_node(&taken)).unwrap().failures.is_empty());
+        assert!(node.run(|net| net.apply_node(&conflicting)).unwrap().failures.is_empty());
         assert!(tunnel(node).contains("dstport 4789"), "{}", tunnel(node));
         node.run(Net::teardown_node).unwrap();
         assert_eq!(node.tables(), "");
     });
 }
 
-/// No network is to blame for it, so none can be left out.
+/// No single network causes the error, so skipping one cannot fix it.
 #[test]
-fn a_node_that_contradicts_itself_is_refused() {
+fn node_intent_with_vxlan_port_zero_is_rejected() {
     on_a_host(|| {
-        let wanted = NodeIntent { data_path_port: 0, ..NodeIntent::new("here", Ipv4Addr::LOCALHOST) };
-        let refused = Machine::new().net.apply_node(&wanted).unwrap_err().to_string();
+        let desired = NodeIntent { data_path_port: 0, ..NodeIntent::new("here", Ipv4Addr::LOCALHOST) };
+        let refused = Machine::new().net.apply_node(&desired).unwrap_err().to_string();
         assert!(refused.contains("0 is not a valid VXLAN port"), "{refused}");
     });
 }
 
 #[test]
-fn a_network_that_cannot_be_made_does_not_stop_the_others() {
+fn failed_overlay_does_not_block_other_networks() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
-        // Another program's tunnel on each node has the identifier that the managers chose for `app`, and ours' name.
+        // On each node, a foreign tunnel has the VNI that the managers chose for `app`, and the same name as skep's link.
         for node in &nodes {
             inside(&node.path, "ip", &["link", "add", "vxlan0", "type", "vxlan", "id", "4097", "dstport", "4789"]);
         }
         let report = nodes[0].run(|net| net.apply_node(&intent(&nodes, &nodes[0], &[]))).unwrap();
-        let said = report.failures[0].error.to_string();
-        assert!(said.starts_with("VXLAN identifier 4097 is taken on this machine by link vxlan0:"), "{said}");
+        let message = report.failures[0].error.to_string();
+        assert!(message.starts_with("VXLAN identifier 4097 is taken on this machine by link vxlan0:"), "{message}");
         let failed = |node: &Node, tasks: &[Task]| {
-            let wanted = intent(&nodes, node, tasks);
-            let report = node.run(|net| net.apply_node(&wanted)).unwrap();
+            let desired = intent(&nodes, node, tasks);
+            let report = node.run(|net| net.apply_node(&desired)).unwrap();
             report.failures.into_iter().map(|failure| failure.network.unwrap().to_string()).collect::<Vec<_>>()
         };
         for node in &nodes {
@@ -671,15 +682,15 @@ fn a_network_that_cannot_be_made_does_not_stop_the_others() {
             Server::start(&sandbox.namespace, 80, &format!("web{}", task.number))
         });
         assert_eq!(failed(&nodes[0], &TASKS), [APP]);
-        assert_eq!(spread(20, || ask_patiently(None, nodes[0].address, 8080)), half_each(20));
-        // Drains and removals get through, too.
+        assert_eq!(spread(20, || tcp_request_with_retries(None, nodes[0].address, 8080)), half_each(20));
+        // Drains and removals are still applied.
         let draining = [TASKS[0], Task { serving: false, ..TASKS[1] }];
         let remaining = BTreeMap::from([("web1".to_owned(), 10)]);
         for tasks in [&draining[..], &TASKS[..1]] {
             assert_eq!(failed(&nodes[0], tasks), [APP]);
-            assert_eq!(spread(10, || ask_patiently(None, nodes[0].address, 8080)), remaining);
+            assert_eq!(spread(10, || tcp_request_with_retries(None, nodes[0].address, 8080)), remaining);
         }
-        // Nothing is left to be done by hand once the other program is gone.
+        // The overlay recovers without manual steps once the foreign tunnel is gone.
         for node in &nodes {
             inside(&node.path, "ip", &["link", "del", "vxlan0"]);
             assert!(failed(node, &TASKS).is_empty());
@@ -690,48 +701,49 @@ fn a_network_that_cannot_be_made_does_not_stop_the_others() {
     });
 }
 
-/// What a server saw of its client.
-fn client(answer: &str) -> &str {
-    answer.split(' ').nth(1).unwrap()
+/// The client address that a server reported.
+fn client(response: &str) -> &str {
+    response.split(' ').nth(1).unwrap()
 }
 
 #[test]
-fn clients_keep_their_addresses_through_the_mesh() {
+fn routing_mesh_preserves_client_addresses() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
         for node in &nodes {
-            ask_patiently(None, node.address, 8080);
-            // One task after the other, of which one is on the other node.
+            tcp_request_with_retries(None, node.address, 8080);
+            // Requests alternate between the tasks, one of which is on the other node.
             for _ in 0..4 {
-                assert_eq!(client(&ask(node.address, 8080).unwrap()), "192.0.2.1");
+                assert_eq!(client(&tcp_request(node.address, 8080).unwrap()), "192.0.2.1");
             }
         }
-        let (near, far) = (&nodes[0], &nodes[1]);
-        assert_eq!(client(&ask_in(&near.path, far.address, 8080).unwrap()), "192.0.2.11");
-        // That address is every machine's: the gateway's stands for it, or the balancer's where the task is elsewhere.
-        let from_itself = [(); 2].map(|()| client(&ask_in(&near.path, Ipv4Addr::LOCALHOST, 8080).unwrap()).to_owned());
+        let (local, remote) = (&nodes[0], &nodes[1]);
+        assert_eq!(client(&tcp_request_in(&local.path, remote.address, 8080).unwrap()), "192.0.2.11");
+        // Every host has 127.0.0.1, so it is replaced by the gateway's address, or by the balancer's for a remote task.
+        let from_itself =
+            [(); 2].map(|()| client(&tcp_request_in(&local.path, Ipv4Addr::LOCALHOST, 8080).unwrap()).to_owned());
         assert_eq!(BTreeSet::from(from_itself), BTreeSet::from(["10.0.0.2".to_owned(), "172.18.0.1".to_owned()]));
         for node in &nodes {
             let mut masked = intent(&nodes, node, &TASKS);
             masked.services.change(|it| it.network == network(INGRESS), |it| it.ports[0].masquerade = true);
             assert!(node.run(|net| net.apply_node(&masked)).unwrap().failures.is_empty());
         }
-        assert_eq!(client(&ask(far.address, 8080).unwrap()), "10.0.0.3");
+        assert_eq!(client(&tcp_request(remote.address, 8080).unwrap()), "10.0.0.3");
         leave_quietly(&nodes);
     });
 }
 
-/// To the task it is one and the same connection, were it not for the nodes by which it came.
+/// To the task, the connections differ only in the node through which they arrived.
 #[test]
-fn a_client_may_use_one_port_at_several_nodes() {
+fn mesh_client_can_use_one_source_port_with_several_nodes() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         apply(&nodes, &TASKS[..1]);
         let _servers = serve(&tasks);
         let from = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 5000));
         let streams = nodes.each_ref().map(|node| {
-            ask_patiently(None, node.address, 8080);
+            tcp_request_with_retries(None, node.address, 8080);
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
             socket.set_reuse_address(true).unwrap();
             socket.bind(&from.into()).unwrap();
@@ -739,33 +751,33 @@ fn a_client_may_use_one_port_at_several_nodes() {
             TcpStream::from(socket)
         });
         for mut stream in &streams {
-            let mut answer = String::new();
+            let mut response = String::new();
             stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            stream.read_to_string(&mut answer).unwrap();
-            assert_eq!(answer, "web1 192.0.2.1");
+            stream.read_to_string(&mut response).unwrap();
+            assert_eq!(response, "web1 192.0.2.1");
         }
         leave_quietly(&nodes);
     });
 }
 
-/// It has to find the registry before the first task can answer.
+/// The node must resolve the registry's name before the service's first task can serve DNS.
 #[test]
-fn a_node_keeps_its_resolver_beside_a_service_at_port_53() {
+fn node_stub_resolver_stays_reachable_when_service_publishes_port_53() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let (node, stub) = (&nodes[0], Ipv4Addr::new(127, 0, 0, 53));
         let _resolver = node.run(|_| Server::start_here(stub, 53, "resolved"));
-        let mut wanted = intent(&nodes, node, &[]);
-        wanted.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].published = 53);
-        assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
-        assert!(ask_in(&node.path, stub, 53).unwrap().starts_with("resolved"));
+        let mut desired = intent(&nodes, node, &[]);
+        desired.services.change(|it| !it.ports.is_empty(), |it| it.ports[0].published = 53);
+        assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
+        assert!(tcp_request_in(&node.path, stub, 53).unwrap().starts_with("resolved"));
         node.run(Net::teardown_node).unwrap();
     });
 }
 
-/// As a cloud's balancer in 10.0.1.0/24 is, which is the first overlay's subnet, too.
+/// For example, a cloud load balancer in 10.0.1.0/24, which is also the first overlay's subnet.
 #[test]
-fn clients_keep_their_addresses_though_an_overlay_of_the_task_has_them_too() {
+fn mesh_preserves_client_address_that_overlaps_an_overlay_subnet() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
@@ -775,9 +787,9 @@ fn clients_keep_their_addresses_though_an_overlay_of_the_task_has_them_too() {
         inside(&node.path, "ip", &["route", "add", "default", "via", "192.0.2.1"]);
         for serving in [&TASKS[..], &TASKS[..1]] {
             apply(&nodes, serving);
-            ask_patiently(None, node.address, 8080);
+            tcp_request_with_retries(None, node.address, 8080);
             for _ in 0..4 {
-                assert_eq!(client(&ask(node.address, 8080).unwrap()), "10.10.0.200");
+                assert_eq!(client(&tcp_request(node.address, 8080).unwrap()), "10.10.0.200");
             }
         }
         leave_quietly(&nodes);

@@ -8,9 +8,9 @@ fn dial(namespace: &Path, address: Ipv4Addr, port: u16, seconds: u64) -> std::io
     socket.set_ttl_v4(255)?;
     socket.connect_timeout(&SocketAddr::from((address, port)).into(), Duration::from_secs(seconds))?;
     socket.shutdown(std::net::Shutdown::Write)?;
-    let mut answer = String::new();
-    TcpStream::from(socket).read_to_string(&mut answer)?;
-    Ok(answer.split(' ').next().unwrap().to_owned())
+    let mut response = String::new();
+    TcpStream::from(socket).read_to_string(&mut response)?;
+    Ok(response.split(' ').next().unwrap().to_owned())
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::{APP, Node, TASKS, app, app_ipv6, apply, connect, leave_quietly, runn
 use crate::common::udp::{sender, socket_in, soon_echoes};
 use crate::common::{Outside, inside, on_a_host, run};
 
-/// Gives the wire IPv6, and the nodes a router there. Returns their addresses of both families.
+/// Adds IPv6 to the underlay and gives the nodes a router on it. Returns the nodes' addresses of both families.
 fn routed(nodes: &[Node; 2]) -> Vec<IpAddr> {
     run("ip", &["addr", "add", "2001:db8::1/64", "dev", "wire", "nodad"]);
     let addresses = |node: &Node| {
@@ -26,20 +26,20 @@ fn routed(nodes: &[Node; 2]) -> Vec<IpAddr> {
     nodes.iter().flat_map(addresses).collect()
 }
 
-/// Whether so many octets get there and back. Each side may lose some, by which it learns how many fit.
+/// Whether a datagram of `length` bytes is echoed. Each side may lose some datagrams while it discovers the path MTU.
 fn echoes_whole(sender: &UdpSocket, server: &UdpSocket, length: usize) -> bool {
     let mut octets = [7; 4096];
     let mut echo = || -> std::io::Result<usize> {
         sender.send(&octets[..length])?;
-        let (heard, from) = server.recv_from(&mut octets)?;
-        server.send_to(&octets[..heard], from)?;
+        let (received, from) = server.recv_from(&mut octets)?;
+        server.send_to(&octets[..received], from)?;
         sender.recv(&mut octets)
     };
     (0..25).any(|_| echo().is_ok_and(|echoed| echoed == length))
 }
 
 #[test]
-fn long_datagrams_get_to_a_task_and_back() {
+fn datagrams_larger_than_overlay_mtu_reach_a_task_and_return() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -58,29 +58,29 @@ fn long_datagrams_get_to_a_task_and_back() {
 }
 
 #[test]
-fn a_task_hears_that_the_way_to_its_client_is_narrow() {
+fn path_mtu_discovery_works_through_the_routing_mesh() {
     const LENGTH: usize = 20_000;
     on_a_host(|| {
         let (machine, nodes, tasks) = running();
         apply(&nodes, &TASKS[..1]);
-        let far = Outside::new(&machine, "198.51.100.1/24", "198.51.100.2/24");
-        // The client does not know it, and asks for longer segments.
+        let outside = Outside::new(&machine, "198.51.100.1/24", "198.51.100.2/24");
+        // The client does not know this MTU, and advertises a larger MSS.
         run("ip", &["link", "set", "up0", "mtu", "1280"]);
         run("ip", &["addr", "add", "2001:db8:1::1/64", "dev", "up0", "nodad"]);
-        inside(&far.path, "ip", &["addr", "add", "2001:db8:1::2/64", "dev", "eth0", "nodad"]);
+        inside(&outside.path, "ip", &["addr", "add", "2001:db8:1::2/64", "dev", "eth0", "nodad"]);
         for (family, router) in [("ipv4", "198.51.100.1"), ("ipv6", "2001:db8:1::1")] {
             std::fs::write(format!("/proc/sys/net/{family}/conf/all/forwarding"), "1").unwrap();
-            inside(&far.path, "ip", &["route", "add", "default", "via", router]);
+            inside(&outside.path, "ip", &["route", "add", "default", "via", router]);
         }
         let listener =
             in_namespace(&tasks[0].namespace, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80)).unwrap()).unwrap();
         let is_stuck = |address: &IpAddr| {
-            let mut client = in_namespace(&far.path, || TcpStream::connect((*address, 8080)).unwrap()).unwrap();
+            let mut client = in_namespace(&outside.path, || TcpStream::connect((*address, 8080)).unwrap()).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
             listener.accept().unwrap().0.write_all(&[7; LENGTH]).unwrap();
             client.read_exact(&mut [0; LENGTH]).is_err()
         };
-        // By way of the balancer first: what a task has learnt of one way it may use for the other.
+        // Go through the balancer first: the task may reuse the MTU that it learned on one path for the other.
         assert_eq!(routed(&nodes).into_iter().rev().find(is_stuck), None);
         leave_quietly(&nodes);
     });

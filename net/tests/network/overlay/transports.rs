@@ -13,10 +13,10 @@ use crate::common::on_a_host;
 
 const SCTP: i32 = 132;
 
-/// The first packet of an SCTP connection (RFC 9260, sections 3.1 and 3.3.2): not every kernel has SCTP, but all lead it on.
+/// An SCTP INIT packet (RFC 9260, sections 3.1 and 3.3.2). Not every kernel has SCTP sockets, but all forward such packets.
 fn opening(from: u16, to: u16) -> Vec<u8> {
     let mut packet = [from.to_be_bytes(), to.to_be_bytes()].concat();
-    // No tag yet, and room for the checksum.
+    // A zero verification tag, and a placeholder for the checksum.
     packet.extend([0; 8]);
     packet.extend([1, 0, 0, 20, 0, 0, 0, 7, 0, 0, 0xff, 0xff, 0, 1, 0, 1, 0, 0, 0, 1]);
     let shift = |sum: u32| (sum >> 1) ^ if sum & 1 == 1 { 0x82f6_3b78 } else { 0 };
@@ -26,20 +26,20 @@ fn opening(from: u16, to: u16) -> Vec<u8> {
 }
 
 #[test]
-fn sctp_is_led_through_the_mesh() {
+fn sctp_is_forwarded_through_the_routing_mesh() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let task = TASKS[0];
         apply(&nodes, &[task]);
         let protocol = PortProtocol::Sctp;
         let port = PublishedPort { host_ip: None, published: 9999, target: 99, protocol, masquerade: false };
-        let mut wanted = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
-        wanted.endpoints[0].published = vec![port.clone()];
-        let sandbox = nodes[0].run(|net| net.connect(&wanted)).unwrap();
+        let mut desired = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
+        desired.endpoints[0].published = vec![port.clone()];
+        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
         for node in &nodes {
-            let mut wanted = intent(&nodes, node, &[task]);
-            wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
-            assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
+            let mut desired = intent(&nodes, node, &[task]);
+            desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
+            assert!(node.run(|net| net.apply_node(&desired)).unwrap().failures.is_empty());
         }
         let raw = || UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(SCTP))).unwrap());
         let (client, server) = (raw(), in_namespace(&sandbox.namespace, raw).unwrap());
@@ -51,7 +51,7 @@ fn sctp_is_led_through_the_mesh() {
                 server.recv(&mut packet).is_ok()
             });
             assert!(arrived, "by way of {}", node.address);
-            // Behind the header of IPv4.
+            // The ports follow the IPv4 header.
             assert_eq!(packet[20..24], [from.to_be_bytes(), 99_u16.to_be_bytes()].concat());
         }
         leave_quietly(&nodes);
@@ -59,7 +59,7 @@ fn sctp_is_led_through_the_mesh() {
 }
 
 #[test]
-fn a_sender_over_udp_whose_task_stops_or_is_gone_reaches_another() {
+fn udp_flow_moves_to_another_task_when_its_task_stops_or_is_removed() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
@@ -73,29 +73,29 @@ fn a_sender_over_udp_whose_task_stops_or_is_gone_reaches_another() {
         let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let sender = in_namespace(&client.namespace, bind).unwrap();
         let mut sent = 0_u8;
-        let mut heard_by = || {
+        let mut receiver = || {
             sent += 1;
             sender.send_to(&[sent], (app(2), 99)).unwrap();
-            // Those before may come only now, and say nothing of this one.
-            let answer = |server: &UdpSocket| -> std::io::Result<()> {
-                let mut heard = [0];
-                while heard != [sent] {
-                    let (_, from) = server.recv_from(&mut heard)?;
-                    server.send_to(&heard, from)?;
+            // Skip earlier datagrams, which may arrive late.
+            let echo = |server: &UdpSocket| -> std::io::Result<()> {
+                let mut received = [0];
+                while received != [sent] {
+                    let (_, from) = server.recv_from(&mut received)?;
+                    server.send_to(&received, from)?;
                 }
                 Ok(())
             };
-            servers.iter().position(|server| answer(server).is_ok())
+            servers.iter().position(|server| echo(server).is_ok())
         };
-        let first = (0..20).find_map(|_| heard_by()).unwrap();
-        assert_eq!((0..20).find_map(|_| heard_by()), Some(first), "as long as it is there");
-        // Nobody has said goodbye, and whoever sends goes on from the same port.
+        let first = (0..20).find_map(|_| receiver()).unwrap();
+        assert_eq!((0..20).find_map(|_| receiver()), Some(first), "as long as it is there");
+        // UDP has no close, so the client keeps sending from the same port.
         apply(&nodes, &[TASKS[1 - first]]);
-        assert_eq!((0..20).find_map(|_| heard_by()), Some(1 - first));
+        assert_eq!((0..20).find_map(|_| receiver()), Some(1 - first));
         let mut stopping = TASKS;
         stopping[1 - first].serving = false;
         apply(&nodes, &stopping);
-        assert_eq!((0..20).find_map(|_| heard_by()), Some(first), "before his own task is stopped");
+        assert_eq!((0..20).find_map(|_| receiver()), Some(first), "before his own task is stopped");
         leave_quietly(&nodes);
     });
 }
