@@ -16,12 +16,12 @@ use crate::remote;
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     engine: Engine,
-    /// `-D` and `-l`, to be passed on to an agent that is started.
+    /// The log level from `-D` and `-l`, which is passed to any agent that the command starts.
     pub log_level: String,
 }
 
 impl Node {
-    /// From the global flags.
+    /// Creates the context from the global flags.
     pub(crate) fn new(global: &Global, log_level: String) -> Result<Self> {
         let absolute = |path: &PathBuf| {
             std::path::absolute(path).with_context(|| format!("{} cannot be made an absolute path", path.display()))
@@ -113,9 +113,9 @@ fn run_on_runtime<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<
     result
 }
 
-/// TLS with ring, once for the whole process.
+/// Installs ring as the process-wide TLS crypto provider.
 pub(crate) fn install_tls_provider() {
-    // Fails only if it was done before.
+    // This fails only if a provider is already installed.
     rustls::crypto::ring::default_provider().install_default().ok();
 }
 

@@ -110,10 +110,10 @@ impl Settings {
     /// from removal.
     fn add_prune_filters(&self, filters: &mut Vec<Filter>) -> Result<()> {
         for text in self.prune_filters.iter().flatten() {
-            let own = filter::parse_filter(text)
+            let configured = filter::parse_filter(text)
                 .map_err(|error| anyhow!("invalid pruneFilters in docker's config.json ({text}): {error}"))?;
-            if !filters.iter().any(|given| *given == own || given.contradicts(&own)) {
-                filters.push(own);
+            if !filters.iter().any(|existing| *existing == configured || existing.contradicts(&configured)) {
+                filters.push(configured);
             }
         }
         Ok(())
@@ -125,7 +125,7 @@ impl Settings {
         for (key, name) in PROXIES {
             let Some(value) = proxies.get(key).filter(|value| !value.is_empty()) else { continue };
             for name in [name.to_owned(), name.to_lowercase()] {
-                if !variables.iter().any(|given| given.split('=').next() == Some(name.as_str())) {
+                if !variables.iter().any(|existing| existing.split('=').next() == Some(name.as_str())) {
                     variables.push(format!("{name}={value}"));
                 }
             }
@@ -217,8 +217,8 @@ mod tests {
     use crate::args::usage;
 
     fn read(line: &str) -> Command {
-        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        usage::parse_command_line(&words).unwrap().command.unwrap()
+        let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        usage::parse_command_line(&args).unwrap().command.unwrap()
     }
 
     fn filled(line: &str) -> Command {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_for_good_stands_in_for_flags() {
+    fn user_defaults_apply_to_omitted_flags() {
         let formats = ["ps", "container ls", "ps -q", "ps --format json", "images", "service ps x"];
         let formats =
             formats.map(|line| format_flag_mut(&mut filled(&format!("skep {line}"))).and_then(|(text, _)| text.take()));
@@ -246,17 +246,17 @@ mod tests {
             let mut command = filled(&format!("skep {line}"));
             assert_eq!(detach_keys_flag_mut(&mut command).unwrap().as_deref(), Some(&[keys][..]), "{line}");
         }
-        for (line, wanted) in [("pull x", "linux/arm64"), ("run --platform linux/amd64 x", "linux/amd64")] {
+        for (line, expected_platform) in [("pull x", "linux/arm64"), ("run --platform linux/amd64 x", "linux/amd64")] {
             assert_eq!(
                 platform_flag_mut(&mut filled(&format!("skep {line}"))).unwrap().as_deref(),
-                Some(wanted),
+                Some(expected_platform),
                 "{line}"
             );
         }
     }
 
     #[test]
-    fn proxies_are_variables_unless_flags_name_them() {
+    fn configured_proxies_become_env_vars_unless_set_by_flags() {
         let mut command = filled("skep run -e HTTP_PROXY -e no_proxy=y x");
         let expected = ["HTTP_PROXY", "no_proxy=y", "http_proxy=http://p:1", "NO_PROXY=x.org"];
         assert_eq!(*env_flags_mut(&mut command).unwrap(), expected);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn every_prune_goes_by_the_filters_that_are_set() {
+    fn prune_commands_apply_prune_filters_from_docker_config() {
         let pruned = |line: &str, set: &[&str]| {
             let set = Some(set.iter().map(|text| (*text).to_owned()).collect());
             let settings = Settings { prune_filters: set, ..Settings::default() };
@@ -279,7 +279,7 @@ mod tests {
                 (&["keep".to_owned()][..], &["24h".to_owned()][..])
             );
         }
-        // Flags come first, and say everything once.
+        // Flags override the configured filters, and no filter is duplicated.
         let set = ["label!=keep", "label!=a", "until=1h"];
         let filters = pruned("image prune --filter label=keep --filter until=1h", &set).unwrap();
         let expected = [("label", "keep"), ("until", "1h"), ("label!", "a")];
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_none_are_refused_where_they_are_needed() {
+    fn invalid_configured_detach_keys_fail_only_commands_that_use_them() {
         let settings = Settings { detach_keys: Some("ctrl-1".to_owned()), ..Settings::default() };
         let error = apply_default_settings(&mut read("skep run x"), &settings, None).unwrap_err();
         assert!(error.to_string().starts_with("invalid detach keys (ctrl-1)"), "{error}");

@@ -30,9 +30,11 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
     }
     let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let session = context::registry_environment().runtime_directory;
-    let places = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
+    let directories = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
     let contexts = Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
-    let sockets = || places.clone().map(|place| place.join(SOCKET)).chain(read_registered_sockets(run_root)).collect();
+    let sockets = || {
+        directories.clone().map(|directory| directory.join(SOCKET)).chain(read_registered_sockets(run_root)).collect()
+    };
     require_local_target(variable, &contexts, &sockets)
 }
 
@@ -103,9 +105,9 @@ fn require_local_target(
     }
     let in_file = || Some(("docker's currentContext", (contexts.current)()?));
     let chosen = set(CONTEXT).map(|context| (CONTEXT, context)).or_else(in_file);
-    let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
+    let is_local = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
     if let Some((name, context)) =
-        chosen.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_own(context))
+        chosen.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local(context))
     {
         bail!(
             "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={DEFAULT_CONTEXT} to use \
@@ -134,11 +136,12 @@ mod tests {
     use super::*;
     use crate::args::usage;
 
-    /// What is said with these variables, and this context in docker's file.
-    fn said(variables: &[(&str, &str)], file: Option<&str>) -> Option<String> {
+    /// The error message, if any, for these variables and this `currentContext` in Docker's config file.
+    fn message_for(variables: &[(&str, &str)], file: Option<&str>) -> Option<String> {
         let variable =
-            |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
-        let sockets = ["/run", "/run/skep", "/srv/n1", "/var/run/n2"].map(|place| Path::new(place).join(SOCKET));
+            |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+        let sockets =
+            ["/run", "/run/skep", "/srv/n1", "/var/run/n2"].map(|directory| Path::new(directory).join(SOCKET));
         let host_of = |context: &str| match context {
             "rootless" => Some("unix:///srv/n1/docker.sock".to_owned()),
             "prod" => Some("ssh://prod".to_owned()),
@@ -149,35 +152,39 @@ mod tests {
     }
 
     #[test]
-    fn what_is_meant_for_another_machine_is_refused() {
+    fn remote_docker_host_or_context_is_rejected() {
         for host in ["ssh://prod", "tcp://10.0.0.1:2376", "unix:///run/podman/podman.sock", "/run/docker.sock"] {
-            let said = said(&[(HOST, host)], None).unwrap();
+            let message = message_for(&[(HOST, host)], None).unwrap();
             assert!(
-                said.starts_with(&format!("DOCKER_HOST is {host}, ")) && said.contains("unset DOCKER_HOST"),
-                "{said}"
+                message.starts_with(&format!("DOCKER_HOST is {host}, ")) && message.contains("unset DOCKER_HOST"),
+                "{message}"
             );
         }
-        let of_variable = said(&[(CONTEXT, "prod")], Some(DEFAULT_CONTEXT)).unwrap();
+        let of_variable = message_for(&[(CONTEXT, "prod")], Some(DEFAULT_CONTEXT)).unwrap();
         assert!(of_variable.starts_with("DOCKER_CONTEXT is prod, "), "{of_variable}");
-        let of_file = said(&[(HOST, "")], Some("prod")).unwrap();
+        let of_file = message_for(&[(HOST, "")], Some("prod")).unwrap();
         assert!(of_file.starts_with("docker's currentContext is prod, "), "{of_file}");
         assert!(of_file.contains("set DOCKER_CONTEXT=default"), "{of_file}");
     }
 
     #[test]
-    fn who_means_this_machine_may_say_so() {
-        for place in ["/run", "/var/run", "/run/skep", "/srv/n1", "/run/n2", "/var/run/n2"] {
-            let path = format!("{place}/docker.sock");
-            assert_eq!(said(&[(HOST, &format!("unix://{path}")), (CONTEXT, "prod")], Some("prod")), None, "{path}");
+    fn local_docker_host_or_context_is_accepted() {
+        for directory in ["/run", "/var/run", "/run/skep", "/srv/n1", "/run/n2", "/var/run/n2"] {
+            let path = format!("{directory}/docker.sock");
+            assert_eq!(
+                message_for(&[(HOST, &format!("unix://{path}")), (CONTEXT, "prod")], Some("prod")),
+                None,
+                "{path}"
+            );
         }
-        assert_eq!(said(&[(CONTEXT, DEFAULT_CONTEXT)], Some("prod")), None);
-        assert_eq!(said(&[], Some("rootless")), None);
-        assert_eq!(said(&[], Some("")), None);
-        assert_eq!(said(&[], None), None);
+        assert_eq!(message_for(&[(CONTEXT, DEFAULT_CONTEXT)], Some("prod")), None);
+        assert_eq!(message_for(&[], Some("rootless")), None);
+        assert_eq!(message_for(&[], Some("")), None);
+        assert_eq!(message_for(&[], None), None);
     }
 
     #[test]
-    fn commands_that_docker_has_not_are_not_meant_by_it() {
+    fn skep_only_and_offline_commands_ignore_docker_host() {
         for (line, expected) in [
             ("skep api", true),
             ("skep migrate docker --from unix:///x", true),
@@ -189,9 +196,9 @@ mod tests {
             ("skep rm -f web", false),
             ("skep swarm leave", false),
         ] {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             assert_eq!(
-                ignores_docker_host(&usage::parse_command_line(&words).unwrap().command.unwrap()),
+                ignores_docker_host(&usage::parse_command_line(&args).unwrap().command.unwrap()),
                 expected,
                 "{line}"
             );
@@ -199,10 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn what_this_program_starts_works_here_as_it_does() {
+    fn child_skep_process_ignores_remote_docker_context() {
         let mut program = std::process::Command::new("skep");
         force_local_target(&mut program);
         let set = program.get_envs().filter_map(|(name, value)| Some((name.to_str()?, value?.to_str()?)));
-        assert_eq!(said(&set.collect::<Vec<_>>(), Some("prod")), None);
+        assert_eq!(message_for(&set.collect::<Vec<_>>(), Some("prod")), None);
     }
 }

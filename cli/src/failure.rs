@@ -15,7 +15,7 @@ const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An error with a custom message or exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// What to print, whole; nothing when empty (it was printed already).
+    /// The complete message to print. Empty if it has already been printed.
     pub message: String,
     /// The exit code.
     pub code: i32,
@@ -29,7 +29,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The failure of `run`, `create`: `skep: …`, a hint, and docker's 125, 126 or 127.
+/// Converts an error of `run` or `create` to `skep: …`, a hint, and Docker's exit code 125, 126 or 127.
 pub(crate) fn to_run_command_failure(command: &str, error: &anyhow::Error) -> anyhow::Error {
     if error.is::<Failure>() {
         return Failure { message: error.to_string(), code: to_printable_failure(error).code }.into();
@@ -64,12 +64,12 @@ pub(crate) fn add_service_hint(node: &Node, error: anyhow::Error) -> anyhow::Err
 }
 
 fn is_service(node: &Node, name: &str) -> bool {
-    let look_up = async {
+    let lookup = async {
         let swarm = node.engine().swarm().await?;
         let service = swarm.service(name).await?;
         anyhow::Ok(service.name() == name)
     };
-    context::block_on_current_thread(async { tokio::time::timeout(HINT_TIMEOUT, look_up).await? }).unwrap_or(false)
+    context::block_on_current_thread(async { tokio::time::timeout(HINT_TIMEOUT, lookup).await? }).unwrap_or(false)
 }
 
 /// The kind of the engine error in the chain, if any.
@@ -140,9 +140,9 @@ pub(crate) fn for_each_name_parallel(
         names,
         CONCURRENCY,
         |name| action(name),
-        |said| {
+        |result| {
             if let Ok(before) = outcome {
-                outcome = print_outcome(said).map(|code| code.max(before));
+                outcome = print_outcome(result).map(|code| code.max(before));
             }
         },
     );
@@ -152,8 +152,8 @@ pub(crate) fn for_each_name_parallel(
 /// Prints a result or its error, and returns the exit code.
 fn print_outcome(done: anyhow::Result<String>) -> anyhow::Result<i32> {
     match done {
-        Ok(said) if said.is_empty() => Ok(0),
-        Ok(said) => crate::format::output::print_line(said).map(|()| 0),
+        Ok(line) if line.is_empty() => Ok(0),
+        Ok(line) => crate::format::output::print_line(line).map(|()| 0),
         Err(error) => {
             eprintln!("{}", to_printable_failure(&error).message);
             Ok(1)
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_fails_with_125_for_want_of_another_container() {
+    fn run_exits_125_when_a_referenced_container_is_missing() {
         let missing = skep_runtime::Error::NoSuchContainer("nono".to_owned());
         let failed = to_run_command_failure("run", &missing.into());
         assert_eq!(to_printable_failure(&failed).code, 125);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_said_once() {
+    fn error_chain_omits_repeated_causes() {
         let error = anyhow::anyhow!("no such file").context("cannot read /x").context("cannot read /x: no such file");
         assert_eq!(format_error_chain(&error), "cannot read /x: no such file");
         let error = anyhow::anyhow!("inner").context("outer");

@@ -26,8 +26,8 @@ use crate::traces::{self, Traces};
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The level of `-l` and `-D`, or else `default`.
-pub(crate) fn resolve_log_level(asked: Option<&str>, debug: bool, default: &str) -> String {
-    match asked {
+pub(crate) fn resolve_log_level(requested: Option<&str>, debug: bool, default: &str) -> String {
+    match requested {
         _ if debug => "debug".to_owned(),
         Some("fatal") => "error".to_owned(),
         Some(level) => level.to_owned(),
@@ -95,7 +95,7 @@ impl Write for AgentLog {
     }
 }
 
-/// `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced does not depend on it.
+/// Reads the log filter from `SKEP_LOG`, which works like `RUST_LOG`. It does not affect trace export.
 fn filter_from_environment() -> Result<Option<EnvFilter>> {
     std::env::var("SKEP_LOG").ok().map(EnvFilter::try_new).transpose().context("SKEP_LOG is not a log filter")
 }

@@ -1,4 +1,4 @@
-//! `skep`: the command line, and the place where the crates are plugged together.
+//! The `skep` binary: the command line, which connects the other crates.
 //!
 //! The only crate that prints. Command logic is in the libraries; this crate has the flags, messages and tables.
 //!
@@ -33,22 +33,22 @@ fn main() -> ExitCode {
     if let Some(code) = skep_engine::dispatch_hidden_commands() {
         return to_process_exit_code(code);
     }
-    let words: Vec<std::ffi::OsString> = std::env::args_os().collect();
-    if let Some((name, words)) = commands::oci::detect_invocation(&words) {
-        return to_process_exit_code(commands::oci::main(name, words));
+    let argv: Vec<std::ffi::OsString> = std::env::args_os().collect();
+    if let Some((name, argv)) = commands::oci::detect_invocation(&argv) {
+        return to_process_exit_code(commands::oci::main(name, argv));
     }
-    if commands::version::is_version_only(&words) {
+    if commands::version::is_version_only(&argv) {
         return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
     }
-    if let Some(outcome) = remote::forward_to_manager(&words) {
+    if let Some(outcome) = remote::forward_to_manager(&argv) {
         return report(outcome);
     }
     restrict_umask();
     let settings = install::environment::apply();
-    if let Some(words) = commands::completion::words_to_complete(&words) {
-        return to_process_exit_code(settings.map_or(0, |_| commands::completion::print_candidates(words)));
+    if let Some(argv) = commands::completion::words_to_complete(&argv) {
+        return to_process_exit_code(settings.map_or(0, |_| commands::completion::print_candidates(argv)));
     }
-    let cli = match args::usage::parse_command_line(&words) {
+    let cli = match args::usage::parse_command_line(&argv) {
         Ok(cli) => cli,
         Err(usage) => return to_process_exit_code(usage.print()),
     };
@@ -76,6 +76,6 @@ fn restrict_umask() {
 }
 
 fn to_process_exit_code(code: i32) -> ExitCode {
-    // As the shell has it: the low eight bits.
+    // Keep the low eight bits, as a shell does.
     ExitCode::from((code & 0xff) as u8)
 }

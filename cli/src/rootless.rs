@@ -19,7 +19,7 @@ use crate::install::data_root;
 /// What a command requires when run by an unprivileged user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Requirement {
-    /// Nothing.
+    /// No requirements.
     Nothing,
     /// Per-user state directories.
     Place,
@@ -63,13 +63,13 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
     if geteuid().is_root() || matches!(Requirement::for_command(command), Requirement::Nothing | Requirement::Root) {
         return Ok(());
     }
-    let usual = Roots::default();
-    if global.root == usual.root {
+    let defaults = Roots::default();
+    if global.root == defaults.root {
         global.root = user_data_directory(|name| std::env::var_os(name))?;
     }
-    if global.run_root == usual.run_root {
-        let given = directory_from_env(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
-        global.run_root = match given.filter(|directory| !is_owned_by_other_user(directory)) {
+    if global.run_root == defaults.run_root {
+        let runtime_dir = directory_from_env(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
+        global.run_root = match runtime_dir.filter(|directory| !is_owned_by_other_user(directory)) {
             Some(directory) => directory.join("skep"),
             None => fallback_runtime_directory()?,
         };
@@ -137,7 +137,7 @@ fn is_owned_by_other_user(directory: &Path) -> bool {
     std::fs::metadata(directory).is_ok_and(|found| found.uid() != getuid().as_raw())
 }
 
-/// A directory that a variable names; one that is empty or relative does not count (XDG Base Directory Specification).
+/// Reads a directory from an environment variable, ignoring an empty or relative value (XDG Base Directory Specification).
 fn directory_from_env(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathBuf> {
     read(name).map(PathBuf::from).filter(|path| path.is_absolute())
 }
@@ -151,24 +151,24 @@ fn user_data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBu
 /// The run root for a user without a session: in systemd's directory, or else in a private one under /tmp.
 fn fallback_runtime_directory() -> Result<PathBuf> {
     let uid = getuid().as_raw();
-    let is_own = |path: &Path| {
+    let is_owned_by_user = |path: &Path| {
         let found = std::fs::symlink_metadata(path);
         found.is_ok_and(|found| found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0)
     };
-    let usual = PathBuf::from(format!("/run/user/{uid}"));
-    if is_own(&usual) {
-        return Ok(usual.join("skep"));
+    let run_dir = PathBuf::from(format!("/run/user/{uid}"));
+    if is_owned_by_user(&run_dir) {
+        return Ok(run_dir.join("skep"));
     }
-    let own = PathBuf::from(format!("/tmp/skep-{uid}"));
+    let tmp_dir = PathBuf::from(format!("/tmp/skep-{uid}"));
     // It may already exist; its owner and mode are checked next.
-    DirBuilder::new().mode(0o700).create(&own).ok();
-    if !is_own(&own) {
+    DirBuilder::new().mode(0o700).create(&tmp_dir).ok();
+    if !is_owned_by_user(&tmp_dir) {
         bail!(
             "{} is not a private directory owned by you: set XDG_RUNTIME_DIR, or choose another with --run-root",
-            own.display()
+            tmp_dir.display()
         );
     }
-    Ok(own.join("run"))
+    Ok(tmp_dir.join("run"))
 }
 
 #[cfg(test)]
@@ -178,19 +178,19 @@ mod tests {
     use crate::args::usage;
 
     #[test]
-    fn a_user_keeps_his_containers_where_others_keep_theirs() {
-        let with = |variables: &[(&str, &str)]| {
-            let value = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+    fn rootless_data_directory_follows_xdg_data_home() {
+        let data_dir = |variables: &[(&str, &str)]| {
+            let value = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into());
             user_data_directory(value).map_err(|error| error.to_string())
         };
-        assert_eq!(with(&[("HOME", "/h")]).unwrap(), Path::new("/h/.local/share/skep"));
-        assert_eq!(with(&[("HOME", "/h"), ("XDG_DATA_HOME", "/d")]).unwrap(), Path::new("/d/skep"));
-        assert_eq!(with(&[("HOME", "/h"), ("XDG_DATA_HOME", "d")]).unwrap(), Path::new("/h/.local/share/skep"));
-        assert!(with(&[]).unwrap_err().contains("--root"));
+        assert_eq!(data_dir(&[("HOME", "/h")]).unwrap(), Path::new("/h/.local/share/skep"));
+        assert_eq!(data_dir(&[("HOME", "/h"), ("XDG_DATA_HOME", "/d")]).unwrap(), Path::new("/d/skep"));
+        assert_eq!(data_dir(&[("HOME", "/h"), ("XDG_DATA_HOME", "d")]).unwrap(), Path::new("/h/.local/share/skep"));
+        assert!(data_dir(&[]).unwrap_err().contains("--root"));
     }
 
     #[test]
-    fn only_a_swarm_takes_root() {
+    fn only_swarm_commands_require_root() {
         for (line, need) in [
             ("skep run busybox", Requirement::Containers),
             ("skep network ls", Requirement::Containers),
@@ -199,9 +199,9 @@ mod tests {
             ("skep swarm init", Requirement::Root),
             ("skep service ls", Requirement::Root),
         ] {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             assert_eq!(
-                Requirement::for_command(&usage::parse_command_line(&words).unwrap().command.unwrap()),
+                Requirement::for_command(&usage::parse_command_line(&args).unwrap().command.unwrap()),
                 need,
                 "{line}"
             );

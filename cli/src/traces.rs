@@ -133,22 +133,23 @@ struct SpanState {
     id: SpanId,
     /// The nearest enclosing span that is exported.
     parent: SpanId,
-    began: SystemTime,
+    started_at: SystemTime,
     fields: Vec<KeyValue>,
     error: Option<String>,
 }
 
 impl SpanState {
-    fn new(around: Option<&Self>, is_traced: bool) -> Self {
+    fn new(enclosing: Option<&Self>, is_traced: bool) -> Self {
         let id = if is_traced { SpanId::from_bytes(rand::random()) } else { SpanId::INVALID };
-        let parent = around
-            .map_or(SpanId::INVALID, |around| if around.id == SpanId::INVALID { around.parent } else { around.id });
+        let parent = enclosing.map_or(SpanId::INVALID, |enclosing| {
+            if enclosing.id == SpanId::INVALID { enclosing.parent } else { enclosing.id }
+        });
         Self {
-            trace: around.and_then(|around| around.trace),
+            trace: enclosing.and_then(|enclosing| enclosing.trace),
             id,
             parent,
-            began: SystemTime::now(),
-            fields: around.map(|around| around.fields.clone()).unwrap_or_default(),
+            started_at: SystemTime::now(),
+            fields: enclosing.map(|enclosing| enclosing.fields.clone()).unwrap_or_default(),
             error: None,
         }
     }
@@ -164,7 +165,7 @@ impl SpanState {
                 (self.trace, self.parent) = (trace, SpanId::INVALID);
             }
         }
-        self.fields.retain(|known| known.key.as_str() != field.name());
+        self.fields.retain(|existing| existing.key.as_str() != field.name());
         self.fields.push(KeyValue::new(field.name(), value));
     }
 
@@ -176,7 +177,7 @@ impl SpanState {
             parent_span_is_remote: false,
             span_kind: SpanKind::Internal,
             name: name.into(),
-            start_time: self.began,
+            start_time: self.started_at,
             end_time: SystemTime::now(),
             attributes: self.fields,
             dropped_attributes_count: 0,
@@ -212,29 +213,29 @@ fn is_traced(metadata: &Metadata<'_>) -> bool {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Traces {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let around = span.parent().and_then(|parent| parent.extensions().get::<SpanState>().cloned());
-        let mut seen = SpanState::new(around.as_ref(), is_traced(attributes.metadata()));
-        attributes.record(&mut seen);
+        let enclosing = span.parent().and_then(|parent| parent.extensions().get::<SpanState>().cloned());
+        let mut state = SpanState::new(enclosing.as_ref(), is_traced(attributes.metadata()));
+        attributes.record(&mut state);
         // Child spans inherit the trace ID.
         if is_traced(attributes.metadata()) {
-            seen.trace.get_or_insert_with(|| TraceId::from_bytes(rand::random()));
+            state.trace.get_or_insert_with(|| TraceId::from_bytes(rand::random()));
         }
-        span.extensions_mut().insert(seen);
+        span.extensions_mut().insert(state);
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
         let mut extensions = span.extensions_mut();
-        if let Some(seen) = extensions.get_mut::<SpanState>() {
-            values.record(seen);
+        if let Some(state) = extensions.get_mut::<SpanState>() {
+            values.record(state);
         }
     }
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
         let Some(span) = context.span(&id).filter(|span| is_traced(span.metadata())) else { return };
-        let seen = span.extensions_mut().remove::<SpanState>();
-        if let Some(seen) = seen {
-            self.0.on_end(seen.into_span_data(span.name()));
+        let state = span.extensions_mut().remove::<SpanState>();
+        if let Some(state) = state {
+            self.0.on_end(state.into_span_data(span.name()));
         }
     }
 }
@@ -248,11 +249,11 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what it is given.
+    /// An exporter that stores the spans it receives.
     #[derive(Debug, Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<SpanData>>>);
+    struct RecordedSpans(Arc<Mutex<Vec<SpanData>>>);
 
-    impl SpanExporter for Kept {
+    impl SpanExporter for RecordedSpans {
         async fn export(&self, mut batch: Vec<SpanData>) -> OTelSdkResult {
             self.0.lock().unwrap().append(&mut batch);
             Ok(())
@@ -260,9 +261,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_for_a_task_is_one_trace_and_names_it() {
-        let kept = Kept::default();
-        let processor = BatchSpanProcessor::builder(kept.clone()).build();
+    fn task_spans_share_one_trace_id_derived_from_task_id() {
+        let exported = RecordedSpans::default();
+        let processor = BatchSpanProcessor::builder(exported.clone()).build();
         let subscriber = tracing_subscriber::registry().with(Traces(processor));
         tracing::subscriber::with_default(subscriber, || {
             let _agent = tracing::info_span!("agent", node.id = "n").entered();
@@ -277,7 +278,7 @@ mod tests {
                 dispatch.downcast_ref::<Traces>().unwrap().0.force_flush().unwrap()
             });
         });
-        let spans = kept.0.lock().unwrap();
+        let spans = exported.0.lock().unwrap();
         let names: Vec<&str> = spans.iter().map(|span| &*span.name).collect();
         assert_eq!(names, ["pull", "prepare", "pull", "prepare", "networks"]);
         let trace = |index: usize| spans[index].span_context.trace_id();

@@ -1,4 +1,4 @@
-//! Flags about single block devices, of `run` and `create`.
+//! The flags of `run` and `create` that apply to individual block devices.
 
 use clap::Args;
 use skep_engine::docker::create::{ThrottleDevice, WeightDevice};

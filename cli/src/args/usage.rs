@@ -21,7 +21,7 @@ pub(crate) struct UsageOutput {
     /// The text to print.
     pub message: String,
     /// Whether the user requested the text (`--help`), in which case it goes to stdout.
-    pub asked_for: bool,
+    pub is_requested: bool,
     /// The exit code.
     pub code: i32,
 }
@@ -29,7 +29,7 @@ pub(crate) struct UsageOutput {
 impl UsageOutput {
     /// Prints the text, and returns the exit code.
     pub(crate) fn print(&self) -> i32 {
-        match self.asked_for {
+        match self.is_requested {
             true => _ = crate::format::output::print(&self.message),
             false => eprint!("{}", self.message),
         }
@@ -38,37 +38,37 @@ impl UsageOutput {
 }
 
 /// Reads a command line (the program's name first).
-pub(crate) fn parse_command_line(words: &[OsString]) -> Result<Cli, UsageOutput> {
-    parse_with_matches(words).map(|(cli, _)| cli)
+pub(crate) fn parse_command_line(argv: &[OsString]) -> Result<Cli, UsageOutput> {
+    parse_with_matches(argv).map(|(cli, _)| cli)
 }
 
 /// Like [`parse_command_line`], and also returns clap's untyped result.
-pub(crate) fn parse_with_matches(words: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
-    let named = || parse_with_partial_tree(<Cli>::command(), words);
-    parse_with_partial_tree(Cli::<FrequentCommand>::command(), words)
-        .or_else(named)
-        .map_or_else(|| parse_with_full_tree(words), Ok)
+pub(crate) fn parse_with_matches(argv: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
+    let parse_any_command = || parse_with_partial_tree(<Cli>::command(), argv);
+    parse_with_partial_tree(Cli::<FrequentCommand>::command(), argv)
+        .or_else(parse_any_command)
+        .map_or_else(|| parse_with_full_tree(argv), Ok)
 }
 
-fn parse_with_full_tree(words: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
+fn parse_with_full_tree(argv: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
     let command = full_command_tree();
     let matches =
-        command.clone().try_get_matches_from(words).map_err(|error| error_to_usage_output(&command, words, &error))?;
+        command.clone().try_get_matches_from(argv).map_err(|error| error_to_usage_output(&command, argv, &error))?;
     if is_rollback_with_other_flags(&matches) {
         let message = "other flags may not be combined with --rollback\n".to_owned();
-        return Err(UsageOutput { message, asked_for: false, code: 1 });
+        return Err(UsageOutput { message, is_requested: false, code: 1 });
     }
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, words, &error))?;
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, argv, &error))?;
     Ok((cli, matches))
 }
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
 /// Returns `None` if the whole tree is needed to report an error or print help.
-fn parse_with_partial_tree(tree: Command, words: &[OsString]) -> Option<(Cli, ArgMatches)> {
-    let (_, path) = resolve_subcommand(&tree, words);
+fn parse_with_partial_tree(tree: Command, argv: &[OsString]) -> Option<(Cli, ArgMatches)> {
+    let (_, path) = resolve_subcommand(&tree, argv);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
     names.first()?;
-    let matches = build_subcommand_path(tree, &names).try_get_matches_from(words).ok()?;
+    let matches = build_subcommand_path(tree, &names).try_get_matches_from(argv).ok()?;
     let mut inner = Some(&matches);
     for name in names {
         inner = inner?.subcommand_matches(name);
@@ -83,9 +83,9 @@ pub(crate) fn root_command() -> Command {
     apply_pflag_style(<Cli>::command())
 }
 
-/// The subcommand of `command` named `word`, with its flags.
-pub(crate) fn build_subcommand(command: &Command, word: &str) -> Option<Command> {
-    Some(apply_pflag_style(find_subcommand(command, word)?.clone().disable_help_subcommand(true)))
+/// The subcommand of `command` named `name`, with its flags.
+pub(crate) fn build_subcommand(command: &Command, name: &str) -> Option<Command> {
+    Some(apply_pflag_style(find_subcommand(command, name)?.clone().disable_help_subcommand(true)))
 }
 
 /// Builds the subcommands on the path `names`, with pflag's conventions. The others keep only their names.
@@ -99,13 +99,13 @@ fn build_subcommand_path(command: Command, names: &[&str]) -> Command {
 }
 
 /// Parses the command line of the OCI runtime, invoked as `name`.
-pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, UsageOutput> {
+pub(crate) fn parse_oci(name: &'static str, argv: &[OsString]) -> Result<Oci, UsageOutput> {
     let command = oci_command(name);
     let refused = |error: clap::Error| {
-        let refusal = error_to_usage_output(&command, words, &error);
+        let refusal = error_to_usage_output(&command, argv, &error);
         UsageOutput { code: refusal.code.min(1), ..refusal }
     };
-    let matches = command.clone().try_get_matches_from(words).map_err(refused)?;
+    let matches = command.clone().try_get_matches_from(argv).map_err(refused)?;
     Oci::from_arg_matches(&matches).map_err(refused)
 }
 
@@ -119,14 +119,14 @@ fn is_rollback_with_other_flags(matches: &ArgMatches) -> bool {
     let service = matches.subcommand_matches("service");
     let Some(update) = service.and_then(|service| service.subcommand_matches("update")) else { return false };
     let flags = Update::augment_args(Command::new("update"));
-    let is_given = |flag: &Arg| update.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
-    let may_be_given = |flag: &Arg| {
+    let is_set = |flag: &Arg| update.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let is_allowed = |flag: &Arg| {
         matches!(
             flag.get_id().as_str(),
             "roll_back" | "dry_run" | "format" | "detach" | "quiet" | "timeout" | "progress_timeout" | "service"
         )
     };
-    update.get_flag("roll_back") && flags.get_arguments().any(|flag| is_given(flag) && !may_be_given(flag))
+    update.get_flag("roll_back") && flags.get_arguments().any(|flag| is_set(flag) && !is_allowed(flag))
 }
 
 /// The whole command tree, with pflag's conventions.
@@ -186,21 +186,21 @@ fn render_usage_line(command: &mut Command) -> Option<String> {
 }
 
 /// The subcommand that the arguments select, and its path (`skep service create`). Stops at an unknown flag.
-fn resolve_subcommand<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String) {
+fn resolve_subcommand<'a>(tree: &'a Command, argv: &[OsString]) -> (&'a Command, String) {
     let (mut command, mut path) = (tree, tree.get_name().to_owned());
-    let mut rest = words.iter().skip(1);
-    while let Some(word) = rest.next() {
-        let word = word.to_string_lossy();
-        if word.starts_with('-') {
-            let mut known = command.get_arguments().chain(tree.get_arguments());
-            let Some(flag) = known.find(|flag| matches_flag(flag, &word)) else { break };
-            let has_value = word.contains('=') || !word.starts_with("--") && word.len() > 2;
+    let mut rest = argv.iter().skip(1);
+    while let Some(arg) = rest.next() {
+        let arg = arg.to_string_lossy();
+        if arg.starts_with('-') {
+            let mut flags = command.get_arguments().chain(tree.get_arguments());
+            let Some(flag) = flags.find(|flag| matches_flag(flag, &arg)) else { break };
+            let has_value = arg.contains('=') || !arg.starts_with("--") && arg.len() > 2;
             if !has_value && !flag.is_require_equals_set() && flag.get_action().takes_values() {
                 rest.next();
             }
             continue;
         }
-        match find_subcommand(command, &word) {
+        match find_subcommand(command, &arg) {
             Some(sub) => {
                 path = format!("{path} {}", sub.get_name());
                 command = sub;
@@ -212,60 +212,60 @@ fn resolve_subcommand<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command
 }
 
 /// The direct subcommand with this name or alias.
-fn find_subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
-    command.get_subcommands().find(|sub| sub.get_name() == word || sub.get_all_aliases().any(|alias| alias == word))
+fn find_subcommand<'a>(command: &'a Command, name: &str) -> Option<&'a Command> {
+    command.get_subcommands().find(|sub| sub.get_name() == name || sub.get_all_aliases().any(|alias| alias == name))
 }
 
 /// Whether a word begins with this flag: `--name`, `--name=value`, `-n`, `-nvalue`.
-pub(crate) fn matches_flag(flag: &Arg, word: &str) -> bool {
-    match word.strip_prefix("--") {
+pub(crate) fn matches_flag(flag: &Arg, arg: &str) -> bool {
+    match arg.strip_prefix("--") {
         Some(name) => {
             let name = name.split('=').next().unwrap_or_default();
             flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
         }
-        None => flag.get_short().is_some_and(|letter| word.chars().nth(1) == Some(letter)),
+        None => flag.get_short().is_some_and(|letter| arg.chars().nth(1) == Some(letter)),
     }
 }
 
-fn error_to_usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> UsageOutput {
-    let (command, path) = resolve_subcommand(tree, words);
+fn error_to_usage_output(tree: &Command, argv: &[OsString], error: &clap::Error) -> UsageOutput {
+    let (command, path) = resolve_subcommand(tree, argv);
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            return UsageOutput { message: error.render().to_string(), asked_for: true, code: 0 };
+            return UsageOutput { message: error.render().to_string(), is_requested: true, code: 0 };
         }
         ErrorKind::MissingSubcommand => {
             let message = command.clone().render_help().to_string();
-            return UsageOutput { message, asked_for: true, code: 0 };
+            return UsageOutput { message, is_requested: true, code: 0 };
         }
         _ => {}
     }
     // As in Docker, -h asks for help unless the command uses it for something else.
     if error.kind() == ErrorKind::UnknownArgument && error_context_text(error, ContextKind::InvalidArg) == "-h" {
-        let words: Vec<&str> = path.split(' ').chain(["--help"]).collect();
-        if let Err(help) = tree.clone().try_get_matches_from(words) {
-            return UsageOutput { message: help.render().to_string(), asked_for: true, code: 0 };
+        let argv: Vec<&str> = path.split(' ').chain(["--help"]).collect();
+        if let Err(help) = tree.clone().try_get_matches_from(argv) {
+            return UsageOutput { message: help.render().to_string(), is_requested: true, code: 0 };
         }
     }
     let unknown = format!("{path} {}", error_context_text(error, ContextKind::InvalidSubcommand));
     if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::unsupported_command_hint) {
         return UsageOutput {
             message: format!("skep: {unknown} is not supported: {reason}\n"),
-            asked_for: false,
+            is_requested: false,
             code: 1,
         };
     }
     let usage = render_usage_line(&mut command.clone()).unwrap_or_default();
     let usage = usage.strip_prefix(&path).map_or_else(|| format!("{path} {usage}"), |rest| format!("{path}{rest}"));
     let help = format!("Usage:  {usage}\n\nRun '{path} --help' for more information");
-    let (said, code) = match words.iter().find(|word| word.to_str().is_none()) {
-        Some(word) if error.kind() == ErrorKind::InvalidUtf8 => {
+    let (description, code) = match argv.iter().find(|arg| arg.to_str().is_none()) {
+        Some(arg) if error.kind() == ErrorKind::InvalidUtf8 => {
             let code = if matches!(command.get_name(), "run" | "create" | "exec") { 125 } else { 1 };
-            (format!("skep: the argument {word:?} is not valid UTF-8"), code)
+            (format!("skep: the argument {arg:?} is not valid UTF-8"), code)
         }
         _ => describe_error(command, &path, error),
     };
     let hint = suggest_correction(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
-    UsageOutput { message: format!("{said}{hint}\n\n{help}\n"), asked_for: false, code }
+    UsageOutput { message: format!("{description}{hint}\n\n{help}\n"), is_requested: false, code }
 }
 
 /// What the user may have meant by an unknown command or flag.
@@ -298,36 +298,39 @@ fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &cla
 
 /// The error message and the exit code: 125 for flag errors, 1 for the rest.
 fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String, i32) {
-    let given = error_context_text(error, ContextKind::InvalidArg);
+    let invalid_arg = error_context_text(error, ContextKind::InvalidArg);
     match error.kind() {
-        ErrorKind::UnknownArgument if given.starts_with("--") => {
-            let name = given.split('=').next().unwrap_or_default();
+        ErrorKind::UnknownArgument if invalid_arg.starts_with("--") => {
+            let name = invalid_arg.split('=').next().unwrap_or_default();
             (unsupported_flag_message(path, name).unwrap_or_else(|| format!("unknown flag: {name}")), 125)
         }
-        ErrorKind::UnknownArgument if given.starts_with('-') => {
-            let letter: String = given.chars().skip(1).take(1).collect();
-            let unknown = || format!("unknown shorthand flag: '{letter}' in {given}");
+        ErrorKind::UnknownArgument if invalid_arg.starts_with('-') => {
+            let letter: String = invalid_arg.chars().skip(1).take(1).collect();
+            let unknown = || format!("unknown shorthand flag: '{letter}' in {invalid_arg}");
             (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown), 125)
         }
         ErrorKind::InvalidSubcommand => {
             (format!("skep: unknown command: {path} {}", error_context_text(error, ContextKind::InvalidSubcommand)), 1)
         }
         ErrorKind::UnknownArgument if command.has_subcommands() => {
-            (format!("skep: unknown command: {path} {given}"), 1)
+            (format!("skep: unknown command: {path} {invalid_arg}"), 1)
         }
         ErrorKind::InvalidValue if error_context_text(error, ContextKind::InvalidValue).is_empty() => {
-            let flag = extract_flag_name(&given);
+            let flag = extract_flag_name(&invalid_arg);
             let flag = match flag.strip_prefix("--") {
                 Some(_) => format!("--{}", flag.trim_start_matches("--")),
                 None => flag,
             };
             (format!("flag needs an argument: {flag}"), 125)
         }
-        ErrorKind::InvalidValue | ErrorKind::ValueValidation if given.starts_with('-') => {
+        ErrorKind::InvalidValue | ErrorKind::ValueValidation if invalid_arg.starts_with('-') => {
             let reason = std::error::Error::source(error).map(ToString::to_string);
             let reason = reason.unwrap_or_else(|| format!("must be one of {}", format_possible_values(error)));
             let value = error_context_text(error, ContextKind::InvalidValue);
-            (format!("invalid argument {value:?} for {:?} flag: {reason}", flag_display_name(command, &given)), 125)
+            (
+                format!("invalid argument {value:?} for {:?} flag: {reason}", flag_display_name(command, &invalid_arg)),
+                125,
+            )
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             let value = error_context_text(error, ContextKind::InvalidValue);
@@ -336,9 +339,10 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
                 .unwrap_or_else(|| format_possible_values(error));
             (format!("skep: invalid argument {value:?}: {reason}"), 1)
         }
-        ErrorKind::ArgumentConflict if !given.is_empty() && error.get(ContextKind::PriorArg).is_some() => {
+        ErrorKind::ArgumentConflict if !invalid_arg.is_empty() && error.get(ContextKind::PriorArg).is_some() => {
             let other = error_context_text(error, ContextKind::PriorArg);
-            let [first, second] = [given, other].map(|it| extract_flag_name(it.trim_matches(['[', ']', '<', '>'])));
+            let [first, second] =
+                [invalid_arg, other].map(|it| extract_flag_name(it.trim_matches(['[', ']', '<', '>'])));
             (format!("skep: {first} cannot be combined with {second}"), 1)
         }
         _ => (format!("skep: {}", argument_count_message(command, path)), 1),
@@ -372,13 +376,13 @@ fn error_context_text(error: &clap::Error, kind: ContextKind) -> String {
 }
 
 /// `--memory` of clap's `--memory <bytes>`.
-fn extract_flag_name(given: &str) -> String {
-    given.split([' ', '[', '=']).next().unwrap_or_default().to_owned()
+fn extract_flag_name(arg: &str) -> String {
+    arg.split([' ', '[', '=']).next().unwrap_or_default().to_owned()
 }
 
 /// `-m, --memory`, as pflag names a flag.
-fn flag_display_name(command: &Command, given: &str) -> String {
-    let long = extract_flag_name(given);
+fn flag_display_name(command: &Command, invalid_arg: &str) -> String {
+    let long = extract_flag_name(invalid_arg);
     let short = command
         .get_arguments()
         .find(|argument| argument.get_long().is_some_and(|name| long == format!("--{name}")))
@@ -388,25 +392,25 @@ fn flag_display_name(command: &Command, given: &str) -> String {
 
 /// `'skep run' requires at least 1 argument`.
 fn argument_count_message(command: &Command, path: &str) -> String {
-    let count = |least: usize| match least {
+    let count = |minimum: usize| match minimum {
         1 => "1 argument".to_owned(),
-        least => format!("{least} arguments"),
+        minimum => format!("{minimum} arguments"),
     };
     let positionals: Vec<&Arg> = command.get_positionals().collect();
-    let least: usize = positionals
+    let minimum: usize = positionals
         .iter()
         .filter(|positional| positional.is_required_set())
         .map(|positional| positional.get_num_args().map_or(1, |range| range.min_values().max(1)))
         .sum();
     let open = positionals.iter().any(|positional| matches!(positional.get_action(), ArgAction::Append));
-    match (positionals.len(), least) {
+    match (positionals.len(), minimum) {
         (0, _) => format!("'{path}' accepts no arguments"),
-        (_, least) if open => format!("'{path}' requires at least {}", count(least)),
-        (all, least) if all > least => {
-            let at = if least == 0 { "at most" } else { "at least" };
-            format!("'{path}' requires {at} {}", count(least.max(1)))
+        (_, minimum) if open => format!("'{path}' requires at least {}", count(minimum)),
+        (all, minimum) if all > minimum => {
+            let at = if minimum == 0 { "at most" } else { "at least" };
+            format!("'{path}' requires {at} {}", count(minimum.max(1)))
         }
-        (_, least) => format!("'{path}' requires {}", count(least)),
+        (_, minimum) => format!("'{path}' requires {}", count(minimum)),
     }
 }
 
@@ -417,19 +421,19 @@ mod tests {
     use crate::args::Command as Verb;
 
     fn read(line: &str) -> Result<Cli, UsageOutput> {
-        let words: Vec<OsString> = line.split(' ').filter(|word| !word.is_empty()).map(OsString::from).collect();
-        parse_command_line(&words)
+        let argv: Vec<OsString> = line.split(' ').filter(|arg| !arg.is_empty()).map(OsString::from).collect();
+        parse_command_line(&argv)
     }
 
-    fn refused(line: &str, code: i32, said: &str) {
+    fn refused(line: &str, code: i32, expected: &str) {
         let refusal = read(line).unwrap_err();
-        assert!(refusal.message.starts_with(said), "{line}: {}", refusal.message);
+        assert!(refusal.message.starts_with(expected), "{line}: {}", refusal.message);
         assert_eq!(refusal.code, code, "{line}");
     }
 
     #[test]
     fn mistyped_commands_and_flags_get_a_suggestion() {
-        let said =
+        let usage_error =
             |line: &str| parse_command_line(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err();
         for (line, hint) in [
             ("skep servce ls", "Did you mean `skep service`?"),
@@ -438,26 +442,26 @@ mod tests {
             ("skep service create --replica=2 a", "Did you mean --replicas?"),
             ("skep service restart a", "`skep service update --force NAME`"),
         ] {
-            assert!(said(line).message.contains(hint), "{}", said(line).message);
+            assert!(usage_error(line).message.contains(hint), "{}", usage_error(line).message);
         }
-        assert!(!said("skep frobnicate").message.contains("Did you mean"));
-        assert_eq!(said("skep service ls -h"), said("skep service ls --help"));
+        assert!(!usage_error("skep frobnicate").message.contains("Did you mean"));
+        assert_eq!(usage_error("skep service ls -h"), usage_error("skep service ls --help"));
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn clap_command_trees_pass_debug_assertions() {
         full_command_tree().debug_assert();
         oci_command("skep oci").debug_assert();
     }
 
     /// Every command, with as many words as it needs, and the ways of writing flags.
     #[test]
-    fn a_part_of_the_tree_reads_as_the_whole() {
+    fn partial_command_tree_parses_like_the_full_tree() {
         fn leaves(command: &Command, path: &str, lines: &mut Vec<String>) {
             let needed = command.get_positionals().filter(|positional| positional.is_required_set());
-            let words =
+            let args =
                 needed.map(|positional| " x".repeat(positional.get_num_args().map_or(1, |range| range.min_values())));
-            lines.push(format!("{path}{}", words.collect::<String>()));
+            lines.push(format!("{path}{}", args.collect::<String>()));
             command.get_subcommands().for_each(|sub| leaves(sub, &format!("{path} {}", sub.get_name()), lines));
         }
         let mut lines = Vec::new();
@@ -467,10 +471,10 @@ mod tests {
         lines.extend(written.map(str::to_owned));
         let mut read = 0;
         for line in &lines {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let trees = [Cli::<FrequentCommand>::command(), <Cli>::command()];
-            for (part, _) in trees.into_iter().filter_map(|tree| parse_with_partial_tree(tree, &words)) {
-                assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&words).unwrap().0), "{line}");
+            for (part, _) in trees.into_iter().filter_map(|tree| parse_with_partial_tree(tree, &args)) {
+                assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&args).unwrap().0), "{line}");
                 read += 1;
             }
         }
@@ -478,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_end_at_the_image() {
+    fn run_and_exec_stop_parsing_flags_at_the_first_positional() {
         let Some(Verb::Run(run)) = read("skep run -it --rm -e A=1 busybox ls -l --color").unwrap().command else {
             panic!("not a run");
         };
@@ -491,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_read_as_pflag_reads_them() {
+    fn flags_accept_pflag_booleans_clusters_and_negative_values() {
         let Some(Verb::Run(run)) =
             read("skep run --rm=false -dit --pids-limit -1 --memory-swap -1 --sig-proxy=false x").unwrap().command
         else {
@@ -502,14 +506,14 @@ mod tests {
     }
 
     #[test]
-    fn roots_stand_before_and_after_the_command() {
+    fn root_flag_is_accepted_before_and_after_the_subcommand() {
         for line in ["skep --root /a ps", "skep ps --root /a", "skep container ls --root=/a"] {
             assert_eq!(read(line).unwrap().global.root, std::path::Path::new("/a"), "{line}");
         }
     }
 
     #[test]
-    fn refuses_in_dockers_words() {
+    fn usage_errors_have_docker_messages_and_exit_codes() {
         refused(
             "skep run --nope x",
             125,
@@ -524,8 +528,8 @@ mod tests {
         refused("skep context ls", 1, "skep: skep context is not supported: skep reaches other hosts only over SSH");
         refused("skep run --cpu-count 2 x", 125, "--cpu-count is not supported: it applies only to Windows containers");
         for line in ["-D --context x ps", "-c x ps", "--tlsverify ps"] {
-            let said = read(&format!("skep {line}")).unwrap_err().message;
-            assert!(said.contains(" is not supported: skep reaches other hosts only over SSH"), "{line}: {said}");
+            let stderr = read(&format!("skep {line}")).unwrap_err().message;
+            assert!(stderr.contains(" is not supported: skep reaches other hosts only over SSH"), "{line}: {stderr}");
         }
         refused("skep --config /x ps", 125, "--config is not supported: the variable DOCKER_CONFIG names");
         refused("skep build --builder x .", 125, "--builder is not supported: skep has no builder instances");
@@ -551,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_takes_on_linux_is_taken() {
+    fn docker_compatibility_flags_are_accepted() {
         for line in [
             "run --isolation default --volume-driver local --kernel-memory 4m --disable-content-trust x",
             "create --disable-content-trust=false x",
@@ -565,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_is_no_other_change() {
+    fn service_update_rollback_rejects_other_change_flags() {
         assert!(read("skep service update --rollback -d --quiet --root /a web").is_ok());
         assert!(read("skep service update --rollback=false --image x web").is_ok());
         for flag in ["--image x", "--force", "--env-add A=1", "--with-registry-auth"] {
@@ -574,19 +578,19 @@ mod tests {
     }
 
     #[test]
-    fn names_the_argument_that_is_not_text() {
+    fn non_utf8_argument_is_named_in_the_usage_error() {
         let bad = <OsString as std::os::unix::ffi::OsStringExt>::from_vec(b"a\xff".to_vec());
         for (line, code) in [("run busybox echo", 125), ("exec web echo", 125), ("run -e", 125), ("stop", 1)] {
-            let words = "skep".split(' ').chain(line.split(' ')).map(OsString::from).chain([bad.clone()]);
-            let refusal = parse_command_line(&words.collect::<Vec<_>>()).unwrap_err();
+            let argv = "skep".split(' ').chain(line.split(' ')).map(OsString::from).chain([bad.clone()]);
+            let refusal = parse_command_line(&argv.collect::<Vec<_>>()).unwrap_err();
             assert!(refusal.message.starts_with(r#"skep: the argument "a\xFF" is not valid UTF-8"#), "{refusal:?}");
             assert_eq!(refusal.code, code, "{line}");
         }
     }
 
     #[test]
-    fn help_is_no_error() {
+    fn help_output_is_not_a_usage_error() {
         assert_eq!(read("skep run --help").unwrap_err().code, 0);
-        assert!(read("skep service").unwrap_err().asked_for);
+        assert!(read("skep service").unwrap_err().is_requested);
     }
 }

@@ -137,5 +137,5 @@ async fn list_kinds(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
 
 fn print_list(columns: &[Column], rows: Vec<Value>, flags: &ListFlags) -> Result<()> {
     let quiet = columns.first().filter(|_| flags.quiet).map(|(_, field)| *field);
-    List { columns, more: &[], rows }.print(flags.format.as_deref(), quiet)
+    List { columns, extra_columns: &[], rows }.print(flags.format.as_deref(), quiet)
 }

@@ -30,8 +30,8 @@ pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force
         context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes_with_notes(selection).await?) })?;
     let (reports, mut errors) = split_results(results);
     let mut reclaimed = 0_u64;
-    for (hostname, NodePrune { report, kept, .. }) in reports {
-        kept.iter().for_each(|note| eprintln!("{hostname}: {note}"));
+    for (hostname, NodePrune { report, kept: retained_notes, .. }) in reports {
+        retained_notes.iter().for_each(|note| eprintln!("{hostname}: {note}"));
         print_removed(&format!("Deleted Containers on {hostname}:"), &report.containers)?;
         print_removed(&format!("Deleted Networks on {hostname}:"), &report.networks)?;
         print_removed(&format!("Deleted Volumes on {hostname}:"), &report.volumes)?;
@@ -61,14 +61,14 @@ pub(super) type ByNode<T> = Vec<(String, T)>;
 
 /// Separates the answers from the error messages.
 pub(super) fn split_results<T>(results: Vec<NodeResult<T>>) -> (ByNode<T>, ByNode<String>) {
-    let (mut answers, mut errors) = (Vec::new(), Vec::new());
+    let (mut responses, mut errors) = (Vec::new(), Vec::new());
     for NodeResult { hostname, result, .. } in results {
         match result {
-            Ok(answer) => answers.push((hostname, answer)),
+            Ok(response) => responses.push((hostname, response)),
             Err(error) => errors.push((hostname, chain_of(&error))),
         }
     }
-    (answers, errors)
+    (responses, errors)
 }
 
 /// Prints the errors, and returns the exit code.

@@ -33,7 +33,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// The group whose members may use Docker without being root.
 const DEFAULT_SOCKET_GROUP: &str = "docker";
 
-/// `api`
+/// Implements `skep api`.
 pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     node.engine().require_root()?;
     if let Some(agent) = args.agent {
@@ -111,7 +111,7 @@ fn mark_own_sockets(node: &Node, listening: &[Listening]) {
 pub(super) fn shutdown_signal() -> Result<impl Future<Output = ()>> {
     let (mut ended, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
-        // Cancel safe: both only wait.
+        // Cancel safe: both branches only wait for a signal.
         tokio::select! {
             _ = ended.recv() => {}
             _ = interrupted.recv() => {}
@@ -148,9 +148,9 @@ fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
 }
 
 /// The GID for the sockets: that of the requested group, or else of `docker` if that group exists.
-pub(super) fn resolve_socket_gid(asked: Option<&str>) -> Result<Option<u32>> {
+pub(super) fn resolve_socket_gid(requested: Option<&str>) -> Result<Option<u32>> {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let Some(name) = asked else { return Ok(find_gid(&groups, DEFAULT_SOCKET_GROUP)) };
+    let Some(name) = requested else { return Ok(find_gid(&groups, DEFAULT_SOCKET_GROUP)) };
     let number = name.parse().ok().or_else(|| find_gid(&groups, name));
     number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_found_by_their_whole_name() {
+    fn api_socket_group_resolves_by_exact_name_or_gid() {
         let groups = "root:x:0:\ndockers:x:7:\ndocker:x:999:ann,bob\n";
         assert_eq!((find_gid(groups, "docker"), find_gid(groups, "dock")), (Some(999), None));
         assert_eq!(resolve_socket_gid(Some("1234")).unwrap(), Some(1234));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn tcp_has_certificates_or_a_word_that_it_has_none() {
+    fn api_tcp_clients_need_tls_or_the_insecure_flag() {
         let args = |file: Option<&str>, insecure_tcp| Api {
             agent: None,
             group: None,

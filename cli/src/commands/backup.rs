@@ -139,7 +139,7 @@ fn list_targets(node: &Node, args: &Output) -> Result<i32> {
     };
     let list = List {
         columns: &[("NAME", "Name"), ("URL", "URL"), ("SWARM SCHEDULE", "SwarmSchedule")],
-        more: &[("PASSWORD", "Password"), ("CREDENTIALS", "Credentials")],
+        extra_columns: &[("PASSWORD", "Password"), ("CREDENTIALS", "Credentials")],
         rows: targets.into_iter().map(row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("Name"))?;

@@ -22,7 +22,7 @@ use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::{env, filter};
 
-/// Runs one of `secret …`.
+/// Runs a `secret` subcommand.
 pub(super) fn run_secret_command(node: &Node, command: Command<Secret>) -> Result<i32> {
     run_secret_or_config_command(node, BlobKind::Secret, command, |args| {
         if args.driver.is_some() && args.file.is_some() {
@@ -37,7 +37,7 @@ pub(super) fn run_secret_command(node: &Node, command: Command<Secret>) -> Resul
     })
 }
 
-/// Runs one of `config …`.
+/// Runs a `config` subcommand.
 pub(super) fn run_config_command(node: &Node, command: Command<Config>) -> Result<i32> {
     run_secret_or_config_command(node, BlobKind::Config, command, |args| {
         let failed = || format!("error reading content from {}", human::quote_like_go(&args.file));
@@ -131,13 +131,13 @@ fn print_version_history(node: &Node, kind: BlobKind, name: &str, format: Option
     let row = |used: &UsedVersion| {
         json!({
             "Version": used.version.number.to_string(),
-            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|then| human::format_time_ago(then, now)).unwrap_or_default(),
+            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|created| human::format_time_ago(created, now)).unwrap_or_default(),
             "Current": if used.is_in_force { "*" } else { "" },
             "Services": used.services.join(","),
         })
     };
     let columns = [("VERSION", "Version"), ("CREATED", "CreatedAt"), ("CURRENT", "Current"), ("SERVICES", "Services")];
-    let list = List { columns: &columns, more: &[], rows: versions.iter().map(row).collect() };
+    let list = List { columns: &columns, extra_columns: &[], rows: versions.iter().map(row).collect() };
     list.print(format, quiet.then_some("Version"))?;
     Ok(0)
 }
@@ -168,23 +168,23 @@ fn inspect_secrets_or_configs(
 }
 
 /// Formats a secret or config for `inspect --pretty`.
-fn format_pretty(kind: BlobKind, blob: &Blob) -> String {
+fn format_pretty(kind: BlobKind, object: &Blob) -> String {
     let time = |text: &str| docker::parse_json_time(text).map(human::format_local_time).unwrap_or_default();
-    let labels = blob.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
+    let labels = object.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
         "" => format!("\n - {key}"),
         value => format!("\n - {key}={value}"),
     });
     let labels: String = labels.collect();
     let labels = if labels.is_empty() { labels } else { format!("\nLabels:{labels}") };
-    let (id, name) = (&blob.id, blob.name());
-    let (created, updated) = (time(&blob.created_at), time(&blob.updated_at));
+    let (id, name) = (&object.id, object.name());
+    let (created, updated) = (time(&object.created_at), time(&object.updated_at));
     match kind {
         BlobKind::Secret | BlobKind::Login => format!(
             "ID:              {id}\nName:              {name}{labels}\nDriver:            \n\
              Created at:        {created}\nUpdated at:        {updated}"
         ),
         BlobKind::Config => {
-            let data = blob.spec.data.clone().unwrap_or_default().0;
+            let data = object.spec.data.clone().unwrap_or_default().0;
             format!(
                 "ID:\t\t\t{id}\nName:\t\t\t{name}{labels}\nCreated at:            \t{created}\n\
                  Updated at:            \t{updated}\nData:\n{}",
@@ -197,7 +197,7 @@ fn format_pretty(kind: BlobKind, blob: &Blob) -> String {
 fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
     let request = ListBlobs { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    let blobs =
+    let objects =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
     let [id, name, created, updated] =
         [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
@@ -205,23 +205,24 @@ fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Res
         BlobKind::Secret | BlobKind::Login => vec![id, name, ("DRIVER", "Driver"), created, updated],
         BlobKind::Config => vec![id, name, created, updated],
     };
-    let rows = blobs.iter().map(|blob| build_table_row(kind, blob)).collect();
-    let list = List { columns: &columns, more: &[("LABELS", "Labels")], rows };
+    let rows = objects.iter().map(|object| build_table_row(kind, object)).collect();
+    let list = List { columns: &columns, extra_columns: &[("LABELS", "Labels")], rows };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
-fn build_table_row(kind: BlobKind, blob: &Blob) -> Value {
+fn build_table_row(kind: BlobKind, object: &Blob) -> Value {
     let now = jiff::Timestamp::now();
-    let ago =
-        |text: &str| docker::parse_json_time(text).map(|then| human::format_time_ago(then, now)).unwrap_or_default();
-    let labels = blob.spec.labels.clone().unwrap_or_default();
+    let ago = |text: &str| {
+        docker::parse_json_time(text).map(|timestamp| human::format_time_ago(timestamp, now)).unwrap_or_default()
+    };
+    let labels = object.spec.labels.clone().unwrap_or_default();
     let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut row = json!({
-        "ID": blob.id,
-        "Name": blob.name(),
-        "CreatedAt": ago(&blob.created_at),
-        "UpdatedAt": ago(&blob.updated_at),
+        "ID": object.id,
+        "Name": object.name(),
+        "CreatedAt": ago(&object.created_at),
+        "UpdatedAt": ago(&object.updated_at),
         "Labels": listed.join(","),
         "Label": labels,
     });

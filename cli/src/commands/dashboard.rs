@@ -21,38 +21,40 @@ struct DashboardListener {
     /// `None` for a Unix socket, whose file mode controls access.
     token: Option<Token>,
     /// Connection instructions to print for the user.
-    said: String,
+    instructions: String,
 }
 
-/// `dashboard`
+/// Implements `skep dashboard`.
 pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
     node.engine().require_root()?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let own = swarm.info().await?;
-        if !own.control_available {
+        let swarm_info = swarm.info().await?;
+        if !swarm_info.control_available {
             // Fails with the usual error if this node is not a manager.
             swarm.networks().await?;
         }
-        let place = match &args.listen {
-            Some(Address::Tcp(address)) => listen_tcp(*address, own.node_addr.as_deref().unwrap_or_default(), args)?,
+        let listener = match &args.listen {
+            Some(Address::Tcp(address)) => {
+                listen_tcp(*address, swarm_info.node_addr.as_deref().unwrap_or_default(), args)?
+            }
             Some(Address::Unix(path)) => listen_unix(path.clone(), args)?,
             None => listen_unix(node.engine().roots().run_root.join("dashboard.sock"), args)?,
         };
         let terms = ServeOptions {
             group: api::resolve_socket_gid(args.group.as_deref())?,
             mode: 0o660,
-            tcp: place.tcp,
+            tcp: listener.tcp,
             idle: None,
         };
         let dashboard = skep_dashboard::Dashboard {
             engine: node.engine().clone(),
             may_change: args.allow_changes,
-            token: place.token,
+            token: listener.token,
         };
         let stop = api::shutdown_signal()?;
-        output::print(&place.said)?;
-        Ok(skep_dashboard::serve(dashboard, place.listening, &terms, stop).await?)
+        output::print(&listener.instructions)?;
+        Ok(skep_dashboard::serve(dashboard, listener.listening, &terms, stop).await?)
     })?;
     Ok(0)
 }
@@ -63,45 +65,46 @@ fn listen_unix(path: PathBuf, args: &Dashboard) -> Result<DashboardListener> {
         bail!("--tlscert and --tlskey are for --listen tcp://ADDRESS:PORT: a unix socket does not use TLS");
     }
     let path = path::absolute(&path).with_context(|| format!("{} cannot be made an absolute path", path.display()))?;
-    let said = format!(
+    let instructions = format!(
         "The dashboard is at {path}. To see it from your own machine, run there\n\n    \
          ssh -N -L 8080:{path} {host}\n\nand open http://localhost:8080\n",
         path = path.display(),
         host = hostname()
     );
-    Ok(DashboardListener { listening: Listening::Unix(path), tcp: TcpClients::Nobody, token: None, said })
+    Ok(DashboardListener { listening: Listening::Unix(path), tcp: TcpClients::Nobody, token: None, instructions })
 }
 
 /// Listens on TCP. Anyone with the printed URL, which contains the token, has access.
-fn listen_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<DashboardListener> {
+fn listen_tcp(address: SocketAddr, node_address: &str, args: &Dashboard) -> Result<DashboardListener> {
     if args.group.is_some() {
         bail!("--group is for a unix socket: over TCP, the token controls access");
     }
     let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on tcp://{address}"))?;
-    let reached = reachable_address(listener.local_addr().context("cannot get the listening socket's address")?, own);
-    let shown = match (&args.tlscert, &args.tlskey) {
+    let reached =
+        reachable_address(listener.local_addr().context("cannot get the listening socket's address")?, node_address);
+    let server_cert = match (&args.tlscert, &args.tlskey) {
         (Some(certificate), Some(key)) => Some(Certificate::read(certificate, key)?),
         (None, None) if address.ip().is_loopback() => None,
         (None, None) => Some(Certificate::self_signed(vec![hostname(), reached.ip().to_string()])?),
         _ => bail!("--tlscert and --tlskey must be used together"),
     };
     let token = Token::random();
-    let scheme = if shown.is_some() { "https" } else { "http" };
-    let mut said = format!("The dashboard is at\n\n    {scheme}://{reached}/?token={}\n\n", token.as_str());
-    if let Some(fingerprint) = shown.as_ref().and_then(|shown| shown.fingerprint.as_ref()) {
-        said += &format!(
+    let scheme = if server_cert.is_some() { "https" } else { "http" };
+    let mut instructions = format!("The dashboard is at\n\n    {scheme}://{reached}/?token={}\n\n", token.as_str());
+    if let Some(fingerprint) = server_cert.as_ref().and_then(|server_cert| server_cert.fingerprint.as_ref()) {
+        instructions += &format!(
             "The certificate is self-signed, so your browser will show a warning (use --tlscert and --tlskey to \
              provide your own).\nCheck that its SHA-256 fingerprint is\n\n    {fingerprint}\n\n"
         );
     }
-    let tcp = TcpClients::Asked(shown.map(|shown| shown.identity));
-    Ok(DashboardListener { listening: Listening::Open(listener.into()), tcp, token: Some(token), said })
+    let tcp = TcpClients::Asked(server_cert.map(|server_cert| server_cert.identity));
+    Ok(DashboardListener { listening: Listening::Open(listener.into()), tcp, token: Some(token), instructions })
 }
 
 /// The address to print for a listener: for a wildcard address, the node's swarm address.
-fn reachable_address(listening: SocketAddr, own: &str) -> SocketAddr {
+fn reachable_address(listening: SocketAddr, node_address: &str) -> SocketAddr {
     let ip = listening.ip();
-    let reached = if ip.is_unspecified() { own.parse().unwrap_or(ip) } else { ip };
+    let reached = if ip.is_unspecified() { node_address.parse().unwrap_or(ip) } else { ip };
     SocketAddr::new(reached, listening.port())
 }
 
@@ -116,8 +119,9 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_one_that_others_reach() {
-        let at = |listening: &str, own| reachable_address(listening.parse().unwrap(), own).to_string();
+    fn dashboard_url_replaces_a_wildcard_with_the_node_address() {
+        let at =
+            |listening: &str, node_address| reachable_address(listening.parse().unwrap(), node_address).to_string();
         assert_eq!(at("0.0.0.0:8443", "10.0.0.1"), "10.0.0.1:8443");
         assert_eq!(at("[::]:8443", "10.0.0.1"), "10.0.0.1:8443");
         assert_eq!(at("0.0.0.0:8443", ""), "0.0.0.0:8443");
@@ -125,17 +129,24 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_over_tcp_has_a_token_and_is_encrypted_where_others_could_read_it() {
-        let own = listen_tcp("127.0.0.1:0".parse().unwrap(), "", &args(None)).unwrap();
-        let token = own.token.unwrap();
-        assert!(own.said.contains("http://127.0.0.1:") && own.said.contains(&format!("/?token={}\n", token.as_str())));
-        assert_eq!(own.tcp, TcpClients::Asked(None));
+    fn dashboard_on_tcp_needs_a_token_and_uses_tls_except_on_loopback() {
+        let loopback = listen_tcp("127.0.0.1:0".parse().unwrap(), "", &args(None)).unwrap();
+        let token = loopback.token.unwrap();
+        assert!(
+            loopback.instructions.contains("http://127.0.0.1:")
+                && loopback.instructions.contains(&format!("/?token={}\n", token.as_str()))
+        );
+        assert_eq!(loopback.tcp, TcpClients::Asked(None));
         let open = listen_tcp("0.0.0.0:0".parse().unwrap(), "127.0.0.1", &args(None)).unwrap();
-        assert!(open.said.contains("https://127.0.0.1:") && open.said.contains("fingerprint"), "{}", open.said);
+        assert!(
+            open.instructions.contains("https://127.0.0.1:") && open.instructions.contains("fingerprint"),
+            "{}",
+            open.instructions
+        );
         assert!(open.token.is_some() && matches!(open.tcp, TcpClients::Asked(Some(_))));
         let half = listen_tcp("127.0.0.1:0".parse().unwrap(), "", &args(Some("/a.pem"))).map(drop).unwrap_err();
         assert!(half.to_string().contains("must be used together"));
         assert!(listen_unix("/d.sock".into(), &args(Some("/a.pem"))).is_err());
-        assert!(listen_unix("/d.sock".into(), &args(None)).unwrap().said.contains("ssh -N -L 8080:/d.sock "));
+        assert!(listen_unix("/d.sock".into(), &args(None)).unwrap().instructions.contains("ssh -N -L 8080:/d.sock "));
     }
 }

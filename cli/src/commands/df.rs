@@ -17,7 +17,7 @@ const NODE_COLUMN: Column = ("NODE", "Node");
 const SUMMARY_COLUMNS: [Column; 5] =
     [("TYPE", "Type"), ("TOTAL", "TotalCount"), ("ACTIVE", "Active"), ("SIZE", "Size"), ("RECLAIMABLE", "Reclaimable")];
 
-/// `system df`
+/// Implements `skep system df`.
 pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
     let format = non_empty_format(args.format.as_deref()).filter(|format| *format != "table");
     if args.all_nodes {
@@ -27,7 +27,7 @@ pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
     match (args.verbose, format) {
         (false, _) => {
             let rows = Kind::ALL.map(|kind| summary_row(kind, kind.totals(&usage))).to_vec();
-            List { columns: &SUMMARY_COLUMNS, more: &[], rows }.print(format, None)?;
+            List { columns: &SUMMARY_COLUMNS, extra_columns: &[], rows }.print(format, None)?;
         }
         (true, None) => print_details(&[("", &usage)], &[])?,
         (true, Some(format)) => output::print_single_object(verbose_json(&usage), format)?,
@@ -56,7 +56,7 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
                     .map(move |(kind, totals)| with_node(summary_row(kind, totals), hostname))
             });
             let columns = [&[NODE_COLUMN][..], &SUMMARY_COLUMNS].concat();
-            List { columns: &columns, more: &[], rows: rows.collect() }.print(format, None)?;
+            List { columns: &columns, extra_columns: &[], rows: rows.collect() }.print(format, None)?;
         }
         (true, None) => print_details(&details, &[NODE_COLUMN])?,
         (true, Some(format)) => {
@@ -126,8 +126,9 @@ fn print_details(nodes: &[(&str, &DiskUsage)], leading: &[Column]) -> Result<()>
         }
     }
     let [images, containers, volumes, caches] = tables;
-    let print_table =
-        |columns: &[Column], rows| List { columns: &[leading, columns].concat(), more: &[], rows }.print(None, None);
+    let print_table = |columns: &[Column], rows| {
+        List { columns: &[leading, columns].concat(), extra_columns: &[], rows }.print(None, None)
+    };
     output::print("Images space usage:\n\n")?;
     let columns = &[
         ("REPOSITORY", "Repository"),
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nobody_uses_can_be_reclaimed() {
+    fn system_df_counts_only_unused_objects_as_reclaimable() {
         let image = |containers, size, shared_size| Image { containers, size, shared_size, ..Image::default() };
         let container =
             |state: &str, size| Summary { state: state.to_owned(), size_rw: Some(size), ..Summary::default() };

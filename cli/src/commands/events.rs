@@ -22,7 +22,7 @@ use crate::format::human::local_time_zone;
 use crate::format::{output, printable};
 use crate::parse::filter;
 
-/// `events`
+/// Implements `skep events`.
 pub(super) fn stream_events(node: &Node, args: &Events) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     if args.swarm {
@@ -41,7 +41,7 @@ pub(super) fn stream_events(node: &Node, args: &Events) -> Result<i32> {
     Ok(0)
 }
 
-/// `service events`
+/// Implements `skep service events`.
 pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
@@ -49,7 +49,7 @@ pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> 
     })
 }
 
-/// `node events`
+/// Implements `skep node events`.
 pub(super) fn run_node_events(node: &Node, args: &OfNodes) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
@@ -71,7 +71,7 @@ fn read(flags: &EventFlags) -> Result<(EventFormat, ReadEvents)> {
 
 /// The output format of events.
 enum EventFormat {
-    /// Docker's line.
+    /// Docker's default format, with one line for each event.
     Line,
     /// One JSON object per line.
     Json,
@@ -101,8 +101,8 @@ impl EventFormat {
     }
 
     async fn print_event_stream(&self, mut events: skep_engine::events::Events) -> Result<i32> {
-        while let Some(news) = events.next().await {
-            match news? {
+        while let Some(item) = events.next().await {
+            match item? {
                 EventItem::Event(event) if !self.print_event(&event)? => break,
                 EventItem::Event(_) => {}
                 EventItem::Notice(notice) => eprintln!("WARNING: incomplete events: {notice}"),
@@ -138,7 +138,7 @@ fn event_template_fields(event: &Message) -> Value {
     })
 }
 
-/// `2026-01-02T03:04:05.000000006Z container start ID (image=nginx, name=web)`
+/// Formats an event as in `2026-01-02T03:04:05.000000006Z container start ID (image=nginx, name=web)`.
 fn format_event_line(event: &Message, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default().to_zoned(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z".to_owned() } else { time.strftime("%:z").to_string() };
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_dockers() {
+    fn event_lines_match_docker_format() {
         let (east, plain) = (TimeZone::fixed(jiff::tz::offset(2)), Message { actor: Actor::default(), ..event() });
         assert_eq!(
             format_event_line(&event(), &TimeZone::UTC),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_name_fields_as_go_does_and_are_tried_before_anything_happens() {
+    fn events_format_uses_go_field_names_and_rejects_invalid_templates() {
         let rendered = |format: &str| match EventFormat::read(Some(format)).unwrap() {
             EventFormat::Template(template) => template.render(&event_template_fields(&event())).unwrap(),
             EventFormat::Line | EventFormat::Json => panic!("{format}"),

@@ -138,7 +138,7 @@ fn format_plugins(facts: &Value) -> String {
     text
 }
 
-/// Of `name=seccomp,profile=builtin`, the profile has a line of its own.
+/// For `name=seccomp,profile=builtin`, the profile is printed on a separate line.
 fn format_security_options(facts: &Value) -> String {
     let mut text = " Security Options:\n".to_owned();
     for option in facts.get("SecurityOptions").and_then(Value::as_array).into_iter().flatten() {
@@ -153,8 +153,8 @@ fn format_security_options(facts: &Value) -> String {
     text
 }
 
-fn format_devices(facts: &Value) -> String {
-    let listed = |name: &str| facts.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
+fn format_devices(info: &Value) -> String {
+    let listed = |name: &str| info.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
     let mut text = " CDI spec directories:\n".to_owned();
     for directory in listed("CDISpecDirs") {
         text.push_str(&format!("  {}\n", directory.as_str().unwrap_or_default()));
@@ -164,8 +164,8 @@ fn format_devices(facts: &Value) -> String {
         text.push_str(" Discovered Devices:\n");
     }
     for device in devices {
-        let word = |name: &str| device.get(name).and_then(Value::as_str).unwrap_or_default();
-        text.push_str(&format!("  {}: {}\n", word("Source"), word("ID")));
+        let field = |name: &str| device.get(name).and_then(Value::as_str).unwrap_or_default();
+        text.push_str(&format!("  {}: {}\n", field("Source"), field("ID")));
     }
     text
 }
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_confines_containers_is_named() {
+    fn info_lists_security_options_with_seccomp_profile() {
         let facts = serde_json::json!({ "SecurityOptions": ["name=apparmor", "name=seccomp,profile=builtin"] });
         assert_eq!(format_security_options(&facts), " Security Options:\n  apparmor\n  seccomp\n   Profile: builtin\n");
     }

@@ -58,7 +58,7 @@ fn list_services(node: &Node, args: &List) -> Result<i32> {
         ("OLDEST", "Oldest"),
         ("SIZE", "Size"),
     ];
-    output::List { columns, more: &[], rows }.print(args.format.as_deref(), None)?;
+    output::List { columns, extra_columns: &[], rows }.print(args.format.as_deref(), None)?;
     Ok(print_node_errors(&errors))
 }
 
@@ -78,7 +78,7 @@ fn set_and_print_limits(node: &Node, args: &Limits) -> Result<i32> {
         })
     });
     let columns = &[("NODE", "Node"), ("SIZE", "Size"), ("MAX SIZE", "MaxSize"), ("MAX AGE", "MaxAge")];
-    output::List { columns, more: &[], rows: rows.collect() }.print(args.format.as_deref(), None)?;
+    output::List { columns, extra_columns: &[], rows: rows.collect() }.print(args.format.as_deref(), None)?;
     Ok(print_node_errors(&errors))
 }
 

@@ -27,27 +27,27 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
     if format.is_some() && !args.dry_run {
         bail!("--format applies only to the plan: add --dry-run");
     }
-    let wishes = MigrationOptions {
-        only: args.only.iter().map(|word| Part::read(word)).collect::<Result<_, _>>()?,
+    let options = MigrationOptions {
+        only: args.only.iter().map(|name| Part::read(name)).collect::<Result<_, _>>()?,
         volumes: VolumeMode::read(&args.volumes)?,
         live: args.live,
         start: args.start,
     };
     let (docker, plan) = context::block_on(async {
         let docker = Docker::connect(&args.from).await?;
-        let plan = node.engine().plan_migration(&docker, &wishes).await?;
+        let plan = node.engine().plan_migration(&docker, &options).await?;
         Ok((docker, plan))
     })?;
     if format.is_some() {
         plan_table(&plan).print(format, None)?;
         return Ok(0);
     }
-    let told = format_plan(&plan);
+    let plan_text = format_plan(&plan);
     let has_work = plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
     if args.dry_run || args.force || !has_work {
-        output::print(&told)?;
+        output::print(&plan_text)?;
     }
-    if args.dry_run || !has_work || !args.force && !prompt_confirmation(&told)? {
+    if args.dry_run || !has_work || !args.force && !prompt_confirmation(&plan_text)? {
         return Ok(0);
     }
     context::block_on(apply_plan(node, &docker, &plan))
@@ -61,9 +61,9 @@ async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
             output::print_line(format!("Bringing {} {}", item.kind.word(), item.name))?;
         }
         let progress = Arc::new(PullProgress::new(io::stdout().is_terminal(), false));
-        let brought = node.engine().apply_migration_step(docker, &step, progress.clone()).await;
+        let result = node.engine().apply_migration_step(docker, &step, progress.clone()).await;
         progress.finish();
-        match brought {
+        match result {
             Ok(warnings) => print_warnings(&warnings),
             Err(error) => {
                 eprintln!("{}", failure::to_printable_failure(&error.into()).message);
@@ -78,12 +78,12 @@ fn plan_table(plan: &Plan) -> List<'static> {
     let row = |item: &Item| json!({ "Kind": item.kind.word(), "Name": item.name, "Action": item.fate.word(), "Note": item.note });
     List {
         columns: &[("KIND", "Kind"), ("NAME", "Name"), ("ACTION", "Action"), ("NOTE", "Note")],
-        more: &[],
+        extra_columns: &[],
         rows: plan.items.iter().map(row).collect(),
     }
 }
 
-/// The plan in plain lines.
+/// Formats the plan as plain text.
 fn format_plan(plan: &Plan) -> String {
     let titles = [
         (MigrationAction::Comes, "This will bring over from docker:"),
@@ -91,8 +91,8 @@ fn format_plan(plan: &Plan) -> String {
         (MigrationAction::Stays, "This cannot be brought over:"),
     ];
     let mut parts = Vec::new();
-    for (fate, title) in titles {
-        let items = plan.items.iter().filter(|item| item.fate == fate);
+    for (action, title) in titles {
+        let items = plan.items.iter().filter(|item| item.fate == action);
         let lines: String = items.map(format_plan_item).collect();
         if !lines.is_empty() {
             parts.push(format!("{title}\n{lines}"));
@@ -120,12 +120,12 @@ fn format_plan_item(item: &Item) -> String {
 mod tests {
     use super::*;
 
-    fn item(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Item {
-        Item::without_work(kind, name, fate, note)
+    fn item(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Item {
+        Item::without_work(kind, name, action, note)
     }
 
     #[test]
-    fn a_plan_is_told_by_what_becomes_of_things() {
+    fn migration_plan_output_is_grouped_by_action() {
         assert_eq!(format_plan(&Plan::default()), "There is nothing to bring over.\n");
         let items = vec![
             item(Kind::Volume, "data", MigrationAction::Comes, ""),

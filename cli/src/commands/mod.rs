@@ -93,7 +93,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     run_command(&node, command).map_err(|error| failure::add_service_hint(&node, error))
 }
 
-/// A panic aborts, and a core dump would put the secrets and keys in memory on the disk. Containers have limits of their own.
+/// A panic aborts, and a core dump would write in-memory secrets and keys to disk. Containers have separate limits.
 fn disable_core_dumps() {
     // Not 0, which the kernel ignores when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;

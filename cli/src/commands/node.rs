@@ -48,23 +48,25 @@ fn format_state(node: &SwarmNode) -> String {
 
 fn format_manager_status(node: &SwarmNode) -> String {
     let Some(status) = &node.manager_status else { return String::new() };
-    let word = match status.leader {
+    let label = match status.leader {
         Some(true) => "Leader".to_owned(),
         _ => capitalize(status.reachability.as_deref().unwrap_or_default()),
     };
-    status.trouble.as_ref().map_or(word.clone(), |trouble| format!("{word} ({trouble})"))
+    status.trouble.as_ref().map_or(label.clone(), |problem| format!("{label} ({problem})"))
 }
 
 fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     let request = ListNodes { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
-    let (nodes, own, wanted) = context::block_on(async {
+    let (nodes, local_id, desired_trust) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok((swarm.list_nodes(&request).await?, swarm.info().await?.node_id, swarm.wanted_tls_info().await?))
     })?;
     let is_default_table = matches!(output::non_empty_format(args.list.format.as_deref()), None | Some("table"));
-    let rows =
-        nodes.iter().map(|node| node_table_row(node, &own, tls_status(node, &wanted), is_default_table)).collect();
+    let rows = nodes
+        .iter()
+        .map(|node| node_table_row(node, &local_id, tls_status(node, &desired_trust), is_default_table))
+        .collect();
     let list = List {
         columns: &[
             ("ID", "IDAndSelf"),
@@ -74,7 +76,12 @@ fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             ("MANAGER STATUS", "ManagerStatus"),
             ("ENGINE VERSION", "EngineVersion"),
         ],
-        more: &[("ID", "ID"), ("TLS STATUS", "TLSStatus"), ("SELF", "Self"), ("RESTART PENDING", "RestartPending")],
+        extra_columns: &[
+            ("ID", "ID"),
+            ("TLS STATUS", "TLSStatus"),
+            ("SELF", "Self"),
+            ("RESTART PENDING", "RestartPending"),
+        ],
         rows,
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
@@ -88,8 +95,8 @@ fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     Ok(0)
 }
 
-fn node_table_row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) -> Value {
-    let is_self = node.id == own;
+fn node_table_row(node: &SwarmNode, local_id: &str, tls_status: &str, is_default_table: bool) -> Value {
+    let is_self = node.id == local_id;
     let note = if is_default_table && node.is_restart_pending() { " (restart pending)" } else { "" };
     json!({
         "ID": node.id,
@@ -186,7 +193,7 @@ fn format_node_pretty(node: &SwarmNode) -> String {
     }
     let engine = &node.description.engine;
     page.push_str(&format!("Engine Version:\t\t{}\n", or_empty(&engine.engine_version)));
-    // Docker's heading for them.
+    // The heading matches Docker's.
     for (index, (key, value)) in engine.labels.iter().flatten().enumerate() {
         let heading = if index == 0 { "Engine Labels:\n" } else { "" };
         page.push_str(&format!("{heading} - {key}={value}\n"));
@@ -223,12 +230,12 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     Ok(0)
 }
 
-fn set_node_roles(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
+fn set_node_roles(node: &Node, args: &Names, new_role: Role) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         for name in &args.nodes {
-            let changed = swarm.set_role(name, wanted).await?;
-            output::print_line(match (changed, wanted) {
+            let changed = swarm.set_role(name, new_role).await?;
+            output::print_line(match (changed, new_role) {
                 (true, Role::Manager) => format!("Node {name} promoted to a manager in the swarm."),
                 (true, Role::Worker) => format!("Manager {name} demoted in the swarm."),
                 (false, role) => format!("Node {name} is already a {}.", role.word()),

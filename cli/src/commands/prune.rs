@@ -69,28 +69,29 @@ fn should_prune_build_cache(filters: &Filters) -> bool {
 
 /// The confirmation text: what will be removed, and the filters.
 fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
-    let mut going = vec!["all stopped containers", "all networks not used by at least one container"];
+    let mut removals = vec!["all stopped containers", "all networks not used by at least one container"];
     if args.volumes {
-        going.push("all anonymous volumes not used by at least one container");
+        removals.push("all anonymous volumes not used by at least one container");
     }
-    going.push(match args.all {
+    removals.push(match args.all {
         true => "all images without at least one container associated to them",
         false => "all dangling images",
     });
     if should_prune_build_cache(filters) {
-        going.push(if args.all { "all build cache" } else { "unused build cache" });
+        removals.push(if args.all { "all build cache" } else { "unused build cache" });
     }
     let lines = |lines: &[String]| lines.iter().map(|line| format!("\n  - {line}")).collect::<String>();
-    let going: Vec<String> = going.into_iter().map(str::to_owned).collect();
-    let given = FILTERS.into_iter();
-    let given = given.flat_map(|key| filters.values(key).iter().map(move |value| format!("{key}={value}")));
-    let mut given: Vec<String> = given.collect();
-    given.sort();
-    let filtered = match given.is_empty() {
+    let removals: Vec<String> = removals.into_iter().map(str::to_owned).collect();
+    let filter_lines = FILTERS.into_iter();
+    let filter_lines =
+        filter_lines.flat_map(|key| filters.values(key).iter().map(move |value| format!("{key}={value}")));
+    let mut filter_lines: Vec<String> = filter_lines.collect();
+    filter_lines.sort();
+    let filtered = match filter_lines.is_empty() {
         true => String::new(),
-        false => format!("\n  Items to be pruned will be filtered with:{}\n", lines(&given)),
+        false => format!("\n  Items to be pruned will be filtered with:{}\n", lines(&filter_lines)),
     };
-    format!("WARNING! This will remove:{}\n{filtered}", lines(&going))
+    format!("WARNING! This will remove:{}\n{filtered}", lines(&removals))
 }
 
 #[cfg(test)]
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_goes_in_dockers_words() {
+    fn system_prune_warning_matches_docker_wording() {
         let mut args = Prune { all: false, all_nodes: false, filter: Vec::new(), force: false, volumes: false };
         let mut filters = Filters::default();
         let plain = "WARNING! This will remove:\n  - all stopped containers\n  \
@@ -113,11 +114,11 @@ mod tests {
         filters = Filters::default();
         filters.add("until", "1h");
         filters.add("label", "a=b");
-        let said = format_prune_warning(&args, &filters);
+        let warning = format_prune_warning(&args, &filters);
         assert!(
-            said.contains("\n  - all anonymous volumes not used by at least one container\n  - all images without")
+            warning.contains("\n  - all anonymous volumes not used by at least one container\n  - all images without")
         );
-        assert!(!said.contains("cache"), "{said}");
-        assert!(said.ends_with("\n\n  Items to be pruned will be filtered with:\n  - label=a=b\n  - until=1h\n"));
+        assert!(!warning.contains("cache"), "{warning}");
+        assert!(warning.ends_with("\n\n  Items to be pruned will be filtered with:\n  - label=a=b\n  - until=1h\n"));
     }
 }

@@ -110,7 +110,7 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
             ("EXPIRES", "Expires"),
             ("ERROR", "Error"),
         ],
-        more: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
+        extra_columns: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
         rows: listed.routes.iter().map(|route| route_row(route, truncates, now)).collect(),
     };
     list.print(format, args.list.quiet.then_some("Route"))?;

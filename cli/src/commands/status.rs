@@ -43,7 +43,7 @@ pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
 fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()> {
     let list = List {
         columns: &[("SINCE", "Since"), ("KIND", "Kind"), ("OBJECT", "Object"), ("DETAIL", "Detail")],
-        more: &[
+        extra_columns: &[
             ("CAUSE", "Cause"),
             ("REMEDY", "Remedy"),
             ("STARTED AT", "StartedAt"),

@@ -27,10 +27,10 @@ pub(super) fn run_node_top(node: &Node, args: &OfNodes) -> Result<i32> {
     watch_task_usage(node, UsageOf::Nodes, &args.nodes, &args.flags)
 }
 
-fn watch_task_usage(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i32> {
+fn watch_task_usage(node: &Node, scope: UsageOf, names: &[String], flags: &TopFlags) -> Result<i32> {
     context::block_on(async {
-        let mut looks = node.engine().swarm().await?.watch_usage(of, names).await?.enumerate();
-        while let Some((number, usages)) = looks.next().await {
+        let mut samples = node.engine().swarm().await?.watch_usage(scope, names).await?.enumerate();
+        while let Some((number, usages)) = samples.next().await {
             let usages = usages?;
             if flags.no_stream {
                 // A node on an earlier release never reports usage.
@@ -59,7 +59,7 @@ fn print_usage_table(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
             ("BLOCK I/O", "BlockIO"),
             ("RESTARTS", "Restarts"),
         ],
-        more: &[("ID", "ID")],
+        extra_columns: &[("ID", "ID")],
         rows: usages.iter().map(usage_table_row).collect(),
     };
     list.print(flags.format.as_deref(), None)
@@ -69,17 +69,17 @@ fn print_usage_table(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
 pub(super) fn usage_table_row(usage: &TasksUsage) -> Value {
     let (memory, limit) = (usage.memory_bytes as f64, usage.memory_limit_bytes as f64);
     let is_known = usage.measured > 0 || usage.running == 0;
-    let known = |text: String| if is_known { text } else { UNKNOWN.to_owned() };
+    let or_unknown = |text: String| if is_known { text } else { UNKNOWN.to_owned() };
     json!({
         "ID": usage.id,
         "Name": usage.name,
         "Tasks": usage.running.to_string(),
         // As in Docker, 100% is one CPU.
-        "CPUPerc": known(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
-        "MemUsage": known(format!("{} / {}", human::binary_size(memory), human::binary_size(limit))),
-        "MemPerc": known(format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 })),
-        "NetIO": known(human::format_io_pair(usage.received_bytes, usage.sent_bytes)),
-        "BlockIO": known(human::format_io_pair(usage.read_bytes, usage.written_bytes)),
+        "CPUPerc": or_unknown(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
+        "MemUsage": or_unknown(format!("{} / {}", human::binary_size(memory), human::binary_size(limit))),
+        "MemPerc": or_unknown(format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 })),
+        "NetIO": or_unknown(human::format_io_pair(usage.received_bytes, usage.sent_bytes)),
+        "BlockIO": or_unknown(human::format_io_pair(usage.read_bytes, usage.written_bytes)),
         "Restarts": usage.restarts.to_string(),
     })
 }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_those_of_stats_and_say_what_is_not_known() {
+    fn top_rows_use_stats_format_and_dashes_for_unknown_usage() {
         let usage = TasksUsage {
             name: "web".to_owned(),
             running: 2,
@@ -100,13 +100,13 @@ mod tests {
             received_bytes: 1200,
             ..TasksUsage::default()
         };
-        let shown = |usage: &TasksUsage| {
+        let cells = |usage: &TasksUsage| {
             let row = usage_table_row(usage);
             ["Name", "Tasks", "CPUPerc", "MemUsage", "MemPerc", "NetIO"].map(|field| row[field].clone())
         };
-        assert_eq!(shown(&usage), ["web", "2", "150.00%", "64MiB / 256MiB", "25.00%", "1.2kB / 0B"]);
+        assert_eq!(cells(&usage), ["web", "2", "150.00%", "64MiB / 256MiB", "25.00%", "1.2kB / 0B"]);
         let unknown = TasksUsage { measured: 0, ..usage };
-        assert_eq!(shown(&unknown), ["web", "2", "--", "--", "--", "--"]);
-        assert_eq!(shown(&TasksUsage::default())[2..4], ["0.00%", "0B / 0B"]);
+        assert_eq!(cells(&unknown), ["web", "2", "--", "--", "--", "--"]);
+        assert_eq!(cells(&TasksUsage::default())[2..4], ["0.00%", "0B / 0B"]);
     }
 }

@@ -1,4 +1,4 @@
-//! `version` and `-v`.
+//! Implements `skep version` and `skep -v`.
 
 use std::ffi::OsString;
 
@@ -15,8 +15,8 @@ const COMMIT: &str = env!("SKEP_BUILD_COMMIT");
 
 /// Whether the command line is only `--version`. Scripts run that often, and building the command tree would take
 /// longer than all the rest.
-pub(crate) fn is_version_only(words: &[OsString]) -> bool {
-    matches!(words, [_, word] if word == "--version" || word == "-v")
+pub(crate) fn is_version_only(args: &[OsString]) -> bool {
+    matches!(args, [_, word] if word == "--version" || word == "-v")
 }
 
 /// `-v`. Scripts take the third word for the version.
@@ -25,7 +25,7 @@ pub(crate) fn print_short_version() -> Result<i32> {
     Ok(0)
 }
 
-/// `version`
+/// Runs `skep version`.
 pub(crate) fn print_version_details(args: &Version) -> Result<i32> {
     let version = info::version();
     if let Some(format) = output::non_empty_format(args.format.as_deref()) {

@@ -73,7 +73,7 @@ fn list_volumes(node: &Node, args: &ListFlags) -> Result<i32> {
     let rows = volumes.iter().map(volume_table_row).collect();
     let list = List {
         columns: &[("DRIVER", "Driver"), ("VOLUME NAME", "Name")],
-        more: &[
+        extra_columns: &[
             ("SCOPE", "Scope"),
             ("MOUNTPOINT", "Mountpoint"),
             ("LABELS", "Labels"),
@@ -133,7 +133,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             ("LAST BACKUP", "LastBackup"),
             ("PROBLEM", "Problem"),
         ],
-        more: &[("DATA ID", "DataID")],
+        extra_columns: &[("DATA ID", "DataID")],
         rows: volumes.iter().map(row).collect(),
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow, bail};
 use skep_common::files::{Durability, FileError, replace_by};
 
-/// `what` names the operation in the error for an invalid path, as in "failed to save image".
+/// `action` names the operation in the error for an invalid path, as in "failed to save image".
 pub(crate) fn write_to_file_or_stdout(
     path: Option<&str>,
-    what: &str,
+    action: &str,
     write: impl FnOnce(&File) -> Result<()>,
 ) -> Result<()> {
     let Some(path) = path.filter(|path| !path.is_empty()).map(Path::new) else {
@@ -22,7 +22,7 @@ pub(crate) fn write_to_file_or_stdout(
         // Bypass stdout's line buffer.
         return write(&File::from(io::stdout().as_fd().try_clone_to_owned()?));
     };
-    let path = resolve_output_path(path).map_err(|error| error.context(format!("failed to {what}")))?;
+    let path = resolve_output_path(path).map_err(|error| error.context(format!("failed to {action}")))?;
     replace_by(&path, 0o600, Durability::Volatile, |file| write(file).map_err(WriteError::Inside)).map_err(|error| {
         match error {
             WriteError::Inside(error) => error,
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_stay_and_what_is_no_file_is_not_replaced() {
+    fn archive_output_path_follows_symlinks_and_rejects_special_files() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         let _socket = UnixListener::bind(at("socket")).unwrap();

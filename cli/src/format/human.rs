@@ -9,9 +9,9 @@ pub(crate) use skep_common::human::{binary_size, ellipsis, size};
 pub(crate) use skep_common::names::short_id;
 pub(crate) use skep_engine::time::rfc3339;
 
-/// `4 seconds ago`.
-pub(crate) fn format_time_ago(then: Timestamp, now: Timestamp) -> String {
-    format!("{} ago", duration(now.as_second() - then.as_second()))
+/// Formats an age, such as `4 seconds ago`.
+pub(crate) fn format_time_ago(time: Timestamp, now: Timestamp) -> String {
+    format!("{} ago", duration(now.as_second() - time.as_second()))
 }
 
 /// The time zone of `TZ`, or else the host's. The host's is read directly from localtime(5): finding its name too would
@@ -49,7 +49,7 @@ pub(crate) fn quote_like_go(text: &str) -> String {
             '\r' => quoted.push_str("\\r"),
             '\t' => quoted.push_str("\\t"),
             '\0'..' ' | '\u{7f}' => quoted.push_str(&format!("\\x{:02x}", u32::from(character))),
-            // What Rust would escape, too: control and format characters, and blanks but the space.
+            // Escape the same characters as Rust: control and format characters, and all whitespace except the space.
             _ if character != '\'' && character.escape_debug().len() > 1 => {
                 let code = u32::from(character);
                 quoted.push_str(&if code > 0xffff { format!("\\U{code:08x}") } else { format!("\\u{code:04x}") });
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_as_go_does() {
+    fn string_quoting_matches_go_escapes() {
         for (text, quoted) in [
             ("sh -c 'x'", "\"sh -c 'x'\""),
             ("a\"b\\c", "\"a\\\"b\\\\c\""),
@@ -80,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_durations() {
-        let (then, now) = (Timestamp::from_second(1_000).unwrap(), Timestamp::from_second(1_125).unwrap());
-        assert_eq!(format_time_ago(then, now), "2 minutes ago");
-        assert_eq!(format_time_ago(now, then), "Less than a second ago");
+    fn timestamps_are_formatted_as_time_ago() {
+        let (earlier, now) = (Timestamp::from_second(1_000).unwrap(), Timestamp::from_second(1_125).unwrap());
+        assert_eq!(format_time_ago(earlier, now), "2 minutes ago");
+        assert_eq!(format_time_ago(now, earlier), "Less than a second ago");
     }
 
     #[test]
-    fn cuts() {
+    fn long_text_is_truncated_with_an_ellipsis() {
         assert_eq!(ellipsis("\"nginx -g 'daemon off;'\"", 20), "\"nginx -g 'daemon o…");
         assert_eq!(ellipsis("ab", 2), "ab");
     }

@@ -19,15 +19,15 @@ pub(crate) struct List<'a> {
     /// The columns of the default table.
     pub columns: &'a [Column],
     /// Headers of fields that are not among the default columns, for `table` templates.
-    pub more: &'a [Column],
+    pub extra_columns: &'a [Column],
     /// The rows.
     pub rows: Vec<Value>,
 }
 
 impl List<'_> {
-    /// Prints it: `-q` prints the `id_field` only.
-    pub(crate) fn print(&self, format: Option<&str>, quiet: Option<&str>) -> Result<()> {
-        let text = match (quiet, non_empty_format(format)) {
+    /// Prints the list. With `-q`, prints only the field `id_field`.
+    pub(crate) fn print(&self, format: Option<&str>, id_field: Option<&str>) -> Result<()> {
+        let text = match (id_field, non_empty_format(format)) {
             (Some(field), None) => {
                 self.rows.iter().map(|row| format!("{}\n", printable::line(&field_as_text(row, field)))).collect()
             }
@@ -79,7 +79,7 @@ impl List<'_> {
         let headers: serde_json::Map<String, Value> = self
             .columns
             .iter()
-            .chain(self.more)
+            .chain(self.extra_columns)
             .map(|(title, field)| ((*field).to_owned(), Value::String((*title).to_owned())))
             .collect();
         let header = template.render_headers(&Value::Object(headers)).map_err(|error| anyhow!(error))?;
@@ -115,7 +115,7 @@ fn field_as_text(row: &Value, field: &str) -> String {
     }
 }
 
-/// Prints the objects of an `inspect`: an array, or by a template one line each.
+/// Prints `inspect` output as a JSON array, or with a template as one line for each object.
 pub(crate) fn print_inspect_output(objects: &[Value], format: Option<&str>) -> Result<()> {
     match non_empty_format(format) {
         None => print_json(to_indented_json(&Value::Array(objects.to_vec()))?),
@@ -144,7 +144,7 @@ pub(crate) fn print_single_object(object: Value, format: &str) -> Result<()> {
     if format == "json" { print_json(object) } else { print_inspect_output(&[object], Some(format)) }
 }
 
-/// JSON with docker's four spaces.
+/// Formats JSON with four-space indentation, as Docker does.
 pub(crate) fn to_indented_json(value: &Value) -> Result<String> {
     let mut bytes = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
@@ -186,13 +186,13 @@ mod tests {
     fn list() -> List<'static> {
         List {
             columns: &[("ID", "ID"), ("NAME", "Names")],
-            more: &[("SIZE", "Size")],
+            extra_columns: &[("SIZE", "Size")],
             rows: vec![json!({"ID": "abc", "Names": "web", "Size": "1kB"})],
         }
     }
 
     #[test]
-    fn tables_have_headers() {
+    fn list_output_has_headers_only_in_table_formats() {
         assert_eq!(list().render_default_table(), "ID        NAME\nabc       web\n");
         assert_eq!(
             list().render_template_as_table("{{.Names}}\\t{{.Size}}").unwrap(),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn helpers_of_the_table_are_not_data() {
+    fn table_helper_fields_are_hidden_from_json_output() {
         let rows = vec![json!({"ID": "abc", "IDAndSelf": "abc *", "Label": {"k": "v"}})];
         let list = List { rows, ..list() };
         assert_eq!(list.render_with_template("{{json .}} {{.Label \"k\"}}").unwrap(), "{\"ID\":\"abc\"} v\n");
@@ -220,13 +220,13 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_format_is_none() {
+    fn empty_format_flag_is_treated_as_unset() {
         assert_eq!(non_empty_format(Some("")), None);
         assert_eq!(non_empty_format(Some("json")), Some("json"));
     }
 
     #[test]
-    fn rows_are_sorted_and_inspections_are_not() {
+    fn json_keys_are_sorted_in_list_rows_but_not_in_inspect_output() {
         let rows = vec![json!({"Names": "web", "ID": "abc"})];
         let text = List { rows, ..list() }.render_with_template("{{json .}}").unwrap();
         assert_eq!(text, "{\"ID\":\"abc\",\"Names\":\"web\"}\n");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_indented_by_four() {
+    fn json_output_is_indented_by_four_spaces() {
         assert_eq!(to_indented_json(&json!([{"a": 1}])).unwrap(), "[\n    {\n        \"a\": 1\n    }\n]");
     }
 }

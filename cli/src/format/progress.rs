@@ -7,7 +7,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use skep_engine::images::words;
 use skep_image::{Digest, LayerEvent, Progress};
 
-/// Shows the layers of one pull.
+/// Displays the progress of each layer of one pull.
 pub(crate) struct PullProgress {
     bars: Option<MultiProgress>,
     layers: Mutex<HashMap<String, Layer>>,
@@ -18,11 +18,11 @@ pub(crate) struct PullProgress {
 struct Layer {
     bar: Option<ProgressBar>,
     /// The last plain line printed, to suppress duplicates.
-    said: String,
+    last_line: String,
 }
 
 impl PullProgress {
-    /// With bars when there is a terminal.
+    /// Creates the display, which uses progress bars on a terminal.
     pub(crate) fn new(terminal: bool, to_stderr: bool) -> Self {
         let target = if to_stderr { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::stdout() };
         Self {
@@ -32,12 +32,12 @@ impl PullProgress {
         }
     }
 
-    /// The line before the layers.
+    /// Prints the heading above the layers.
     pub(crate) fn print_heading(&self, text: &str) {
         self.print_line(text);
     }
 
-    /// Leaves the bars as they are.
+    /// Ends the display and leaves the progress bars on the screen.
     pub(crate) fn finish(&self) {
         let layers = self.layers.lock().unwrap_or_else(PoisonError::into_inner);
         for bar in layers.values().filter_map(|layer| layer.bar.as_ref()) {
@@ -87,8 +87,8 @@ impl Progress for PullProgress {
         }
         let text = words::layer_status(&event);
         // Without a terminal, print only status changes, not byte counts.
-        if event.bytes_done_and_total().is_none() && layer.said != text {
-            layer.said.clone_from(&text);
+        if event.bytes_done_and_total().is_none() && layer.last_line != text {
+            layer.last_line.clone_from(&text);
             self.print_line(&format!("{name}: {text}"));
         }
     }

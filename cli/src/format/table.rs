@@ -1,4 +1,4 @@
-//! Tables as docker lays them out: columns at least 10 wide, 3 spaces between them, the last one ragged.
+//! Formats tables as Docker does: columns at least 10 wide, 3 spaces between them, and the last one unpadded.
 
 use super::printable;
 
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pads_as_docker_does() {
+    fn table_column_padding_matches_docker() {
         let rows = [["ID", "NAME", "PORTS"], ["abc", "a-longer-name", ""]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(format_aligned_rows(&rows), "ID        NAME            PORTS\nabc       a-longer-name   \n");
         assert_eq!(align_tab_separated("a\tb\n"), "a         b\n");

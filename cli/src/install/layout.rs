@@ -46,8 +46,8 @@ impl Layout {
 
     /// The package's if one is installed; else at `prefix`, or where this binary is installed.
     pub(crate) fn detect_on_host(prefix: Option<&Path>) -> Result<Self> {
-        let (own, packaged) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
-        let current = release::prefix_of(&own).filter(|current| *current == packaged);
+        let (current_exe, packaged) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
+        let current = release::prefix_of(&current_exe).filter(|current| *current == packaged);
         let prefix = release::package_marker(packaged).exists().then_some(packaged).or(prefix).or(current);
         Ok(Self::in_destdir(Path::new("/"), prefix))
     }
@@ -82,8 +82,8 @@ impl Layout {
             }
         }
         // A binary without documents beside it keeps those that are installed.
-        let kept = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
-        let mut now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary_path()]).collect();
+        let documents = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
+        let mut now: BTreeSet<PathBuf> = entries.keys().chain(documents).cloned().chain([self.binary_path()]).collect();
         self.write_manifest(&(&before | &now))?;
         // The largest file first: on a full disk nothing else changes.
         self.write_file_if_changed(
@@ -127,12 +127,12 @@ impl Layout {
         self.remove_files_except(None)
     }
 
-    pub(super) fn remove_files_except(&self, kept: Option<&Path>) -> Result<()> {
+    pub(super) fn remove_files_except(&self, excluded: Option<&Path>) -> Result<()> {
         let (listed, binary) = (self.read_manifest()?, self.binary_path());
         if listed.is_empty() {
             return Ok(());
         }
-        let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != kept);
+        let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != excluded);
         others
             .chain([&release::previous_binary(&binary), &binary, &release::manifest(&self.prefix)])
             .try_for_each(|path| self.remove_installed_file(path))
@@ -248,7 +248,7 @@ fn is_docker_socket_ours() -> bool {
     fs::read_link(DOCKER_SOCKET).is_ok_and(|target| target == Path::new(API_SOCKET))
 }
 
-/// Removes what a removed engine leaves: a socket or link that nobody listens on, or the empty directory of a bind mount.
+/// Removes the Docker socket left by an uninstalled engine: a socket or link without a listener, or the empty directory of a bind mount.
 fn remove_dead_docker_socket() -> Result<()> {
     let path = Path::new(DOCKER_SOCKET);
     let is_dead = |error: std::io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);

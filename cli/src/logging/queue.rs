@@ -24,15 +24,15 @@ struct State {
     is_behind: bool,
 }
 
-/// Dropping it waits for what has not been written yet.
+/// Waits for the queued log lines to be written when it is dropped.
 pub(crate) struct FlushGuard(pub(super) Arc<Queue>);
 
 impl Queue {
     /// Starts the thread that writes to `sink`.
     pub(super) fn spawn_writer_thread(sink: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
-        let own = queue.clone();
-        std::thread::Builder::new().name("log".to_owned()).spawn(move || own.run_writer(sink))?;
+        let writer_queue = queue.clone();
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || writer_queue.run_writer(sink))?;
         Ok(queue)
     }
 
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_hangs_holds_up_nobody_and_says_what_it_has_missed() {
+    fn blocked_log_sink_does_not_block_writers_and_reports_dropped_lines() {
         let (reader, sink) = io::pipe().unwrap();
         let queue = Queue::spawn_writer_thread(sink).unwrap();
         let mut writer: &Queue = &queue;

@@ -17,7 +17,7 @@ pub(crate) fn parse_config_reference(text: &str) -> Result<FileReference, String
     Ok(FileReference { config_name: Some(name), ..reference })
 }
 
-fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), String> {
+fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReference), String> {
     let zero = || Some("0".to_owned());
     let mut file = FileTarget { name: None, uid: zero(), gid: zero(), mode: Some(0o444) };
     let (mut name, mut on_change, mut kind) = (String::new(), None, None);
@@ -26,7 +26,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
         fields.iter().filter_map(|field| field.split_once('=')).any(|(other, _)| other.eq_ignore_ascii_case(key))
     };
     match fields.as_slice() {
-        [only] if !only.contains('=') => name.clone_from(only),
+        [bare_name] if !bare_name.contains('=') => name.clone_from(bare_name),
         fields => {
             for (index, field) in fields.iter().enumerate() {
                 if index == 0 && !field.contains('=') && has_key("type") {
@@ -43,7 +43,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
                     "gid" => file.gid = Some(value.to_owned()),
                     "on-change" => on_change = Some(value.to_owned()),
                     "mode" => file.mode = Some(parse_file_mode(value)?),
-                    _ => return Err(format!("invalid field in {what} request: {key}")),
+                    _ => return Err(format!("invalid field in {object_kind} request: {key}")),
                 }
             }
         }
@@ -58,7 +58,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
     Ok((name, FileReference { file: Some(file), on_change, kind, ..FileReference::default() }))
 }
 
-/// As Go reads a number: octal with a leading zero, else decimal.
+/// Parses a file mode as Go parses a number: octal with a leading zero, else decimal.
 fn parse_file_mode(text: &str) -> Result<u32, String> {
     let lower = text.to_ascii_lowercase();
     let invalid = || format!("invalid mode specified: strconv.ParseUint: parsing {text:?}: invalid syntax");
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_both_forms() {
+    fn secret_and_config_flags_parse_short_and_long_syntax() {
         let short = parse_secret_reference("db").unwrap();
         assert_eq!(short.secret_name.as_deref(), Some("db"));
         let file = short.file.unwrap();
@@ -98,8 +98,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_dockers_words() {
-        for (text, words) in [
+    fn invalid_secret_flags_get_docker_error_messages() {
+        for (text, message) in [
             ("", "source is required"),
             ("target=x", "source is required"),
             ("db,target=x", "invalid field 'db' must be a key=value pair"),
@@ -107,7 +107,7 @@ mod tests {
             ("source=db,colour=red", "invalid field in secret request: colour"),
             ("source=db,mode=rw", "invalid mode specified: strconv.ParseUint: parsing \"rw\": invalid syntax"),
         ] {
-            assert_eq!(parse_secret_reference(text).unwrap_err(), words, "{text}");
+            assert_eq!(parse_secret_reference(text).unwrap_err(), message, "{text}");
         }
         assert_eq!(
             (parse_file_mode("0o400").unwrap(), parse_file_mode("256").unwrap(), parse_file_mode("0").unwrap()),

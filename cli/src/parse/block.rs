@@ -3,7 +3,7 @@
 use skep_common::human;
 use skep_engine::docker::create::{ThrottleDevice, WeightDevice};
 
-/// Bytes a second, with a unit or without.
+/// Parses a device and a rate in bytes per second, with an optional unit.
 pub(crate) fn parse_device_byte_rate(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split_device_and_value(text)?;
     let rate = human::parse_binary_size(value).ok().and_then(|bytes| u64::try_from(bytes).ok());
@@ -13,7 +13,7 @@ pub(crate) fn parse_device_byte_rate(text: &str) -> Result<ThrottleDevice, Strin
     Ok(ThrottleDevice { path: path.to_owned(), rate })
 }
 
-/// Reads or writes a second.
+/// Parses a device and a rate in I/O operations per second.
 pub(crate) fn parse_device_iops(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split_device_and_value(text)?;
     let form = "<device-path>:<number>. Number must be a positive integer";
@@ -21,7 +21,7 @@ pub(crate) fn parse_device_iops(text: &str) -> Result<ThrottleDevice, String> {
     Ok(ThrottleDevice { path: path.to_owned(), rate: value.parse().map_err(wrong)? })
 }
 
-/// A weight from 10 to 1000.
+/// Parses a device and a weight from 10 to 1000.
 pub(crate) fn parse_device_weight(text: &str) -> Result<WeightDevice, String> {
     let (path, value) = split_device_and_value(text)?;
     let weight = value.parse().ok().filter(|weight| matches!(weight, 0 | 10..=1000));
@@ -45,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_and_a_value() {
+    fn block_io_flags_parse_device_rates_and_weights() {
         assert_eq!(
             parse_device_byte_rate("/dev/sda:1mb").unwrap(),
             ThrottleDevice { path: "/dev/sda".to_owned(), rate: 1 << 20 }
         );
         assert_eq!(parse_device_iops("/dev/sda:7").unwrap().rate, 7);
         assert_eq!(parse_device_weight("/dev/sda:500").unwrap().weight, 500);
-        for (text, words) in
+        for (text, message) in
             [("/dev/sda", "bad format: "), ("sda:1", "bad format for device path"), ("/dev/sda:x", "invalid rate")]
         {
-            assert!(parse_device_byte_rate(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_device_byte_rate(text).unwrap_err().contains(message), "{text}");
         }
         assert!(parse_device_iops("/dev/sda:1mb").unwrap_err().contains("invalid rate"));
         assert!(parse_device_weight("/dev/sda:5").unwrap_err().contains("invalid weight"));

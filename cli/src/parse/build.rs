@@ -41,40 +41,40 @@ pub(crate) fn parse_build_secret(
     Ok((id, secret))
 }
 
-/// One `--ssh`: `ID[=SOCKET]`, by default that of the user's agent.
+/// Parses one `--ssh` value, `ID[=SOCKET]`. The default socket is that of the user's SSH agent.
 pub(crate) fn parse_ssh_agent(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<(String, PathBuf), String> {
-    let (id, given) = text.split_once('=').unwrap_or((text, ""));
-    let mut sockets = [Some(given.to_owned()), environment("SSH_AUTH_SOCK")].into_iter().flatten();
+    let (id, explicit_socket) = text.split_once('=').unwrap_or((text, ""));
+    let mut sockets = [Some(explicit_socket.to_owned()), environment("SSH_AUTH_SOCK")].into_iter().flatten();
     let socket = sockets.find(|socket| !socket.is_empty());
     let socket = socket.ok_or("invalid empty ssh agent socket: make sure SSH_AUTH_SOCK is set")?;
     Ok((id.to_owned(), PathBuf::from(socket)))
 }
 
-/// One `--cache-from` or `--cache-to`: names in registries, or `type=KIND,KEY=VALUE`.
+/// Parses one `--cache-from` or `--cache-to` value: registry references, or `type=KIND,KEY=VALUE`.
 pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, String> {
     if !text.contains('=') {
-        let place = |name: String| BuildPlace {
+        let location = |name: String| BuildPlace {
             kind: "registry".to_owned(),
             attributes: BTreeMap::from([("ref".to_owned(), name)]),
         };
-        return Ok(csv::split_csv_fields(text)?.into_iter().map(place).collect());
+        return Ok(csv::split_csv_fields(text)?.into_iter().map(location).collect());
     }
-    let place = parse_typed_attributes(text)?;
-    match place.kind.as_str() {
+    let location = parse_typed_attributes(text)?;
+    match location.kind.as_str() {
         "" => Err(format!("a cache needs a type: {text:?}")),
         "local" => Err("a cache in a directory is not supported: use type=registry or type=inline".to_owned()),
-        _ => Ok(vec![place]),
+        _ => Ok(vec![location]),
     }
 }
 
 /// Like `parse_cache_locations`, for buildah, which keeps caches in repositories with one tag per step.
 pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String> {
-    let repository = |place: BuildPlace| {
-        let name = place.attributes.get("ref").filter(|_| place.kind == "registry");
-        let name = name.ok_or_else(|| format!("only BuildKit has a cache of type {}", place.kind))?;
+    let repository = |location: BuildPlace| {
+        let name = location.attributes.get("ref").filter(|_| location.kind == "registry");
+        let name = name.ok_or_else(|| format!("only BuildKit has a cache of type {}", location.kind))?;
         name.parse::<Reference>().map(|name| name.name()).map_err(|error| error.to_string())
     };
     parse_cache_locations(text)?.into_iter().map(repository).collect()
@@ -83,7 +83,7 @@ pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String
 /// `--provenance` and `--sbom`: the attributes if enabled, otherwise `None`. Giving attributes enables it.
 pub(crate) fn parse_attestation_flag(text: &str) -> Option<String> {
     match csv::parse_go_bool(text) {
-        Some(is_wanted) => is_wanted.then(String::new),
+        Some(is_enabled) => is_enabled.then(String::new),
         None => Some(text.to_owned()).filter(|text| !text.is_empty()),
     }
 }
@@ -95,18 +95,18 @@ pub(crate) fn parse_output_flag(text: &str) -> Result<(BuildPlace, Option<String
         let kind = if text == "-" { "tar" } else { "local" };
         return Ok((BuildPlace { kind: kind.to_owned(), ..BuildPlace::default() }, Some(text.to_owned())));
     }
-    let mut place = parse_typed_attributes(text)?;
-    if place.kind.is_empty() {
+    let mut exporter = parse_typed_attributes(text)?;
+    if exporter.kind.is_empty() {
         return Err("type is required for output".to_owned());
     }
-    if place.kind == "registry" {
-        place.kind = "image".to_owned();
-        place.attributes.insert("push".to_owned(), "true".to_owned());
+    if exporter.kind == "registry" {
+        exporter.kind = "image".to_owned();
+        exporter.attributes.insert("push".to_owned(), "true".to_owned());
     }
-    let destination = place.attributes.remove("dest");
-    match (place.kind.as_str(), &destination) {
-        ("local" | "tar" | "oci", None) => Err(format!("dest is required for {} output", place.kind)),
-        _ => Ok((place, destination)),
+    let destination = exporter.attributes.remove("dest");
+    match (exporter.kind.as_str(), &destination) {
+        ("local" | "tar" | "oci", None) => Err(format!("dest is required for {} output", exporter.kind)),
+        _ => Ok((exporter, destination)),
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_in_files_or_variables() {
+    fn build_secret_flag_parses_file_and_env_sources() {
         let value = |text: &str| BuildSecret::Value(text.as_bytes().to_vec());
         for (text, id, expected) in [
             ("id=a,src=/x", "a", BuildSecret::File("/x".into())),
@@ -154,9 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn places_are_said_in_short_or_at_length() {
-        let (place, destination) = parse_output_flag("type=tar,dest=a.tar,x=y").unwrap();
-        assert_eq!((place.kind.as_str(), place.attributes.len(), destination.as_deref()), ("tar", 1, Some("a.tar")));
+    fn build_output_and_cache_flags_parse_short_and_long_syntax() {
+        let (exporter, destination) = parse_output_flag("type=tar,dest=a.tar,x=y").unwrap();
+        assert_eq!(
+            (exporter.kind.as_str(), exporter.attributes.len(), destination.as_deref()),
+            ("tar", 1, Some("a.tar"))
+        );
         assert_eq!(parse_output_flag("-").unwrap().0.kind, "tar");
         assert_eq!(parse_output_flag("out").unwrap().0.kind, "local");
         assert_eq!(parse_output_flag("type=docker").unwrap().1, None);
@@ -173,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn an_attestation_is_wanted_or_not() {
-        let wanted = ["true", "false", "", "mode=max"].map(parse_attestation_flag);
-        assert_eq!(wanted, [Some(String::new()), None, None, Some("mode=max".to_owned())]);
+    fn attestation_flag_accepts_booleans_and_options() {
+        let parsed = ["true", "false", "", "mode=max"].map(parse_attestation_flag);
+        assert_eq!(parsed, [Some(String::new()), None, None, Some("mode=max".to_owned())]);
     }
 }

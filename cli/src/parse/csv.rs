@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_hold_commas() {
+    fn quoted_csv_fields_may_contain_commas() {
         assert_eq!(split_csv_fields("a,\"b,c\"\"d\",").unwrap(), ["a", "b,c\"d", ""]);
         assert!(split_csv_fields("a,\"b").is_err());
         assert!(split_csv_fields("a\"b").is_err());

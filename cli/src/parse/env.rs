@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_engine::services::edit::dedup_env;
 
-/// One `-e`: `NAME=VALUE`, or `NAME` to pass on the caller's.
+/// Parses one `-e` value: `NAME=VALUE`, or `NAME` to pass on the caller's variable.
 pub(crate) fn parse_env_variable(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('=') {
         return Err(format!("invalid environment variable: {text}"));
@@ -98,11 +98,11 @@ pub(crate) fn merge_label_files_and_flags(
     Ok(key_values_to_map(&all))
 }
 
-/// `KEY=VALUE` words as a map; a key alone has an empty value.
-pub(crate) fn key_values_to_map(words: &[String]) -> BTreeMap<String, String> {
-    words
+/// Converts `KEY=VALUE` strings to a map. A bare key gets an empty value.
+pub(crate) fn key_values_to_map(pairs: &[String]) -> BTreeMap<String, String> {
+    pairs
         .iter()
-        .map(|word| word.split_once('=').unwrap_or((word, "")))
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect()
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passes_on_the_callers_variables() {
+    fn env_flag_without_value_inherits_the_callers_variable() {
         let environment = |name: &str| (name == "HERE").then(|| "yes".to_owned());
         let variables = ["A=1", "HERE", "GONE"].map(str::to_owned);
         assert_eq!(resolve_bare_variables(&variables, environment), ["A=1", "HERE=yes"]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_files() {
+    fn env_file_skips_comments_and_rejects_invalid_lines() {
         assert_eq!(parse_env_file_lines("f", "# c\n\n  A=b c\nD\n").unwrap(), ["A=b c", "D"]);
         assert!(parse_env_file_lines("f", "A B=c").unwrap_err().contains("contains whitespaces"));
         assert!(parse_env_file_lines("f", "=c").unwrap_err().contains("no variable name"));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_a_value_is_kept_and_replaces_none() {
+    fn unset_bare_env_name_is_retained_but_overrides_no_value() {
         let flags = ["UNSET_A", "UNSET_B=", "UNSET_B", "C=1", "C=2"].map(str::to_owned);
         assert_eq!(merge_env_files_and_flags(&[], &flags).unwrap(), ["UNSET_A", "UNSET_B=", "C=2"]);
     }

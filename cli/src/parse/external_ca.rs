@@ -49,20 +49,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_is_refused_in_dockers_words() {
+    fn invalid_external_ca_flags_get_docker_error_messages() {
         let read = parse_external_ca("Protocol=CFSSL,url=https://x/y,a=b").unwrap();
         assert_eq!(
             (read.protocol.as_str(), read.url.as_str(), read.options["a"].as_str()),
             ("cfssl", "https://x/y", "b")
         );
-        for (text, words) in [
+        for (text, message) in [
             ("cfssl", "invalid field 'cfssl' must be a key=value pair"),
             ("protocol=scep,url=https://x", "unrecognized external CA protocol scep"),
             ("protocol=cfssl", "the external-ca option needs a url= parameter"),
             ("url=https://x", "the external-ca option needs a protocol= parameter"),
             ("protocol=cfssl,url=https://x,cacert=/dev/null", "CA cert for external CA must be in PEM format"),
         ] {
-            assert_eq!(parse_external_ca(text).unwrap_err(), words);
+            assert_eq!(parse_external_ca(text).unwrap_err(), message);
         }
         assert!(
             parse_external_ca("cacert=/nowhere").unwrap_err().starts_with("unable to read CA cert for external CA: ")

@@ -1,4 +1,4 @@
-//! `--filter`: `KEY=VALUE`.
+//! Parses `--filter KEY=VALUE`.
 
 use skep_engine::filters::Filters;
 
@@ -23,10 +23,10 @@ pub(crate) fn parse_filter(text: &str) -> Result<Filter, String> {
     Ok(Filter { key: key.trim().to_ascii_lowercase(), value: value.trim().to_owned() })
 }
 
-/// All filters of one command.
-pub(crate) fn to_filters(given: &[Filter]) -> Filters {
+/// Collects a command's `--filter` flags.
+pub(crate) fn to_filters(flags: &[Filter]) -> Filters {
     let mut filters = Filters::default();
-    for filter in given {
+    for filter in flags {
         filters.add(&filter.key, &filter.value);
     }
     filters
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_keys_and_values() {
+    fn filter_flag_parses_key_and_value() {
         assert_eq!(parse_filter(" Label = a=b "), Ok(Filter { key: "label".to_owned(), value: "a=b".to_owned() }));
         assert!(parse_filter("foo").is_err());
     }

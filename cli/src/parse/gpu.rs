@@ -5,30 +5,30 @@ use skep_engine::docker::create::DeviceRequest;
 use super::csv;
 use super::env;
 
-/// `all`, a number, or `KEY=VALUE` pairs, of which one with commas is quoted: `"device=0,1",driver=nvidia`.
+/// Parses `all`, a number, or `KEY=VALUE` pairs. A pair with commas is quoted: `"device=0,1",driver=nvidia`.
 pub(crate) fn parse_gpu_request(text: &str) -> Result<DeviceRequest, String> {
     let mut request = DeviceRequest::default();
-    let mut seen: Vec<String> = Vec::new();
-    let words = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
+    let mut seen_keys: Vec<String> = Vec::new();
+    let split_list = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
     for field in csv::split_csv_fields(text)? {
         // A bare number is the count.
         let (key, value) = field.split_once('=').unwrap_or(("count", &field));
-        if seen.iter().any(|other| other == key) {
+        if seen_keys.iter().any(|other| other == key) {
             return Err(format!("gpu request key '{key}' can be specified only once"));
         }
         match key {
             "count" => request.count = parse_gpu_count(value)?,
             "driver" => request.driver = value.to_owned(),
-            "device" => request.device_ids = Some(words(value)),
+            "device" => request.device_ids = Some(split_list(value)),
             "capabilities" => {
-                request.capabilities = Some(vec![words(value).into_iter().chain(["gpu".to_owned()]).collect()]);
+                request.capabilities = Some(vec![split_list(value).into_iter().chain(["gpu".to_owned()]).collect()]);
             }
             "options" => request.options = Some(env::key_values_to_map(&csv::split_csv_fields(value)?)),
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),
         }
-        seen.push(key.to_owned());
+        seen_keys.push(key.to_owned());
     }
-    if request.device_ids.is_none() && !seen.iter().any(|key| key == "count") {
+    if request.device_ids.is_none() && !seen_keys.iter().any(|key| key == "count") {
         request.count = 1;
     }
     request.capabilities.get_or_insert_with(|| vec![vec!["gpu".to_owned()]]);
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cards_are_counted_or_named() {
+    fn gpus_flag_parses_counts_and_device_ids() {
         let gpu = || vec!["gpu".to_owned()];
         for (text, count, ids) in [("all", -1, None), ("2", 2, None), ("count=3", 3, None), ("driver=nvidia", 1, None)]
         {
@@ -63,10 +63,10 @@ mod tests {
         assert_eq!((found.count, found.device_ids.unwrap()), (0, vec!["0".to_owned(), "GPU-1".to_owned()]));
         assert_eq!(found.capabilities.unwrap()[0], ["utility", "video", "gpu"]);
         assert_eq!(found.options.unwrap()["a"], "b");
-        for (text, words) in
+        for (text, message) in
             [("some", "invalid count (some)"), ("1,count=2", "only once"), ("x=1", "unexpected key 'x'")]
         {
-            assert!(parse_gpu_request(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_gpu_request(text).unwrap_err().contains(message), "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `--health-*`, for containers and services alike.
+//! Parses the `--health-*` flags of containers and services.
 
 use clap::Args;
 use skep_common::{HealthCheck, duration};
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_become_a_check() {
+    fn health_flags_convert_to_a_health_check() {
         assert_eq!(HealthFlags::default().to_health_check().unwrap(), None);
         let flags = HealthFlags {
             health_cmd: Some("true".to_owned()),

@@ -1,4 +1,4 @@
-//! `--listen` and `--mode` of `api`, `--metrics` of `agent`.
+//! Parses `--listen` and `--mode` of `api`, and `--metrics` of `agent`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use skep_engine::swarm::metrics::MetricsAddress;
 pub(crate) enum Address {
     /// The path of a socket.
     Unix(PathBuf),
-    /// An address of this machine, and a port.
+    /// A local IP address and port.
     Tcp(SocketAddr),
 }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_dockers() {
+    fn listen_flag_accepts_only_unix_and_tcp_addresses() {
         assert_eq!(parse_listen_address("unix:///run/docker.sock").unwrap(), Address::Unix("/run/docker.sock".into()));
         assert_eq!(parse_listen_address("tcp://0.0.0.0:2376").unwrap(), Address::Tcp("0.0.0.0:2376".parse().unwrap()));
         assert_eq!(parse_listen_address("tcp://[::1]:2376").unwrap(), Address::Tcp("[::1]:2376".parse().unwrap()));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_have_an_address_or_a_socket() {
+    fn metrics_flag_accepts_tcp_address_or_unix_socket() {
         let tcp = MetricsAddress::Tcp("127.0.0.1:9323".parse().unwrap());
         assert_eq!(
             [parse_metrics_address("127.0.0.1:9323").unwrap(), parse_metrics_address("tcp://127.0.0.1:9323").unwrap()],
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_octal() {
+    fn socket_mode_flag_is_parsed_as_octal() {
         assert_eq!((parse_socket_mode("0660").unwrap(), parse_socket_mode("666").unwrap()), (0o660, 0o666));
         for wrong in ["", "rw", "0888", "4755"] {
             parse_socket_mode(wrong).unwrap_err();

@@ -7,7 +7,7 @@ use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, validate_mount};
 
 use super::csv;
 
-/// One `--mount`.
+/// Parses one `--mount`.
 pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     let mut mount = MountSpec::default();
     let mut groups = Vec::new();
@@ -94,7 +94,7 @@ pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, resolve_relative_host_path)
 }
 
-/// `./x` and `~/x` are host paths, as docker's client reads them.
+/// Treats `./x` and `~/x` as host paths, as the docker CLI does.
 fn resolve_relative_host_path(source: &str) -> String {
     // A remote client's directory does not exist on the nodes, so its path stays relative and is refused.
     if !source.starts_with('.') || crate::remote::is_active() {
@@ -131,18 +131,18 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn reads_the_long_form() {
+    fn mount_flag_parses_key_value_options() {
         let mount = parse_mount("type=bind,src=/data,dst=/mnt,readonly,bind-propagation=rslave").unwrap();
         assert_eq!(mount.kind, Kind::Bind);
         assert_eq!((mount.source.as_str(), mount.target.as_str()), ("/data", "/mnt"));
         assert!(mount.read_only);
         assert_eq!(mount.propagation, "rslave");
-        let below = |how: &str| {
-            let mount = parse_mount(&format!("type=bind,src=/data,dst=/mnt,ro,bind-recursive={how}")).unwrap();
+        let recursion = |mode: &str| {
+            let mount = parse_mount(&format!("type=bind,src=/data,dst=/mnt,ro,bind-recursive={mode}")).unwrap();
             (mount.not_recursive, mount.writable_below, mount.read_only_below)
         };
-        assert_eq!(["enabled", "disabled"].map(below), [(false, false, false), (true, false, false)]);
-        assert_eq!(["writable", "readonly"].map(below), [(false, true, false), (false, false, true)]);
+        assert_eq!(["enabled", "disabled"].map(recursion), [(false, false, false), (true, false, false)]);
+        assert_eq!(["writable", "readonly"].map(recursion), [(false, true, false), (false, false, true)]);
         let mount = parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1770").unwrap();
         assert_eq!((mount.tmpfs_size, mount.tmpfs_mode), (Some(1 << 20), Some(0o1770)));
         let mount = parse_mount("type=image,source=nginx,target=/n,image-subpath=etc/nginx").unwrap();
@@ -153,8 +153,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_long_forms_in_dockers_words() {
-        for (text, words) in [
+    fn invalid_mount_flag_is_rejected_with_docker_message() {
+        for (text, expected) in [
             ("type=bind,src=/a", "target is required"),
             ("type=foo,dst=/x", "mount type unknown"),
             ("foo", "invalid field 'foo' must be a key=value pair"),
@@ -176,32 +176,32 @@ mod tests {
             ),
         ] {
             let error = parse_mount(text).unwrap_err();
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn paths_of_the_short_form_begin_where_the_caller_is() {
+    fn volume_flag_resolves_relative_source_against_working_directory() {
         let mount = parse_volume("./a/../data:/data:ro").unwrap();
-        let here = std::env::current_dir().unwrap();
-        assert_eq!((mount.kind, mount.source), (Kind::Bind, here.join("data").display().to_string()));
+        let cwd = std::env::current_dir().unwrap();
+        assert_eq!((mount.kind, mount.source), (Kind::Bind, cwd.join("data").display().to_string()));
         assert_eq!(parse_volume("data:/data").unwrap().kind, Kind::Volume);
         assert_eq!(parse_volume("/a:/").unwrap_err(), parse_bind_with("/a:/", str::to_owned).unwrap_err());
     }
 
     #[test]
-    fn paths_of_the_long_form_begin_where_the_caller_is() {
-        let here = std::env::current_dir().unwrap();
-        assert_eq!(parse_mount("type=bind,src=.,dst=/app").unwrap().source, here.display().to_string());
+    fn mount_flag_resolves_relative_source_against_working_directory() {
+        let cwd = std::env::current_dir().unwrap();
+        assert_eq!(parse_mount("type=bind,src=.,dst=/app").unwrap().source, cwd.display().to_string());
         assert_eq!(
             parse_mount("src=./data,dst=/data,type=bind").unwrap().source,
-            here.join("data").display().to_string()
+            cwd.join("data").display().to_string()
         );
         assert!(parse_mount("src=./data,dst=/data").is_err());
     }
 
     #[test]
-    fn reads_tmpfs() {
+    fn tmpfs_flag_parses_target_and_options() {
         let mount = parse_tmpfs("/run:size=64m,mode=755").unwrap();
         assert_eq!((mount.target.as_str(), mount.tmpfs_options.as_str()), ("/run", "size=64m,mode=755"));
         assert!(parse_tmpfs("run").is_err());
@@ -211,7 +211,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn never_panics(text in "[a-z:/=,.\"-]{0,24}") {
+        fn mount_flag_parsers_never_panic(text in "[a-z:/=,.\"-]{0,24}") {
             parse_mount(&text).ok();
             parse_volume(&text).ok();
             parse_tmpfs(&text).ok();

@@ -8,7 +8,7 @@ use super::csv;
 /// One network to join.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NetworkSpec {
-    /// Name or id; `host`, `none`, `bridge` or `container:ID` have meanings of their own.
+    /// Name or ID; `host`, `none`, `bridge` and `container:ID` have special meanings.
     pub name: String,
     /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_both_forms() {
+    fn network_flag_parses_short_and_long_forms() {
         assert_eq!(parse_network_spec("app").unwrap().name, "app");
         let long = parse_network_spec(
             "name=app,alias=db,alias=db2,ip=10.0.0.7,driver-opt=a=b,gw-priority=3,link-local-ip=fe80::7",

@@ -48,7 +48,7 @@ pub(crate) fn parse_storage_option(text: &str) -> Result<(String, String), &'sta
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Bytes in binary units, or -1 for "without limit".
+/// Bytes in binary units, or -1 for unlimited.
 pub(crate) fn parse_bytes_or_unlimited(text: &str) -> Result<i64, SizeError> {
     if text == "-1" { Ok(-1) } else { human::parse_binary_size(text) }
 }
@@ -82,7 +82,7 @@ pub(crate) fn parse_restart_policy(text: &str) -> Result<RestartPolicy, String> 
     Ok(RestartPolicy { name: name.to_owned(), maximum_retry_count })
 }
 
-/// `--stop-signal`, kept as it was written.
+/// Validates `--stop-signal` and returns it unchanged.
 pub(crate) fn parse_signal_name(text: &str) -> Result<String, SignalError> {
     signal::parse(text).map(|_| text.to_owned())
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_in_a_script_is_no_more_than_that() {
+    fn program_name_rejects_shell_metacharacters() {
         assert_eq!(parse_program_name("docker-1.2").unwrap(), "docker-1.2");
         for text in ["", "-x", "a b", "a;b", "$(a)"] {
             assert!(parse_program_name(text).is_err(), "{text}");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_ulimits() {
+    fn ulimit_flag_is_parsed_and_validated() {
         assert_eq!(parse_ulimit("nofile=1024:2048").unwrap().hard, 2048);
         assert_eq!(parse_ulimit("core=-1").unwrap().soft, -1);
         assert_eq!(parse_ulimit("foo").unwrap_err(), "invalid ulimit argument: foo");
@@ -155,14 +155,14 @@ mod tests {
     }
 
     #[test]
-    fn memory_may_be_without_limit() {
+    fn memory_size_accepts_minus_one_as_unlimited() {
         assert_eq!(parse_bytes_or_unlimited("-1"), Ok(-1));
         assert_eq!(parse_bytes_or_unlimited("6m"), Ok(6 << 20));
         assert!(parse_bytes_or_unlimited("-2").is_err());
     }
 
     #[test]
-    fn reads_restart_policies() {
+    fn restart_flag_is_parsed_and_validated() {
         let policy =
             |text: &str| parse_restart_policy(text).map(|policy| (policy.name, policy.maximum_retry_count)).unwrap();
         assert_eq!(policy("on-failure:3"), ("on-failure".to_owned(), 3));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_hosts_and_names() {
+    fn add_host_and_container_name_are_parsed_and_validated() {
         assert_eq!(parse_extra_host("db:10.0.0.1").unwrap(), ("db".to_owned(), "10.0.0.1".to_owned()));
         assert_eq!(parse_extra_host("db=host-gateway").unwrap().1, "host-gateway");
         assert!(parse_extra_host("db").is_err());

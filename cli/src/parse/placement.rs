@@ -26,9 +26,9 @@ pub(crate) struct AdvertisedFlags {
 impl AdvertisedFlags {
     /// The values to advertise from now on; those without a flag stay unchanged.
     pub(crate) fn parse_labels_and_resources(&self) -> Result<Advertised, String> {
-        let given = |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
-        let labels = given(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
-        let resources = given(&self.node_generic_resource)
+        let non_empty = |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
+        let labels = non_empty(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
+        let resources = non_empty(&self.node_generic_resource)
             .iter()
             .map(|text| parse_node_resource(text))
             .collect::<Result<_, _>>()?;
@@ -104,16 +104,16 @@ fn parse_affinity(text: &str, value: &str, sign: i64) -> Result<Preference, Stri
 
 /// One `--after`: `db=healthy`.
 pub(crate) fn parse_service_dependency(text: &str) -> Result<Dependency, String> {
-    let condition = |word: &&str| ["started", "healthy", "completed"].contains(word);
+    let is_condition = |name: &&str| ["started", "healthy", "completed"].contains(name);
     match text.split_once('=') {
-        Some((service, word)) if !service.is_empty() && condition(&word) => {
-            Ok(Dependency { service: service.to_owned(), condition: Some(word.to_owned()) })
+        Some((service, name)) if !service.is_empty() && is_condition(&name) => {
+            Ok(Dependency { service: service.to_owned(), condition: Some(name.to_owned()) })
         }
         _ => Err("use SERVICE=started, SERVICE=healthy or SERVICE=completed".to_owned()),
     }
 }
 
-/// As it is given to `--placement-pref`.
+/// Formats a preference in the syntax of `--placement-pref`.
 pub(crate) fn format_placement_preference(preference: &Preference) -> String {
     match preference {
         Preference { spread: Some(spread), .. } => format!("spread={}", spread.spread_descriptor),
@@ -125,7 +125,7 @@ pub(crate) fn format_placement_preference(preference: &Preference) -> String {
     }
 }
 
-/// `KIND=NUMBER` or `KIND=ID`, as it is given to `--node-generic-resource`.
+/// Formats resources in the syntax of `--node-generic-resource`: `KIND=NUMBER` or `KIND=ID`.
 pub(crate) fn format_generic_resources(resources: &[GenericResource]) -> String {
     let text = |resource: &GenericResource| match resource {
         GenericResource { named_resource_spec: Some(NamedResource { kind, value }), .. } => {
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preferences_are_read_and_written_back() {
+    fn placement_preferences_round_trip_through_flag_syntax() {
         for text in ["spread=node.labels.zone", "affinity=service:db,weight=10", "anti-affinity=service:db,weight=2"] {
             assert_eq!(format_placement_preference(&parse_placement_preference(text).unwrap()), text);
         }
@@ -153,19 +153,19 @@ mod tests {
             format_placement_preference(&parse_placement_preference("affinity=service:db").unwrap()),
             "affinity=service:db,weight=1"
         );
-        for (text, words) in [
+        for (text, expected) in [
             ("spread", "must be of the format"),
             ("pack=x", "unsupported placement preference pack"),
             ("affinity=db", "use service:NAME"),
             ("affinity=service:db,weight=0", "use service:NAME"),
             ("affinity=service:,weight=1", "use service:NAME"),
         ] {
-            assert!(parse_placement_preference(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_placement_preference(text).unwrap_err().contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn the_order_names_a_service_and_a_condition() {
+    fn after_flag_requires_service_and_valid_condition() {
         let expected = Dependency { service: "db".to_owned(), condition: Some("healthy".to_owned()) };
         assert_eq!(parse_service_dependency("db=healthy"), Ok(expected));
         for text in ["db", "=started", "db=", "db=there"] {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_are_counted_or_named() {
+    fn generic_resource_flags_parse_counts_and_names() {
         assert_eq!(parse_resource_reservation("GPU=2").unwrap(), ("GPU".to_owned(), 2));
         for text in ["GPU", "GPU=", "=2", "GPU=a", "GPU=0"] {
             assert!(parse_resource_reservation(text).is_err(), "{text}");
@@ -183,8 +183,8 @@ mod tests {
             node_generic_resource: texts.iter().map(|text| (*text).to_owned()).collect(),
             ..AdvertisedFlags::default()
         };
-        let asked = flags(&["GPU=a1", "SSD=2"]).parse_labels_and_resources().unwrap().generic_resources.unwrap();
-        assert!(asked[0].named_resource_spec.is_some() && asked[1].discrete_resource_spec.is_some());
+        let resources = flags(&["GPU=a1", "SSD=2"]).parse_labels_and_resources().unwrap().generic_resources.unwrap();
+        assert!(resources[0].named_resource_spec.is_some() && resources[1].discrete_resource_spec.is_some());
         assert_eq!(flags(&[""]).parse_labels_and_resources().unwrap().generic_resources, Some(Vec::new()));
         assert_eq!(flags(&[]).parse_labels_and_resources().unwrap(), Advertised::default());
     }

@@ -112,9 +112,9 @@ fn pair_port_ranges(host: Option<Range>, Range(first, last): Range) -> Result<Ve
 /// A local port forwarded to a task's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Forward {
-    /// Where to listen; port 0 is any that is free.
+    /// The address to listen on; port 0 picks any free port.
     pub listen: SocketAddr,
-    /// In the container.
+    /// The port in the container.
     pub port: u16,
 }
 
@@ -194,12 +194,12 @@ pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String>
     Ok(ports)
 }
 
-fn parse_port_field(which: &str, value: &str) -> Result<Range, String> {
+fn parse_port_field(field: &str, value: &str) -> Result<Range, String> {
     if value.contains('-') && !value.starts_with('-') {
         let ports = parse_port_range(value).filter(|range| range.0 > 0);
-        return ports.ok_or_else(|| format!("invalid {which} port ({value}): a range is LOW-HIGH, within 1-65535"));
+        return ports.ok_or_else(|| format!("invalid {field} port ({value}): a range is LOW-HIGH, within 1-65535"));
     }
-    let invalid = |reason| format!("invalid {which} port ({value}): value must be an integer: {reason}");
+    let invalid = |reason| format!("invalid {field} port ({value}): value must be an integer: {reason}");
     match value.parse::<u64>() {
         Ok(port) if port <= 65535 => Ok(Range(port as u16, port as u16)),
         Ok(_) => Err(invalid("value out of range")),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_port_listens_on_this_machine_only_unless_it_is_said() {
+    fn port_forward_listens_on_loopback_by_default() {
         let check = |spec: &str, listen: &str| {
             assert_eq!(parse_port_forward(spec).unwrap().listen, listen.parse().unwrap(), "{spec}")
         };
@@ -257,15 +257,15 @@ mod tests {
         check("0.0.0.0:8080:80", "0.0.0.0:8080");
         check("[::1]:8080:80", "[::1]:8080");
         assert_eq!(parse_port_forward("8080:80").unwrap().port, 80);
-        for (spec, words) in
+        for (spec, expected) in
             [("", "invalid port"), ("0", "invalid port"), ("x:80", "invalid port"), ("h:1:2", "invalid IP address")]
         {
-            assert!(parse_port_forward(spec).unwrap_err().contains(words), "{spec}");
+            assert!(parse_port_forward(spec).unwrap_err().contains(expected), "{spec}");
         }
     }
 
     #[test]
-    fn reads_the_short_form() {
+    fn publish_flag_parses_short_form() {
         use PortProtocol::{Tcp, Udp};
         check("80", &[(None, None, 80, Tcp)]);
         check("8080:80", &[(None, Some((8080, 8080)), 80, Tcp)]);
@@ -278,8 +278,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_in_dockers_words() {
-        for (spec, words) in [
+    fn invalid_publish_flag_is_rejected_with_docker_message() {
+        for (spec, expected) in [
             ("foo", "invalid containerPort: foo"),
             ("99999:80", "invalid hostPort: 99999"),
             ("x:80:80", "invalid IP address: x"),
@@ -289,7 +289,7 @@ mod tests {
             ("90-80", "invalid containerPort: 90-80"),
             ("0", "invalid containerPort: 0"),
         ] {
-            assert_eq!(parse_published_ports(spec).unwrap_err(), words, "{spec}");
+            assert_eq!(parse_published_ports(spec).unwrap_err(), expected, "{spec}");
         }
         for spec in ["[::1]:80", "[::1", "[::g]:80:80"] {
             assert!(parse_published_ports(spec).is_err(), "{spec}");
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_services_ports() {
+    fn service_publish_flag_parses_short_and_long_forms() {
         let port = parse_service_ports("target=80,published=8080,mode=host,protocol=udp").unwrap();
         assert_eq!(
             port,
@@ -315,7 +315,7 @@ mod tests {
             assert_eq!(parse_service_ports(spec).unwrap()[0].host_ip.as_deref(), Some("127.0.0.1"), "{spec}");
         }
         assert_eq!(parse_service_ports("0.0.0.0:8080:80").unwrap()[0].host_ip.as_deref(), Some("0.0.0.0"));
-        for (spec, words) in [
+        for (spec, expected) in [
             ("published=80", "missing mandatory field 'target'"),
             ("target=80,mode=x", "invalid publish mode value x"),
             ("target=80,protocol=x", "invalid protocol value x"),
@@ -325,12 +325,12 @@ mod tests {
             ("1:80:80", "invalid IP address: 1"),
             ("target=80,foo", "invalid field foo"),
         ] {
-            assert_eq!(parse_service_ports(spec).unwrap_err(), words, "{spec}");
+            assert_eq!(parse_service_ports(spec).unwrap_err(), expected, "{spec}");
         }
     }
 
     #[test]
-    fn the_long_form_has_the_ranges_of_the_short_one() {
+    fn publish_long_form_accepts_same_port_ranges_as_short_form() {
         for (host, target) in [("8000-8010", "80-90"), ("0", "80-81"), ("1-3", "80-81"), ("1-3", "80"), ("1", "80-81")]
         {
             let long = parse_service_ports(&format!("published={host},target={target},protocol=udp"));
@@ -348,7 +348,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn never_panics(spec in "[0-9a-z:./=,-]{0,20}") {
+        fn port_flag_parsers_never_panic(spec in "[0-9a-z:./=,-]{0,20}") {
             parse_published_ports(&spec).ok();
             parse_service_ports(&spec).ok();
             parse_exposed_port_range(&spec).ok();

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_write() {
+    fn volume_backup_flag_errors_suggest_correct_syntax() {
         for (text, expected) in [
             ("volume=a", "are required"),
             ("schedule=0 3,15 * * *", "with the quotes"),

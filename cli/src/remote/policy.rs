@@ -81,10 +81,10 @@ impl<'a> ParsedCommand<'a> {
 
     /// Other commands leave the client's stdin unread, as they do on a manager.
     pub(super) fn reads_stdin(&self) -> bool {
-        let asks =
+        let prompts =
             (self.path.ends_with(" prune") || self.is_set("volumes")) && self.has("force") && !self.is_set("force");
         let attaches = self.is_set("interactive") || self.path == "service attach" && !self.is_set("no_stdin");
-        asks || attaches || self.is_dash("file") || self.is_dash("source")
+        prompts || attaches || self.is_dash("file") || self.is_dash("source")
     }
 
     /// Whether a flag is on the command line, and is not a switch that is turned off.

@@ -34,10 +34,10 @@ pub(crate) fn uses_client_credentials() -> bool {
 fn exchange<T: DeserializeOwned>(request: &Request, body: &[u8]) -> io::Result<(T, UnixStream)> {
     let mut stream = UnixStream::connect_addr(PARENT.get().ok_or(io::ErrorKind::NotConnected)?)?;
     let sent = message::send(&stream, request).and_then(|()| stream.write_all(body));
-    let answer: Result<T, String> = sent
+    let response: Result<T, String> = sent
         .and_then(|()| message::receive(&stream))
         .map_err(|error| io::Error::other(format!("no valid answer from the client: {error}")))?;
-    Ok((answer.map_err(io::Error::other)?, stream))
+    Ok((response.map_err(io::Error::other)?, stream))
 }
 
 pub(super) fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {

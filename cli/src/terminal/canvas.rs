@@ -24,7 +24,7 @@ pub(super) struct Canvas {
 }
 
 impl Canvas {
-    /// For a terminal whose cursor is hidden.
+    /// Assumes that the terminal's cursor is hidden.
     pub(super) fn new(is_coloured: bool) -> Self {
         Self { bytes: Vec::new(), is_coloured, worn: (Color::Reset, Modifier::empty()), cursor: None }
     }
@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    /// What is written for pictures of one line, each drawn over the last.
+    /// The bytes emitted for each single-line frame, drawn over the previous frame.
     fn written(is_coloured: bool, pictures: &[(&str, Style)]) -> Vec<String> {
         let options = TerminalOptions { viewport: Viewport::Fixed(Rect::new(0, 0, 6, 1)) };
         let Ok(mut terminal) = Terminal::with_options(Canvas::new(is_coloured), options);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_written() {
+    fn terminal_canvas_writes_only_changed_cells() {
         let (plain, red) = (Style::new(), Style::new().fg(Color::Red).add_modifier(Modifier::BOLD));
         let pictures = [("one", plain), ("one", plain), ("ore", plain), ("日x", red)];
         let expected = ["\x1b[1;1Hone", "", "\x1b[1;2Hr", "\x1b[1;1H\x1b[0;1;31m日\x1b[1;3Hx"];

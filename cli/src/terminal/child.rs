@@ -16,7 +16,7 @@ use super::raw::{self, RawTerminal};
 use super::signals::{DefaultAction, Signals, default_action};
 use super::sink::Sink;
 
-/// Bytes of one read.
+/// Buffer size for one read.
 const READ_SIZE: usize = 4096;
 /// The error context for a failed write of output.
 const WRITE_FAILED: &str = "cannot write the process's output";
@@ -36,13 +36,13 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
     // It may have exited before SIGCHLD was blocked.
     let mut exit_code = reap_children(pid)?;
     loop {
-        let happened = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
+        let ready = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
         let is_behind = console.as_ref().is_some_and(Console::has_pending_output);
-        if let Some(code) = exit_code.filter(|_| !is_behind && !happened.contains(&Source::Output)) {
+        if let Some(code) = exit_code.filter(|_| !is_behind && !ready.contains(&Source::Output)) {
             drop(raw);
             return Ok(code);
         }
-        for source in happened {
+        for source in ready {
             match (source, &mut console) {
                 (Source::Signals, console) => forward_pending_signals(pid, signals, console, &mut exit_code)?,
                 (Source::Keys, Some(console)) => console.read_keys(stdin.as_fd()),
@@ -67,7 +67,7 @@ fn forward_pending_signals(
             Ok(Signal::SIGCHLD) => *exit_code = exit_code.or(reap_children(pid)?),
             Ok(Signal::SIGWINCH) if console.is_some() => console.iter().for_each(Console::sync_window_size),
             _ if exit_code.is_none() => oci::signal(pid, signal).context("cannot forward a signal")?,
-            // Only its output is still to be written.
+            // The process has exited; only its output remains to be written.
             _ if default_action(signal) == DefaultAction::End => *console = None,
             _ => {}
         }
@@ -82,7 +82,7 @@ enum Source {
     Keys,
     /// The process's terminal is writable.
     Input,
-    /// The program has printed something.
+    /// The process has written output.
     Output,
     /// The user's terminal is writable.
     Screen,
@@ -116,7 +116,7 @@ impl Console {
         }
     }
 
-    /// Whether output waits for the screen.
+    /// Whether output is queued for the user's terminal.
     fn has_pending_output(&self) -> bool {
         self.screen.pending_bytes() > 0
     }
@@ -148,7 +148,7 @@ impl Console {
                 self.flush_input();
             }
             Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
-            // It has ended, or its terminal has hung up.
+            // Stdin has reached EOF, or its terminal has hung up.
             _ => self.reads = false,
         }
     }
@@ -163,7 +163,7 @@ impl Console {
         }
     }
 
-    /// Shows what the program prints.
+    /// Copies the process's output to the user's terminal.
     fn relay_process_output(&mut self) -> Result<()> {
         let mut buffer = [0; READ_SIZE];
         match self.master.read(&mut buffer) {
@@ -195,8 +195,8 @@ fn poll_event_sources(
         Ok(_) | Err(Errno::EINTR) => {}
         Err(errno) => return Err(errno).context("poll failed"),
     }
-    let happened = watched.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
-    Ok(happened.map(|((source, ..), _)| *source).collect())
+    let ready = watched.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
+    Ok(ready.map(|((source, ..), _)| *source).collect())
 }
 
 /// The process's exit code, if it has exited. Also reaps orphans that were reparented to this process.
@@ -219,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    /// Both ends of a terminal that changes nothing of what goes through it.
+    /// Both ends of a pseudo-terminal that passes bytes through unchanged.
     fn terminal() -> (OwnedFd, File) {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_types_more_than_a_terminal_holds_keeps_nobody_waiting() {
+    fn console_input_larger_than_pty_buffer_does_not_block() {
         let (master, mut program) = terminal();
         let screen = tempfile::tempfile().unwrap();
         let mut console = Console::new(master, screen.as_fd()).unwrap();
@@ -244,15 +244,15 @@ mod tests {
         let sent: Vec<u8> = (0..1_u32 << 20).map(|number| number as u8).collect();
         console.typed.clone_from(&sent);
         console.flush_input();
-        // What the program prints is read meanwhile, or neither would go on.
+        // The process's output is read meanwhile; otherwise both sides would deadlock.
         assert_eq!(sources(&console), [Source::Input, Source::Output]);
-        let (mut taken, mut buffer) = (Vec::new(), [0; READ_SIZE]);
-        while taken.len() < sent.len() {
+        let (mut received, mut buffer) = (Vec::new(), [0; READ_SIZE]);
+        while received.len() < sent.len() {
             let count = program.read(&mut buffer).unwrap();
-            taken.extend_from_slice(&buffer[..count]);
+            received.extend_from_slice(&buffer[..count]);
             console.flush_input();
         }
-        assert!(taken == sent);
+        assert!(received == sent);
         assert_eq!(sources(&console), [Source::Keys, Source::Output]);
     }
 }

@@ -17,7 +17,7 @@ use super::raw::{self, RawTerminal};
 use super::signals::{self, DefaultAction, Signals};
 use super::sink::Sink;
 
-/// Bytes of one read.
+/// Buffer size for one read.
 const READ_SIZE: usize = 16 << 10;
 /// Backpressure limit: with this many bytes queued for one side, the other is not read.
 const WAITING_MAX: usize = 64 << 10;
@@ -47,7 +47,7 @@ pub(crate) enum Forward {
 /// How a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The program ended with this exit code.
+    /// The process exited with this code.
     Exited(i32),
     /// The user detached.
     Left,
@@ -55,7 +55,7 @@ pub(crate) enum End {
     Signalled(i32),
 }
 
-/// Copies between a session and descriptors 0, 1 and 2 of this process, until the program ends or the user leaves.
+/// Copies between a session and descriptors 0, 1 and 2 of this process, until the container's process exits or the user detaches.
 ///
 /// # Errors
 /// The terminal, an output of this process, or the session failed.
@@ -93,7 +93,7 @@ pub(crate) fn relay_session(session: Session, signals: Signals, options: &Option
 }
 
 struct Client {
-    /// First, so that it is restored first.
+    /// Declared first, so that the terminal is restored first on drop.
     raw: Option<RawTerminal>,
     signals: Signals,
     forward: bool,
@@ -183,7 +183,7 @@ impl Client {
             if signal == Signal::SIGWINCH as i32 && self.has_terminal {
                 self.queue_window_size();
             } else if let Some(exit_code) = self.exit_code {
-                // Only its output is still to be written.
+                // The process has exited; only its output remains to be written.
                 if signals::default_action(signal) == DefaultAction::End {
                     return Some(End::Exited(exit_code));
                 }
@@ -202,7 +202,7 @@ impl Client {
         None
     }
 
-    /// Stops this process; the terminal is the shell's meanwhile.
+    /// Suspends this process, handing the terminal back to the shell until it resumes.
     fn suspend_process(&self) {
         self.raw.iter().for_each(RawTerminal::restore_previous_mode);
         signals::suspend_until_sigcont();
@@ -219,11 +219,11 @@ impl Client {
     }
 
     fn read_and_queue_input(&mut self, buffer: &mut [u8]) -> Option<End> {
-        // Without the buffer that `Stdin` has.
+        // Bypass the buffer of `Stdin`.
         let count = match rustix::io::read(io::stdin(), &mut *buffer) {
             Ok(count) => count,
             Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => return None,
-            // A terminal that has hung up.
+            // Treat a terminal hangup as EOF.
             Err(_) => 0,
         };
         if count == 0 {
@@ -255,7 +255,7 @@ impl Client {
             Err(_) => 0,
         };
         if count == 0 {
-            // A program on another machine is only known to be lost once both directions have ended.
+            // The loss of a process on another host is detected only once both directions are shut down.
             self.socket.shutdown(Shutdown::Both).ok();
             self.exit_code = Some(self.peer.after_hang_up()?);
             return Ok(None);

@@ -53,8 +53,8 @@ impl KeyDecoder {
 
     /// Ends a pending sequence after no more input has arrived.
     pub(super) fn finish_incomplete_sequence(&mut self) -> Option<Key> {
-        let begun = std::mem::take(&mut self.waiting);
-        (begun.as_slice() == [ESCAPE]).then_some(Key::Escape)
+        let incomplete = std::mem::take(&mut self.waiting);
+        (incomplete.as_slice() == [ESCAPE]).then_some(Key::Escape)
     }
 }
 
@@ -91,7 +91,7 @@ fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
             let last = if *rest.get(end)? == BELL { end } else { end + 1 };
             rest.get(last).map(|_| (None, last + 2))
         }
-        // The key itself, and another one after it.
+        // The Escape key itself, followed by another key.
         _ => Some((Some(Key::Escape), 0)),
     }
 }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_told_however_their_bytes_are_cut() {
+    fn key_decoder_handles_sequences_split_across_reads() {
         let typed = "j\x1b[A\x1bOB\x1b[5~\x1b[1;5H\x1b[99x\r\x7f\x03é\x1b[Z日";
         let expected = [
             Key::Char('j'),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_escape_is_a_key_when_nothing_follows() {
+    fn lone_escape_byte_decodes_as_escape_key() {
         let mut keys = KeyDecoder::default();
         assert!(keys.decode_bytes(b"\x1b").is_empty() && keys.has_incomplete_sequence());
         assert_eq!((keys.finish_incomplete_sequence(), keys.has_incomplete_sequence()), (Some(Key::Escape), false));
@@ -164,11 +164,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_terminal_answers_is_not_typed() {
-        let answers = b"\x1b]11;rgb:ff/ff/ff\x1b\\\x1b]lxy\x07\x1bP1$rxy\x1b\\q";
-        assert_eq!(KeyDecoder::default().decode_bytes(answers), [Key::Char('q')]);
+    fn key_decoder_ignores_terminal_query_responses() {
+        let responses = b"\x1b]11;rgb:ff/ff/ff\x1b\\\x1b]lxy\x07\x1bP1$rxy\x1b\\q";
+        assert_eq!(KeyDecoder::default().decode_bytes(responses), [Key::Char('q')]);
         let mut keys = KeyDecoder::default();
-        let one_by_one: Vec<Key> = answers.iter().flat_map(|byte| keys.decode_bytes(&[*byte])).collect();
+        let one_by_one: Vec<Key> = responses.iter().flat_map(|byte| keys.decode_bytes(&[*byte])).collect();
         assert_eq!(one_by_one, [Key::Char('q')]);
     }
 }

@@ -7,36 +7,36 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 
 use crate::format::printable;
 
-/// The longest line that a terminal gives at once.
+/// The longest line that a terminal returns in one read.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// Asks for a line on the terminal of the standard input; a secret one is not shown.
+/// Prompts for a line on stdin's terminal; a secret is not echoed.
 ///
 /// # Errors
 /// [`io::ErrorKind::Interrupted`] if the user presses Ctrl-C, or the terminal's I/O error.
-pub(crate) fn prompt_for_line(question: &str, is_secret: bool) -> io::Result<String> {
+pub(crate) fn prompt_for_line(prompt: &str, is_secret: bool) -> io::Result<String> {
     let mut out = io::stdout().lock();
-    let mut put = || write!(out, "{}", printable::lines(question)).and_then(|()| out.flush());
+    let mut put = || write!(out, "{}", printable::lines(prompt)).and_then(|()| out.flush());
     let stdin = io::stdin();
     if !is_secret {
         put()?;
         return read_line(stdin.as_fd());
     }
     let before = tcgetattr(&stdin)?;
-    let mut quiet = before.clone();
+    let mut no_echo = before.clone();
     // Make Ctrl-C end the line instead of the process, which still has to restore echo.
-    quiet.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    no_echo.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
-    quiet.special_codes[SpecialCodeIndex::VEOL] = interrupt;
-    tcsetattr(&stdin, OptionalActions::Now, &quiet)?;
+    no_echo.special_codes[SpecialCodeIndex::VEOL] = interrupt;
+    tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
     // Prompt only after echo is off, so that an immediate answer is hidden too.
-    let answer = put().and_then(|()| read_line(stdin.as_fd()));
+    let input = put().and_then(|()| read_line(stdin.as_fd()));
     tcsetattr(&stdin, OptionalActions::Now, &before)?;
     writeln!(out)?;
-    let answer = answer?;
-    match answer.as_bytes().last() {
+    let input = input?;
+    match input.as_bytes().last() {
         Some(last) if *last == interrupt => Err(io::ErrorKind::Interrupted.into()),
-        _ => Ok(answer),
+        _ => Ok(input),
     }
 }
 

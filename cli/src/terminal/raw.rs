@@ -13,7 +13,7 @@ pub(super) struct RawTerminal {
 }
 
 impl RawTerminal {
-    /// Puts a terminal into raw mode; `None` when it is no terminal.
+    /// Puts a terminal into raw mode; returns `None` if `fd` is not a terminal.
     pub(super) fn enter_raw_mode(fd: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if !isatty(fd) {
             return Ok(None);

@@ -31,7 +31,7 @@ const LEAVE: &[u8] = b"\x1b[0m\x1b[?25h\x1b[?1049l";
 const ESCAPE_MS: u8 = 50;
 /// On leaving, milliseconds to wait for the terminal to accept more of the remaining output.
 const DRAIN_TIMEOUT_MS: u16 = 500;
-/// Bytes of one read.
+/// Buffer size for one read.
 const READ_SIZE: usize = 1024;
 /// Maximum bytes kept of a child's stderr.
 const STDERR_BYTES_MAX: u64 = 4096;
@@ -62,11 +62,11 @@ pub(crate) struct Screen {
 pub(crate) struct ChildOutcome {
     pub status: ExitStatus,
     /// What it wrote to stderr.
-    pub said: String,
+    pub stderr: String,
 }
 
 impl Screen {
-    /// Takes the terminal of the standard input and output.
+    /// Takes over the terminal on stdin and stdout.
     ///
     /// # Errors
     /// There is no terminal.
@@ -170,11 +170,11 @@ impl Screen {
     fn read_key_events(&mut self) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut buffer = [0; READ_SIZE];
-        // Without the buffer that `Stdin` has, which would keep what is typed for another program.
+        // Bypass the buffer of `Stdin`, which would swallow input meant for another process.
         let count = match rustix::io::read(&stdin, &mut buffer) {
             Ok(count) => count,
             Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => return Ok(Vec::new()),
-            // A terminal that has hung up.
+            // Treat a terminal hangup as EOF.
             Err(_) => 0,
         };
         if count == 0 {
@@ -214,20 +214,20 @@ impl Screen {
     /// It cannot be started.
     pub(crate) fn run_child(&mut self, command: &mut Command) -> io::Result<ChildOutcome> {
         self.leave_alternate_screen();
-        let lent = self.spawn_and_wait(command);
+        let outcome = self.spawn_and_wait(command);
         self.enter_alternate_screen()?;
-        lent
+        outcome
     }
 
     fn spawn_and_wait(&self, command: &mut Command) -> io::Result<ChildOutcome> {
         // A memfd, because a pipe could be held open by processes that outlive the child.
-        let mut said = File::from(memfd_create(c"said", MFdFlags::MFD_CLOEXEC)?);
-        command.stderr(said.try_clone()?);
+        let mut stderr_file = File::from(memfd_create(c"said", MFdFlags::MFD_CLOEXEC)?);
+        command.stderr(stderr_file.try_clone()?);
         let status = self.wait_for_child(self.signals.with_signals_unblocked(|| command.spawn())??)?;
-        said.rewind()?;
+        stderr_file.rewind()?;
         let mut bytes = Vec::new();
-        said.take(STDERR_BYTES_MAX).read_to_end(&mut bytes)?;
-        Ok(ChildOutcome { status, said: String::from_utf8_lossy(&bytes).into_owned() })
+        stderr_file.take(STDERR_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(ChildOutcome { status, stderr: String::from_utf8_lossy(&bytes).into_owned() })
     }
 
     /// Waits for the child to exit. It gets keyboard signals directly, and must exit before this process does.
@@ -268,10 +268,10 @@ fn new_blank_terminal(is_coloured: bool) -> Terminal<Canvas> {
 
 /// A panic aborts without running destructors, and its message would be lost with the alternate screen.
 fn restore_on_panic(raw: Arc<RawTerminal>) {
-    let usual = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         io::stdout().write_all(LEAVE).and_then(|()| io::stdout().flush()).ok();
         raw.restore_previous_mode();
-        usual(panic);
+        previous_hook(panic);
     }));
 }

@@ -47,7 +47,7 @@ impl Signals {
 
     fn block_all_except(left_out: &[Signal]) -> io::Result<Self> {
         use Signal::{SIGPIPE, SIGTTIN, SIGTTOU, SIGURG};
-        // The real-time signals have no names to be added by.
+        // Start from the full set: real-time signals cannot be added by name.
         let mut mask = SigSet::all();
         for left_out in left_out.iter().chain(&[SIGPIPE, SIGURG, SIGTTIN, SIGTTOU]) {
             mask.remove(*left_out);
@@ -72,9 +72,9 @@ impl Signals {
 
     /// Runs `work` with the original signal mask, because a spawned child inherits the mask.
     pub(super) fn with_signals_unblocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
-        let held = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
+        let blocked = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
         let done = work();
-        held.thread_set_mask()?;
+        blocked.thread_set_mask()?;
         Ok(done)
     }
 

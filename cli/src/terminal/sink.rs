@@ -12,7 +12,7 @@ use rustix::termios::isatty;
 /// One output and its pending bytes.
 #[derive(Debug)]
 pub(super) struct Sink {
-    way: WriteMode,
+    mode: WriteMode,
     terminal: bool,
     waiting: Vec<u8>,
     /// A write has failed or the terminal has hung up: further output is discarded.
@@ -35,19 +35,19 @@ impl Sink {
     pub(super) fn new(fd: BorrowedFd<'_>) -> io::Result<Self> {
         let terminal = isatty(fd);
         let kind = FileType::from_raw_mode(fstat(fd)?.st_mode);
-        let way = match kind {
+        let mode = match kind {
             FileType::Socket => WriteMode::Socket(fd.try_clone_to_owned()?),
             _ if terminal || kind == FileType::Fifo => {
                 let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
                 match open(format!("/proc/self/fd/{}", fd.as_raw_fd()), flags, Mode::empty()) {
-                    Ok(own) => WriteMode::Reopened(own.into()),
+                    Ok(reopened) => WriteMode::Reopened(reopened.into()),
                     // The reader is gone, which the first write will report.
                     Err(_) => WriteMode::Plain(fd.try_clone_to_owned()?.into()),
                 }
             }
             _ => WriteMode::Plain(fd.try_clone_to_owned()?.into()),
         };
-        Ok(Self { way, terminal, waiting: Vec::new(), lost: false })
+        Ok(Self { mode, terminal, waiting: Vec::new(), lost: false })
     }
 
     /// The number of pending bytes.
@@ -57,7 +57,7 @@ impl Sink {
 
     /// The descriptor to poll, if output is pending.
     pub(super) fn fd_awaiting_writability(&self) -> Option<BorrowedFd<'_>> {
-        (!self.waiting.is_empty()).then_some(match &self.way {
+        (!self.waiting.is_empty()).then_some(match &self.mode {
             WriteMode::Reopened(file) | WriteMode::Plain(file) => file.as_fd(),
             WriteMode::Socket(socket) => socket.as_fd(),
         })
@@ -85,7 +85,7 @@ impl Sink {
         let mut outcome = Ok(());
         while written < self.waiting.len() {
             let rest = &self.waiting[written..];
-            let wrote = match &mut self.way {
+            let wrote = match &mut self.mode {
                 WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(rest),
                 WriteMode::Socket(socket) => {
                     send(socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
@@ -115,9 +115,9 @@ mod tests {
     use std::io::Read;
     use std::os::unix::net::UnixStream;
 
-    /// Fills what nobody reads, then reads it all: nothing was waited for, nothing is lost.
-    fn never_waits(far: &mut impl Read, near: BorrowedFd<'_>) {
-        let mut sink = Sink::new(near).unwrap();
+    /// Overfills an unread descriptor, then reads it all, checking that no write blocked and no data was lost.
+    fn never_waits(reader: &mut impl Read, writer: BorrowedFd<'_>) {
+        let mut sink = Sink::new(writer).unwrap();
         let sent: Vec<u8> = (0..1_u32 << 20).map(|number| number as u8).collect();
         for part in sent.chunks(10_000) {
             sink.write(part).unwrap();
@@ -127,32 +127,32 @@ mod tests {
         let mut buffer = vec![0; 1 << 16];
         while read.len() < sent.len() {
             sink.flush().unwrap();
-            let count = far.read(&mut buffer).unwrap();
+            let count = reader.read(&mut buffer).unwrap();
             read.extend_from_slice(&buffer[..count]);
         }
         assert!(read == sent && sink.fd_awaiting_writability().is_none());
     }
 
     #[test]
-    fn a_pipe_that_nobody_reads_keeps_nobody_waiting() {
-        let (mut far, near) = io::pipe().unwrap();
-        never_waits(&mut far, near.as_fd());
-        // Its own description is as it was.
-        let flags = rustix::fs::fcntl_getfl(&near).unwrap();
+    fn output_sink_does_not_block_on_full_pipe() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        never_waits(&mut reader, writer.as_fd());
+        // The original open file description keeps its flags.
+        let flags = rustix::fs::fcntl_getfl(&writer).unwrap();
         assert!(!flags.contains(OFlags::NONBLOCK));
-        drop(far);
-        let error = Sink::new(near.as_fd()).unwrap().write(b"x").unwrap_err();
+        drop(reader);
+        let error = Sink::new(writer.as_fd()).unwrap().write(b"x").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     }
 
     #[test]
-    fn a_socket_that_nobody_reads_keeps_nobody_waiting() {
-        let (mut far, near) = UnixStream::pair().unwrap();
-        never_waits(&mut far, near.as_fd());
+    fn output_sink_does_not_block_on_full_socket() {
+        let (mut reader, writer) = UnixStream::pair().unwrap();
+        never_waits(&mut reader, writer.as_fd());
     }
 
     #[test]
-    fn a_file_is_appended_to_where_it_was() {
+    fn output_sink_writes_file_at_current_offset() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"before ").unwrap();
         Sink::new(file.as_fd()).unwrap().write(b"after").unwrap();

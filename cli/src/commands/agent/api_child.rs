@@ -29,18 +29,18 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Keeps the API running for as long as this process runs.
 pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
     let group = args.api_group.clone();
-    let (program, words, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
+    let (program, child_args, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
     let keep = move || {
         let mut pause = RESTART_DELAY;
         loop {
-            let begun = Instant::now();
-            let run = |_| Ok(run_api_process(&program, &words, log.as_deref())?);
+            let started = Instant::now();
+            let run = |_| Ok(run_api_process(&program, &child_args, log.as_deref())?);
             let error = match api::resolve_socket_gid(group.as_deref()).and_then(run) {
                 Ok(status) => format!("the API server exited ({status}); see the agent's log"),
                 Err(error) => format!("cannot start the API server: {error:#}"),
             };
             liveness().set_feature_error(FEATURE, Some(error));
-            if begun.elapsed() > RESTART_DELAY_MAX {
+            if started.elapsed() > RESTART_DELAY_MAX {
                 pause = RESTART_DELAY;
             }
             thread::sleep(pause);
@@ -52,9 +52,9 @@ pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
     Ok(())
 }
 
-fn run_api_process(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
+fn run_api_process(program: &Path, child_args: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
     let mut command = Command::new(program);
-    command.args(words).stdin(Stdio::null());
+    command.args(child_args).stdin(Stdio::null());
     // The agent reports a log that cannot be opened, and uses its standard error too.
     if let Some(Ok(log)) = log.map(|log| File::options().create(true).append(true).open(log)) {
         command.stderr(log);
@@ -73,14 +73,14 @@ fn run_api_process(program: &Path, words: &[OsString], log: Option<&Path>) -> io
 /// The arguments that run this binary as the API server of the same node.
 fn api_args(node: &Node, args: &Agent) -> Vec<OsString> {
     let flag = |name: &str, value: OsString| [OsString::from(name), value];
-    let mut words = node.child_process_flags();
-    words.push("api".into());
-    words.extend(flag("--agent", std::process::id().to_string().into()));
+    let mut child_args = node.child_process_flags();
+    child_args.push("api".into());
+    child_args.extend(flag("--agent", std::process::id().to_string().into()));
     if let Some(group) = &args.api_group {
-        words.extend(flag("--group", group.into()));
+        child_args.extend(flag("--group", group.into()));
     }
     if let Some(mode) = args.api_mode {
-        words.extend(flag("--mode", format!("{mode:o}").into()));
+        child_args.extend(flag("--mode", format!("{mode:o}").into()));
     }
-    words
+    child_args
 }

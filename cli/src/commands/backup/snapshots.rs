@@ -40,7 +40,7 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
             ("SERVICE", "Service"),
             ("NOTE", "Note"),
         ],
-        more: &[("DATA ID", "DataID"), ("SET", "Set")],
+        extra_columns: &[("DATA ID", "DataID"), ("SET", "Set")],
         rows: snapshots.iter().map(snapshot_row).collect(),
     };
     list.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;

@@ -25,7 +25,7 @@ const NO_FILES: u8 = 4;
 /// The placeholder for the command name in the scripts.
 const NAME_PLACEHOLDER: &str = "NAME";
 
-/// `completion`
+/// Implements `skep completion`.
 pub(super) fn print_completion_script(args: &Completion) -> Result<i32> {
     output::print(&generate_completion_script(args.shell, &args.name))?;
     Ok(0)
@@ -37,7 +37,7 @@ pub(crate) fn generate_completion_script(shell: Shell, name: &str) -> String {
         Shell::Bash => include_str!("skep.bash").replace(NAME_PLACEHOLDER, name),
         Shell::Fish => include_str!("skep.fish").replace(NAME_PLACEHOLDER, name),
         Shell::Zsh => include_str!("skep.zsh").replace(NAME_PLACEHOLDER, name),
-        // Commands and flags only.
+        // The scripts for other shells complete only commands and flags.
         other => {
             let mut script = Vec::new();
             clap_complete::generate(other, &mut usage::full_command_tree(), name, &mut script);
@@ -47,31 +47,31 @@ pub(crate) fn generate_completion_script(shell: Shell, name: &str) -> String {
 }
 
 /// The words to complete, if this is a `__complete` invocation.
-pub(crate) fn words_to_complete(words: &[OsString]) -> Option<&[OsString]> {
-    match words {
-        [_, asked, words @ ..] if asked == "__complete" => Some(words),
+pub(crate) fn words_to_complete(args: &[OsString]) -> Option<&[OsString]> {
+    match args {
+        [_, command, args @ ..] if command == "__complete" => Some(args),
         _ => None,
     }
 }
 
 /// Prints the candidates for the last word.
-pub(crate) fn print_candidates(words: &[OsString]) -> i32 {
-    let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let PartialWord { beginning, wanted, node } = PartialWord::from_command_line(&words);
-    let names = names::list_names(wanted.names, &node).into_iter();
-    let names = names.map(|name| Candidate { text: format!("{name}{}", wanted.then), about: String::new() });
-    let all = wanted.words.into_iter().chain(names);
-    let fitting: Vec<Candidate> = all.filter(|candidate| candidate.text.starts_with(&beginning)).collect();
-    let no_space = if wanted.then.is_empty() || fitting.is_empty() { 0 } else { NO_SPACE };
-    let no_files = if wanted.files { 0 } else { NO_FILES };
-    let lines: String = fitting.iter().map(format_candidate).collect();
+pub(crate) fn print_candidates(args: &[OsString]) -> i32 {
+    let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let PartialWord { prefix, sources, node } = PartialWord::from_command_line(&args);
+    let names = names::list_names(sources.names, &node).into_iter();
+    let names = names.map(|name| Candidate { text: format!("{name}{}", sources.suffix), description: String::new() });
+    let all = sources.fixed.into_iter().chain(names);
+    let matching: Vec<Candidate> = all.filter(|candidate| candidate.text.starts_with(&prefix)).collect();
+    let no_space = if sources.suffix.is_empty() || matching.is_empty() { 0 } else { NO_SPACE };
+    let no_files = if sources.files { 0 } else { NO_FILES };
+    let lines: String = matching.iter().map(format_candidate).collect();
     output::print(&format!("{lines}:{}\n", no_space | no_files)).ok();
     0
 }
 
 fn format_candidate(candidate: &Candidate) -> String {
-    match candidate.about.lines().next() {
-        Some(about) => format!("{}\t{about}\n", candidate.text),
+    match candidate.description.lines().next() {
+        Some(summary) => format!("{}\t{summary}\n", candidate.text),
         None => format!("{}\n", candidate.text),
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
             sender.send(list_names_of_kind(&node, *kind).unwrap_or_default()).ok();
         }
     };
-    // Without a thread nothing is proposed.
+    // If the thread cannot be started, no names are offered.
     thread::Builder::new().spawn(listing).ok();
     let next = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
     std::iter::from_fn(next).flatten().collect()
@@ -47,8 +47,8 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
 
 /// Opens the node as `ps` would, and joins the user's rootless namespaces.
 fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
-    let words = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
-    let cli = usage::parse_command_line(&words.map(OsString::from).collect::<Vec<_>>()).ok()?;
+    let argv = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
+    let cli = usage::parse_command_line(&argv.map(OsString::from).collect::<Vec<_>>()).ok()?;
     let (command, mut global) = (cli.command?, cli.global);
     rootless::apply_user_directories(&command, &mut global).ok()?;
     let node = Node::new(&global, "error".to_owned()).ok()?;
@@ -115,6 +115,6 @@ fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
 }
 
 async fn list_secret_or_config_names(swarm: &Swarm, kind: BlobKind) -> Result<Vec<String>> {
-    let blobs = swarm.list_blobs(kind, &ListBlobs::default()).await?;
-    Ok(blobs.iter().map(|blob| blob.name().to_owned()).collect())
+    let objects = swarm.list_blobs(kind, &ListBlobs::default()).await?;
+    Ok(objects.iter().map(|object| object.name().to_owned()).collect())
 }

@@ -1,7 +1,7 @@
 //! Determines what can complete the last word of a command line, from the preceding words and the clap command tree. A
 //! flag's allowed values are parsed from its help text.
 //!
-//! Pure: [`super::names`] knows which containers and services there are.
+//! This module does no I/O: [`super::names`] lists the existing containers and services.
 
 use clap::{Arg, ArgAction, Command};
 use nix::sys::signal::Signal;
@@ -18,9 +18,9 @@ const ACTIVE_STATES: &[&str] = &["running", "paused", "restarting"];
 pub(super) enum Kind {
     /// Containers in one of these states, or in any state if the list is empty.
     Container(&'static [&'static str]),
-    /// Images that have a name.
+    /// Tagged images.
     Image,
-    /// This machine's networks and the swarm's.
+    /// Local and swarm networks.
     Network,
     /// Volumes.
     Volume,
@@ -38,7 +38,7 @@ pub(super) enum Kind {
     AcmeHost,
 }
 
-/// What `inspect` finds.
+/// The kinds of object that `inspect` accepts.
 const INSPECTABLE_KINDS: &[Kind] = &[
     Kind::Container(&[]),
     Kind::Image,
@@ -56,26 +56,26 @@ pub(super) struct Candidate {
     /// The word to insert.
     pub text: String,
     /// Its description from the help, if any.
-    pub about: String,
+    pub description: String,
 }
 
 /// The sources of candidates for a word; all empty for free-form values.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CandidateSources {
     /// Fixed candidates.
-    pub words: Vec<Candidate>,
+    pub fixed: Vec<Candidate>,
     /// Kinds of existing objects whose names are candidates.
     pub names: &'static [Kind],
     /// The suffix appended to such a name.
-    pub then: &'static str,
+    pub suffix: &'static str,
     /// Whether file paths are candidates.
     pub files: bool,
 }
 
 impl CandidateSources {
-    fn words<T: Into<String>>(words: impl IntoIterator<Item = T>) -> Self {
-        let candidate = |word: T| Candidate { text: word.into(), about: String::new() };
-        Self { words: words.into_iter().map(candidate).collect(), ..Self::default() }
+    fn words<T: Into<String>>(values: impl IntoIterator<Item = T>) -> Self {
+        let candidate = |value: T| Candidate { text: value.into(), description: String::new() };
+        Self { fixed: values.into_iter().map(candidate).collect(), ..Self::default() }
     }
 
     fn names(names: &'static [Kind]) -> Self {
@@ -91,30 +91,30 @@ impl CandidateSources {
 #[derive(Debug)]
 pub(super) struct PartialWord {
     /// The prefix typed so far; for `--flag=value`, only the value.
-    pub beginning: String,
+    pub prefix: String,
     /// The sources of its candidates.
-    pub wanted: CandidateSources,
+    pub sources: CandidateSources,
     /// The preceding global flags, which select the node.
     pub node: Vec<String>,
 }
 
 impl PartialWord {
-    /// Analyzes the last of `words`, which exclude the program name.
-    pub(super) fn from_command_line(words: &[String]) -> Self {
-        let (last, before) = words.split_last().map_or(("", words), |(last, before)| (last.as_str(), before));
+    /// Analyzes the last of `args`, which exclude the program name.
+    pub(super) fn from_command_line(args: &[String]) -> Self {
+        let (last, before) = args.split_last().map_or(("", args), |(last, before)| (last.as_str(), before));
         let mut line = LineParser {
             command: usage::root_command(),
             path: Vec::new(),
             positionals: 0,
             flags_ended: false,
-            awaited: None,
+            pending_flag: None,
             node: Vec::new(),
         };
-        for word in before {
-            line.consume_word(word);
+        for arg in before {
+            line.consume_word(arg);
         }
-        let (wanted, beginning) = line.complete_last_word(last);
-        Self { beginning: beginning.to_owned(), wanted, node: line.node }
+        let (sources, prefix) = line.complete_last_word(last);
+        Self { prefix: prefix.to_owned(), sources, node: line.node }
     }
 }
 
@@ -129,53 +129,53 @@ struct LineParser {
     /// The remaining words are positional, even if they start with a dash.
     flags_ended: bool,
     /// The flag whose value comes next.
-    awaited: Option<Arg>,
+    pending_flag: Option<Arg>,
     node: Vec<String>,
 }
 
 impl LineParser {
-    fn consume_word(&mut self, word: &str) {
-        if let Some(flag) = self.awaited.take() {
+    fn consume_word(&mut self, arg: &str) {
+        if let Some(flag) = self.pending_flag.take() {
             if flag.is_global_set() {
-                self.node.push(word.to_owned());
+                self.node.push(arg.to_owned());
             }
-        } else if self.flags_ended || !word.starts_with('-') || word == "-" {
-            self.consume_positional(word);
-        } else if word == "--" {
+        } else if self.flags_ended || !arg.starts_with('-') || arg == "-" {
+            self.consume_positional(arg);
+        } else if arg == "--" {
             self.flags_ended = true;
         } else {
-            if self.find_flag(word).is_some_and(Arg::is_global_set) {
-                self.node.push(word.to_owned());
+            if self.find_flag(arg).is_some_and(Arg::is_global_set) {
+                self.node.push(arg.to_owned());
             }
-            self.awaited = self.flag_awaiting_value(word).cloned();
+            self.pending_flag = self.flag_awaiting_value(arg).cloned();
         }
     }
 
-    fn consume_positional(&mut self, word: &str) {
+    fn consume_positional(&mut self, arg: &str) {
         if self.positionals == 0
-            && let Some(below) = usage::build_subcommand(&self.command, word)
+            && let Some(subcommand) = usage::build_subcommand(&self.command, arg)
         {
-            self.path.push(below.get_name().to_owned());
-            self.command = below;
+            self.path.push(subcommand.get_name().to_owned());
+            self.command = subcommand;
             return;
         }
         self.positionals += 1;
-        // The rest is for the program that is to run.
+        // The remaining arguments belong to the container's command.
         self.flags_ended |= self.command.get_positionals().any(Arg::is_trailing_var_arg_set);
     }
 
-    fn find_flag(&self, word: &str) -> Option<&Arg> {
-        self.command.get_arguments().find(|flag| usage::matches_flag(flag, word))
+    fn find_flag(&self, arg: &str) -> Option<&Arg> {
+        self.command.get_arguments().find(|flag| usage::matches_flag(flag, arg))
     }
 
-    /// The flag whose value is the word after this one.
-    fn flag_awaiting_value(&self, word: &str) -> Option<&Arg> {
+    /// The flag in `arg`, if it takes the next argument as its value.
+    fn flag_awaiting_value(&self, arg: &str) -> Option<&Arg> {
         let has_value = |flag: &&Arg| flag.get_action().takes_values() && !flag.is_require_equals_set();
-        if word.starts_with("--") {
-            return self.find_flag(word).filter(|_| !word.contains('=')).filter(has_value);
+        if arg.starts_with("--") {
+            return self.find_flag(arg).filter(|_| !arg.contains('=')).filter(has_value);
         }
         // Combined short flags end at the first one that takes a value: the rest of the word is that value.
-        let letters = word.trim_start_matches('-');
+        let letters = arg.trim_start_matches('-');
         let mut before_value = letters.char_indices().take_while(|(_, letter)| *letter != '=');
         let (at, flag) = before_value
             .find_map(|(at, letter)| Some((at, self.find_flag(&format!("-{letter}")).filter(has_value)?)))?;
@@ -183,27 +183,27 @@ impl LineParser {
     }
 
     /// The candidate sources for the last word, and the prefix to match them against.
-    fn complete_last_word<'a>(&self, word: &'a str) -> (CandidateSources, &'a str) {
-        if let Some(flag) = &self.awaited {
-            return (self.argument_value_candidates(flag), word);
+    fn complete_last_word<'a>(&self, arg: &'a str) -> (CandidateSources, &'a str) {
+        if let Some(flag) = &self.pending_flag {
+            return (self.argument_value_candidates(flag), arg);
         }
-        if self.flags_ended || !word.starts_with('-') {
-            return (self.next_positional_candidates(), word);
+        if self.flags_ended || !arg.starts_with('-') {
+            return (self.next_positional_candidates(), arg);
         }
-        match word.split_once('=') {
+        match arg.split_once('=') {
             Some((name, value)) => {
                 (self.find_flag(name).map(|flag| self.argument_value_candidates(flag)).unwrap_or_default(), value)
             }
-            None => (CandidateSources { words: self.flag_candidates(), ..CandidateSources::default() }, word),
+            None => (CandidateSources { fixed: self.flag_candidates(), ..CandidateSources::default() }, arg),
         }
     }
 
     fn flag_candidates(&self) -> Vec<Candidate> {
-        let shown = self.command.get_arguments().filter(|flag| !flag.is_hide_set());
-        let names = shown.flat_map(|flag| {
+        let visible = self.command.get_arguments().filter(|flag| !flag.is_hide_set());
+        let names = visible.flat_map(|flag| {
             let long = flag.get_long().map(|name| format!("--{name}"));
             let short = flag.get_short().map(|letter| format!("-{letter}"));
-            long.into_iter().chain(short).map(move |text| Candidate { text, about: argument_help_text(flag) })
+            long.into_iter().chain(short).map(move |text| Candidate { text, description: argument_help_text(flag) })
         });
         names.collect()
     }
@@ -212,26 +212,29 @@ impl LineParser {
         let all: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated =
             |last: &&&Arg| matches!(last.get_action(), ArgAction::Append) && !last.is_trailing_var_arg_set();
-        let meant = all.get(self.positionals).or_else(|| all.last().filter(is_repeated));
-        let mut wanted = meant.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
+        let next_positional = all.get(self.positionals).or_else(|| all.last().filter(is_repeated));
+        let mut sources =
+            next_positional.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
         if self.positionals == 0 {
-            let below = self.command.get_subcommands().filter(|sub| !sub.is_hide_set());
-            wanted.words.extend(below.map(|sub| Candidate {
+            let subcommands = self.command.get_subcommands().filter(|sub| !sub.is_hide_set());
+            sources.fixed.extend(subcommands.map(|sub| Candidate {
                 text: sub.get_name().to_owned(),
-                about: sub.get_about().map(ToString::to_string).unwrap_or_default(),
+                description: sub.get_about().map(ToString::to_string).unwrap_or_default(),
             }));
         }
-        wanted
+        sources
     }
 
     fn argument_value_candidates(&self, argument: &Arg) -> CandidateSources {
         let possible = argument.get_possible_values();
-        // Docker takes some of them in capitals, too.
-        let usual = possible.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
-        let usual: Vec<&str> = usual.filter(|name| !name.is_empty()).collect();
+        // Docker also accepts some values in upper case; offer only the lower-case spellings.
+        let lowercase = possible.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
+        let lowercase: Vec<&str> = lowercase.filter(|name| !name.is_empty()).collect();
         let help = argument_help_text(argument);
-        if let Some(words) = Some(usual).filter(|usual| !usual.is_empty()).or_else(|| values_in_help(&help)) {
-            return CandidateSources::words(words);
+        if let Some(choices) =
+            Some(lowercase).filter(|lowercase| !lowercase.is_empty()).or_else(|| values_in_help(&help))
+        {
+            return CandidateSources::words(choices);
         }
         let verb = self.path.last().map_or("", String::as_str);
         let noun = self.path.first().map_or("", String::as_str);
@@ -251,8 +254,8 @@ fn argument_help_text(argument: &Arg) -> String {
 fn values_in_help(help: &str) -> Option<Vec<&str>> {
     let mut lists = help.split('(').skip(1).filter_map(|rest| rest.split_once(')'));
     lists.find_map(|(list, _)| {
-        let words = list.split([' ', ',']).filter(|word| !word.is_empty() && *word != "or");
-        words.map(|word| word.strip_prefix('"')?.strip_suffix('"').filter(|word| is_restricted(word))).collect()
+        let tokens = list.split([' ', ',']).filter(|token| !token.is_empty() && *token != "or");
+        tokens.map(|token| token.strip_prefix('"')?.strip_suffix('"').filter(|token| is_restricted(token))).collect()
     })
 }
 
@@ -269,7 +272,7 @@ fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
         "after" | "after-rm" => CandidateSources::names(&[Kind::Service]),
         "route-rm" => CandidateSources::names(&[Kind::Route]),
         "link" | "volumes-from" => CandidateSources::names(&[Kind::Container(&[])]),
-        "volume" => CandidateSources { names: &[Kind::Volume], then: ":", ..CandidateSources::files() },
+        "volume" => CandidateSources { names: &[Kind::Volume], suffix: ":", ..CandidateSources::files() },
         "endpoint-mode" => CandidateSources::words(["dnsrr", "vip"]),
         "log-driver" => CandidateSources::words(LOG_DRIVERS),
         "restart" => CandidateSources::words(["always", "no", "on-failure", "unless-stopped"]),
@@ -288,11 +291,11 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
         "CONTAINER" if noun == "oci" => CandidateSources::default(),
         "CONTAINER" => CandidateSources::names(containers_for_command(verb)),
         "SRC_PATH" | "DEST_PATH" if noun == "service" => {
-            CandidateSources { names: &[Kind::Service], then: ":", ..CandidateSources::files() }
+            CandidateSources { names: &[Kind::Service], suffix: ":", ..CandidateSources::files() }
         }
         "SRC_PATH" | "DEST_PATH" if noun == "compose" => CandidateSources::files(),
         "SRC_PATH" | "DEST_PATH" => {
-            CandidateSources { names: &[Kind::Container(&[])], then: ":", ..CandidateSources::files() }
+            CandidateSources { names: &[Kind::Container(&[])], suffix: ":", ..CandidateSources::files() }
         }
         "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => CandidateSources::names(&[Kind::Image]),
         // The name must be a new one.
@@ -303,10 +306,10 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
         "VOLUME" => CandidateSources::names(&[Kind::Volume]),
         "HOST" if noun == "route" => CandidateSources::names(&[Kind::AcmeHost]),
         "NODE" => CandidateSources::names(&[Kind::Node]),
-        // They are in the project's file.
+        // Compose services are defined in the project's file, not in the swarm.
         "SERVICE" if noun == "compose" => CandidateSources::default(),
         "SERVICE" | "SERVICE|TASK" => CandidateSources::names(&[Kind::Service]),
-        "SERVICE=REPLICAS" => CandidateSources { then: "=", ..CandidateSources::names(&[Kind::Service]) },
+        "SERVICE=REPLICAS" => CandidateSources { suffix: "=", ..CandidateSources::names(&[Kind::Service]) },
         "NAME|ID" => CandidateSources::names(INSPECTABLE_KINDS),
         "ROLE" => CandidateSources::words(["manager", "worker"]),
         "DIRECTORY" | "FILE" | "PATH | URL | -" | "file|-" | "file|URL|-" => CandidateSources::files(),
@@ -329,17 +332,17 @@ fn containers_for_command(verb: &str) -> &'static [Kind] {
 mod tests {
     use super::*;
 
-    /// What may come at the end of a line.
+    /// The completion for the last word of `line`.
     fn after(line: &str) -> PartialWord {
         PartialWord::from_command_line(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     fn words(line: &str) -> Vec<String> {
-        after(line).wanted.words.into_iter().map(|candidate| candidate.text).collect()
+        after(line).sources.fixed.into_iter().map(|candidate| candidate.text).collect()
     }
 
     #[test]
-    fn names_are_of_what_the_command_can_do_something_with() {
+    fn completion_offers_the_object_kinds_that_the_command_accepts() {
         for (line, names) in [
             ("stop ", &[Kind::Container(ACTIVE_STATES)][..]),
             ("container stop web ", &[Kind::Container(ACTIVE_STATES)]),
@@ -366,12 +369,12 @@ mod tests {
             ("config rm ", &[Kind::Config]),
             ("inspect ", INSPECTABLE_KINDS),
         ] {
-            assert_eq!(after(line).wanted.names, names, "{line}");
+            assert_eq!(after(line).sources.names, names, "{line}");
         }
     }
 
     #[test]
-    fn flags_have_values_of_their_own() {
+    fn completion_of_a_flag_value_depends_on_the_flag() {
         for (line, names) in [
             ("run --network ", &[Kind::Network][..]),
             ("run --network=ap", &[Kind::Network]),
@@ -384,10 +387,10 @@ mod tests {
             ("service update --image ", &[Kind::Image]),
             ("ps --format ", &[]),
         ] {
-            assert_eq!(after(line).wanted.names, names, "{line}");
+            assert_eq!(after(line).sources.names, names, "{line}");
         }
-        assert_eq!(after("run --network=ap").beginning, "ap");
-        assert_eq!(after("ps --format ").wanted, CandidateSources::default());
+        assert_eq!(after("run --network=ap").prefix, "ap");
+        assert_eq!(after("ps --format ").sources, CandidateSources::default());
         for (line, expected) in [
             ("run --restart ", &["always", "no", "on-failure", "unless-stopped"][..]),
             ("run --pull ", &["always", "missing", "never"]),
@@ -405,21 +408,28 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_flags_come_with_their_help() {
-        let has = |line: &str, text: &str, about: &str| {
-            let found = after(line).wanted.words;
-            assert!(found.iter().any(|known| known.text == text && known.about == about), "{line}: {found:?}");
+    fn completion_offers_commands_and_flags_with_help_text() {
+        let assert_offers = |line: &str, text: &str, help: &str| {
+            let found = after(line).sources.fixed;
+            assert!(
+                found.iter().any(|candidate| candidate.text == text && candidate.description == help),
+                "{line}: {found:?}"
+            );
         };
-        has("", "network", "Manage networks");
-        has("network ", "ls", "List networks");
-        has("run -", "--rm", "Automatically remove the container and its associated anonymous volumes when it exits");
-        has("run -it -", "-d", "Run container in background and print container ID");
+        assert_offers("", "network", "Manage networks");
+        assert_offers("network ", "ls", "List networks");
+        assert_offers(
+            "run -",
+            "--rm",
+            "Automatically remove the container and its associated anonymous volumes when it exits",
+        );
+        assert_offers("run -it -", "-d", "Run container in background and print container ID");
         assert!(!words("network ").contains(&"help".to_owned()));
         assert!(words("run busybox -").is_empty() && words("nope ").is_empty());
     }
 
     #[test]
-    fn files_are_looked_for_where_they_are_meant() {
+    fn completion_offers_files_only_for_path_arguments() {
         for (line, files) in [
             ("build ", true),
             ("load -i ", true),
@@ -429,12 +439,12 @@ mod tests {
             ("rm ", false),
             ("run --name ", false),
         ] {
-            assert_eq!(after(line).wanted.files, files, "{line}");
+            assert_eq!(after(line).sources.files, files, "{line}");
         }
     }
 
     #[test]
-    fn the_node_is_the_one_that_the_line_means() {
+    fn completion_uses_the_root_flags_of_the_typed_command() {
         assert_eq!(after("--root /a -D stop --run-root=/b ").node, ["--root", "/a", "--run-root=/b"]);
     }
 }

@@ -29,21 +29,21 @@ pub(super) struct ImageOptions<'a> {
     pub(super) is_quiet: bool,
 }
 
-/// `compose build`
+/// Implements `skep compose build`.
 pub(super) fn build_project_images(node: &Node, project: &Project, args: &Build) -> Result<i32> {
-    let more = [("--no-cache", args.no_cache), ("--pull", args.pull), ("--quiet", args.quiet)];
-    let mut words: Vec<String> =
-        more.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| (*flag).to_owned()).collect();
-    words.extend(args.build_arg.iter().map(|text| format!("--build-arg={text}")));
+    let switches = [("--no-cache", args.no_cache), ("--pull", args.pull), ("--quiet", args.quiet)];
+    let mut extra_flags: Vec<String> =
+        switches.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).collect();
+    extra_flags.extend(args.build_arg.iter().map(|text| format!("--build-arg={text}")));
     for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
         if let Some(build) = project.services.get(key).and_then(|service| service.build.as_ref()) {
-            build_service_image(node, project, key, build, &words)?;
+            build_service_image(node, project, key, build, &extra_flags)?;
         }
     }
     Ok(0)
 }
 
-/// `compose pull`
+/// Implements `skep compose pull`.
 pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
     let mut code = 0;
     for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
@@ -59,11 +59,11 @@ pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -
             continue;
         }
         let Err(error) = image::pull::pull_image_for_container(node, image, &platform, args.quiet) else { continue };
-        let words = failure::to_printable_failure(&error).message;
+        let reason = failure::to_printable_failure(&error).message;
         if service.build.is_some() {
-            eprintln!("WARNING: the image of {key} has to be built, by `skep compose build {key}`: {words}");
+            eprintln!("WARNING: the image of {key} has to be built, by `skep compose build {key}`: {reason}");
         } else {
-            eprintln!("{words}");
+            eprintln!("{reason}");
             code = i32::from(!args.ignore_pull_failures);
         }
     }
@@ -102,7 +102,7 @@ pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], f
 /// The pull policy of a service; the command-line flag takes precedence.
 fn service_pull_policy(service: &Service, fresh: &ImageOptions<'_>) -> Result<ImagePolicy> {
     let policy = match fresh.pull {
-        Some(word) => ImagePolicy::read(word).map(Some),
+        Some(name) => ImagePolicy::read(name).map(Some),
         None => ImagePolicy::of(service),
     };
     Ok(policy.map_err(Error::msg)?.unwrap_or(ImagePolicy::Missing))
@@ -119,14 +119,20 @@ fn effective_pull_policy(node: &Node, image: &str, policy: ImagePolicy) -> Resul
 }
 
 /// Builds a service's image by running `skep build` with equivalent flags.
-fn build_service_image(node: &Node, project: &Project, key: &str, build: &model::Build, more: &[String]) -> Result<()> {
-    let words = build_flags(project, key, build)?.into_iter().chain(more.iter().cloned());
+fn build_service_image(
+    node: &Node,
+    project: &Project,
+    key: &str,
+    build: &model::Build,
+    extra_flags: &[String],
+) -> Result<()> {
+    let argv = build_flags(project, key, build)?.into_iter().chain(extra_flags.iter().cloned());
     print_warnings(multi_platform_warning(project, key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
     let written = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
-    let words = words.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
+    let argv = argv.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
     let context = build_context_path(project, build);
-    let line = ["skep", "build"].map(str::to_owned).into_iter().chain(words).chain(["--".to_owned(), context]);
+    let line = ["skep", "build"].map(str::to_owned).into_iter().chain(argv).chain(["--".to_owned(), context]);
     match usage::parse_command_line(&line.map(OsString::from).collect::<Vec<_>>()) {
         Ok(mut cli) => {
             cli.command.as_mut().map_or(Ok(()), defaults::fill_unset_flags)?;
@@ -152,17 +158,17 @@ fn write_inline_dockerfile(text: &str) -> Result<NamedTempFile> {
 fn select_build_platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
     let is_of_here =
         |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().can_run_image_for(&platform));
-    let asked = project.services.get(key).and_then(|service| service.platform.as_ref());
+    let requested = project.services.get(key).and_then(|service| service.platform.as_ref());
     let listed = || build.platforms.iter().find(is_of_here).or_else(|| build.platforms.first());
-    asked.filter(|text| !text.is_empty()).or_else(listed)
+    requested.filter(|text| !text.is_empty()).or_else(listed)
 }
 
 /// Warns that only one image is built when the file lists several platforms.
 fn multi_platform_warning(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
     let built = select_build_platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
-    let words =
+    let message =
         format!("only the image for {built} is built: build others by `skep build --platform`, each with its own tag");
-    Some(project.warning(&["services", key, "build", "platforms"], words))
+    Some(project.warning(&["services", key, "build", "platforms"], message))
 }
 
 /// Converts a `build` section to flags of `skep build`.
@@ -199,17 +205,17 @@ pub(crate) mod tests {
         load(&request).unwrap().project
     }
 
-    fn words_for(project: &Project) -> Result<Vec<String>> {
+    fn flags_for(project: &Project) -> Result<Vec<String>> {
         build_flags(project, "app", project.services["app"].build.as_ref().unwrap())
     }
 
     /// The flags for a service with these build settings.
     fn flags(keys: &str) -> Result<Vec<String>> {
-        words_for(&project(&format!("build: {{{keys}}}")))
+        flags_for(&project(&format!("build: {{{keys}}}")))
     }
 
     #[test]
-    fn a_service_is_built_by_the_same_flags() {
+    fn compose_build_keys_become_build_flags() {
         for (keys, expected) in [
             (
                 "context: ./app, dockerfile: Dockerfile.prod, args: {A: b c, UNSET: }, no_cache: true",
@@ -227,28 +233,28 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_image_is_built_for_the_platform_that_is_meant() {
-        let here = format!("linux/{}", skep_common::host_architecture());
+    fn compose_build_selects_one_platform_and_warns_about_others() {
+        let host_platform = format!("linux/{}", skep_common::host_architecture());
         for (keys, expected, is_warned) in [
             ("build: .".to_owned(), None, false),
             ("build: .\n    platform: linux/riscv64".to_owned(), Some("linux/riscv64"), false),
-            (format!("build: {{platforms: [linux/riscv64, {here}]}}"), Some(here.as_str()), true),
+            (format!("build: {{platforms: [linux/riscv64, {host_platform}]}}"), Some(host_platform.as_str()), true),
             ("build: {platforms: [linux/riscv64, linux/s390x]}".to_owned(), Some("linux/riscv64"), true),
         ] {
             let project = project(&keys);
             let expected = expected.map(|platform| format!("--platform={platform}"));
-            let words = words_for(&project).unwrap();
-            assert_eq!(words.iter().find(|word| word.starts_with("--platform")), expected.as_ref(), "{keys}");
+            let args = flags_for(&project).unwrap();
+            assert_eq!(args.iter().find(|arg| arg.starts_with("--platform")), expected.as_ref(), "{keys}");
             let warning = multi_platform_warning(&project, "app", project.services["app"].build.as_ref().unwrap());
             assert_eq!(warning.is_some(), is_warned, "{keys}");
         }
-        let error = words_for(&project("build: {platforms: [linux/s390x]}\n    platform: linux/arm64")).unwrap_err();
+        let error = flags_for(&project("build: {platforms: [linux/s390x]}\n    platform: linux/arm64")).unwrap_err();
         let expected = "/srv/compose.yaml:3: services.app.build.platforms: must include the service's platform";
         assert!(error.to_string().starts_with(expected), "{error}");
     }
 
     #[test]
-    fn what_no_build_can_honour_is_refused_by_its_line() {
+    fn unsupported_compose_build_keys_are_rejected_with_line_number() {
         for (keys, expected) in [
             (
                 "dockerfile: Other, dockerfile_inline: FROM a",

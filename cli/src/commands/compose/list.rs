@@ -25,7 +25,7 @@ use crate::parse::filter;
 
 const NONE: &str = "<none>";
 
-/// `compose ps`
+/// Implements `skep compose ps`.
 pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, &args.named)?;
     let now = Timestamp::now();
@@ -57,7 +57,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
             ("STATUS", "Status"),
             ("PORTS", "Ports"),
         ],
-        more: &[("STATE", "State"), ("HEALTH", "Health"), ("PROJECT", "Project"), ("CONTAINER ID", "ID")],
+        extra_columns: &[("STATE", "State"), ("HEALTH", "Health"), ("PROJECT", "Project"), ("CONTAINER ID", "ID")],
         rows,
     };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
@@ -73,18 +73,18 @@ fn print_table_or_json(list: List<'_>, format: Option<&str>) -> Result<i32> {
     Ok(0)
 }
 
-/// `compose ls`
+/// Implements `skep compose ls`.
 pub(super) fn list_projects(node: &Node, args: &Projects) -> Result<i32> {
     let filters = filter::to_filters(&args.list.filter);
     filters.reject_unknown_keys(&["name"])?;
-    let wanted = filters.names("name")?;
+    let name_filter = filters.names("name")?;
     let mut request = ListContainers { all: args.all, ..ListContainers::default() };
     request.filters.add("label", PROJECT);
     let containers = node.engine().list_containers(&request)?;
     let mut projects: BTreeMap<&str, Vec<&Summary>> = BTreeMap::new();
     for container in &containers {
         let name = container.labels.get(PROJECT).map_or("", String::as_str);
-        if wanted.has(name) {
+        if name_filter.has(name) {
             projects.entry(name).or_default().push(container);
         }
     }
@@ -94,7 +94,7 @@ pub(super) fn list_projects(node: &Node, args: &Projects) -> Result<i32> {
     }
     let rows = projects.iter().map(|(name, containers)| project_row(name, containers)).collect();
     let columns = &[("NAME", "Name"), ("STATUS", "Status"), ("CONFIG FILES", "ConfigFiles")];
-    print_table_or_json(List { columns, more: &[], rows }, args.list.format.as_deref())
+    print_table_or_json(List { columns, extra_columns: &[], rows }, args.list.format.as_deref())
 }
 
 /// A project's row, with its container counts by state.
@@ -112,7 +112,7 @@ fn project_row(name: &str, containers: &[&Summary]) -> Value {
     json!({"Name": name, "Status": states.join(", "), "ConfigFiles": files})
 }
 
-/// `compose images`
+/// Implements `skep compose images`.
 pub(super) fn list_project_images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, &args.services)?;
     let now = (args.format.as_deref() != Some("json")).then(Timestamp::now);
@@ -141,7 +141,7 @@ pub(super) fn list_project_images(node: &Node, flags: &ProjectFlags, args: &Imag
         ("SIZE", "Size"),
         ("CREATED", "Created"),
     ];
-    print_table_or_json(List { columns, more: &[], rows }, args.format.as_deref())
+    print_table_or_json(List { columns, extra_columns: &[], rows }, args.format.as_deref())
 }
 
 /// The row for a container's image: human-readable if `now` is given, otherwise with raw values for JSON.
@@ -169,35 +169,37 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
     })
 }
 
-/// `compose port`
+/// Implements `skep compose port`.
 pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, slice::from_ref(&args.service))?;
     let members = node.engine().list_project_containers(&project.name)?;
     let member = find_running_container(&members, &args.service, args.index)?;
-    let Some(wanted) = args.port else {
+    let Some(container_port) = args.port else {
         return port::print_published_ports(node, &OfContainer { container: member.container.id.clone(), port: None });
     };
     let ports = &member.container.ports;
-    let is_meant = |port: &&Published| port.private_port == wanted && port.kind.eq_ignore_ascii_case(&args.protocol);
-    let Some(address) = ports.iter().filter(is_meant).find_map(port::published_address) else {
-        let known: BTreeSet<String> = ports.iter().map(|port| format!("{}/{}", port.private_port, port.kind)).collect();
-        let known = known.into_iter().collect::<Vec<_>>().join(", ");
-        bail!("no port {wanted}/{} for container {}: {known}", args.protocol, member.name());
+    let is_match =
+        |port: &&Published| port.private_port == container_port && port.kind.eq_ignore_ascii_case(&args.protocol);
+    let Some(address) = ports.iter().filter(is_match).find_map(port::published_address) else {
+        let available: BTreeSet<String> =
+            ports.iter().map(|port| format!("{}/{}", port.private_port, port.kind)).collect();
+        let available = available.into_iter().collect::<Vec<_>>().join(", ");
+        bail!("no port {container_port}/{} for container {}: {available}", args.protocol, member.name());
     };
     output::print_line(address)?;
     Ok(0)
 }
 
-/// `compose top`
+/// Implements `skep compose top`.
 pub(super) fn print_project_processes(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, services)?;
     let mut all = Top::default();
     for member in list_service_containers(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;
-        let led = |first: [&str; 2], rest: Vec<String>| first.map(str::to_owned).into_iter().chain(rest).collect();
+        let prepend = |first: [&str; 2], rest: Vec<String>| first.map(str::to_owned).into_iter().chain(rest).collect();
         let number = member.number.to_string();
-        all.titles = led(["SERVICE", "#"], titles);
-        all.processes.extend(processes.into_iter().map(|process| led([&member.service, &number], process)));
+        all.titles = prepend(["SERVICE", "#"], titles);
+        all.processes.extend(processes.into_iter().map(|process| prepend([&member.service, &number], process)));
     }
     if !all.processes.is_empty() {
         output::print(&processes::format_process_table(all))?;
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_project_is_shown_with_the_states_of_its_containers_and_its_files() {
+    fn compose_ls_row_has_container_states_and_config_files() {
         let container = |state: &str, files: &[&str]| Summary {
             state: state.to_owned(),
             labels: files.iter().map(|files| (CONFIG_FILES.to_owned(), (*files).to_owned())).collect(),
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_shown_to_people_and_to_programs() {
+    fn compose_images_row_has_table_and_json_forms() {
         let image = Image {
             id: "sha256:0123456789abcdef".to_owned(),
             repo_tags: vec!["localhost:5000/shop:2".to_owned()],
@@ -236,8 +238,8 @@ mod tests {
             ..Image::default()
         };
         let row = image_row("shop-app-1", &image, Some(Timestamp::UNIX_EPOCH));
-        let shown = ["Repository", "Tag", "Platform", "ID", "Size"].map(|field| row[field].clone());
-        assert_eq!(shown, ["localhost:5000/shop", "2", "linux/arm64/v8", "0123456789ab", "1.5MB"]);
+        let cells = ["Repository", "Tag", "Platform", "ID", "Size"].map(|field| row[field].clone());
+        assert_eq!(cells, ["localhost:5000/shop", "2", "linux/arm64/v8", "0123456789ab", "1.5MB"]);
         let row = image_row("shop-app-1", &Image { repo_tags: Vec::new(), ..image }, None);
         assert_eq!((&row["ID"], &row["Size"]), (&json!("sha256:0123456789abcdef"), &json!(1_500_000)));
         assert_eq!((&row["Repository"], &row["Created"]), (&json!(""), &json!("2024-05-01T00:00:00Z")));

@@ -19,10 +19,10 @@ use crate::commands::container::logs::{self, parse_tail};
 use crate::context::{self, Node};
 use crate::format::human;
 
-/// Cyan, yellow, green, magenta, blue, and the same again brighter: as docker's Compose has them.
+/// Docker Compose's ANSI colours: cyan, yellow, green, magenta and blue, followed by their bright variants.
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 
-/// `compose logs`
+/// Implements `skep compose logs`.
 pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
     let now = Timestamp::now();
     let options = LogOptions {
@@ -36,8 +36,8 @@ pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) ->
     members.retain(|member| !member.is_one_off);
     context::block_on(async {
         let names = LogPrinter::new(&members, &args.lines);
-        let mut said = merge_logs(node.engine(), &members, options).await?;
-        while let Some((index, entry)) = said.try_next().await? {
+        let mut entries = merge_logs(node.engine(), &members, options).await?;
+        while let Some((index, entry)) = entries.try_next().await? {
             if !names.write_entry(index, &entry)? {
                 break;
             }

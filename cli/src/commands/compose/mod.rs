@@ -72,11 +72,11 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
 }
 
 /// Prints a progress event to stderr; stdout is reserved for container output.
-fn print_progress(news: ProgressEvent) {
-    eprintln!(" {news}");
+fn print_progress(event: ProgressEvent) {
+    eprintln!(" {event}");
 }
 
-/// The containers of these services, or of all.
+/// The containers of these services, or of all services if the list is empty.
 fn list_service_containers(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Member>> {
     project.select_services(services, false).map_err(|error| anyhow!(error))?;
     let mut members = node.engine().list_project_containers(&project.name)?;
@@ -87,17 +87,17 @@ fn list_service_containers(node: &Node, project: &Project, services: &[String]) 
 /// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
 /// run`.
 fn find_running_container<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
-    let is_meant = |member: &&Member| {
+    let is_match = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
-    let found = members.iter().filter(is_meant).min_by_key(|member| (member.is_one_off, member.number));
+    let found = members.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
     found.with_context(|| match index {
         Some(index) => format!("service {service:?} is not running container #{index}"),
         None => format!("service {service:?} is not running"),
     })
 }
 
-/// `compose config`
+/// Implements `skep compose config`.
 fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
     if let Some(list) = &args.hash {
         let names: Vec<String> = list.split(',').filter(|_| list != "*").map(str::to_owned).collect();
@@ -109,8 +109,9 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
     }
     if (args.services || args.images) && !args.quiet {
         let project = project::load_definitions(flags, &args.named, args.no_interpolate)?;
-        let shown = |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
-        project.services_in_dependency_order().iter().map(shown).try_for_each(output::print_line)?;
+        let display_name =
+            |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
+        project.services_in_dependency_order().iter().map(display_name).try_for_each(output::print_line)?;
         return Ok(0);
     }
     let config = project::config_from_flags(flags, &args.named, args.no_interpolate)?;
@@ -121,7 +122,7 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
     Ok(0)
 }
 
-/// `compose down`
+/// Implements `skep compose down`.
 fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
@@ -132,20 +133,20 @@ fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Res
     let project = project::load_to_manage(node, &flags, &[])?;
     let is_removed = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),
-        which => which.is_some(),
+        image_scope => image_scope.is_some(),
     };
     let removed = project.services.iter().filter(|(_, service)| is_removed(service));
-    let how = Down {
+    let options = Down {
         images: removed.map(|(key, _)| service_image_name(&project, key)).collect(),
         volumes: args.volumes,
         remove_orphans: args.remove_orphans,
         timeout: args.timeout,
     };
-    context::block_on(async { Ok(node.engine().compose_down(&project, &how, &print_progress).await?) })?;
+    context::block_on(async { Ok(node.engine().compose_down(&project, &options, &print_progress).await?) })?;
     Ok(0)
 }
 
-/// `compose stop` and `compose restart`
+/// Implements `skep compose stop` and `skep compose restart`.
 fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
     let services = if starts { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
@@ -162,14 +163,16 @@ fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, star
     })
 }
 
-/// `compose start`
+/// Implements `skep compose start`.
 fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_to_manage(node, flags, services)?;
     let members = list_service_containers(node, &project, services)?;
-    let is_own = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
-    let own: Vec<&Member> = members.iter().filter(is_own).collect();
+    let is_service_container = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
+    let service_containers: Vec<&Member> = members.iter().filter(is_service_container).collect();
     // A service that was not named may have no container: it was scaled to zero or never started.
-    if let Some(service) = services.iter().find(|service| !own.iter().any(|member| member.service == **service)) {
+    if let Some(service) =
+        services.iter().find(|service| !service_containers.iter().any(|member| member.service == **service))
+    {
         bail!("service {service:?} has no container to start: see `skep compose up`");
     }
     if project.services.is_empty() {
@@ -180,12 +183,12 @@ fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Res
     Ok(0)
 }
 
-/// `compose kill`
+/// Implements `skep compose kill`.
 fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
     let members = list_service_containers(node, &project, &args.services)?;
-    let is_own = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
-    let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_own(member)).collect();
+    let is_selected = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
+    let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_selected(member)).collect();
     if chosen.is_empty() {
         eprintln!("No container to kill");
         return Ok(0);
@@ -194,35 +197,35 @@ fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> 
     Ok(0)
 }
 
-/// `compose rm`
+/// Implements `skep compose rm`.
 fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
-    let own = || -> Result<Vec<Member>> {
+    let list_members = || -> Result<Vec<Member>> {
         let mut members = list_service_containers(node, &project, &args.services)?;
         members.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
         Ok(members)
     };
-    let mut members = own()?;
+    let mut members = list_members()?;
     if args.stop {
         let chosen: Vec<&Member> = members.iter().collect();
         context::block_on(async { Ok(node.engine().stop_members(&project, &chosen, None, &print_progress).await?) })?;
-        members = own()?;
+        members = list_members()?;
     }
     members.retain(Member::has_ended);
     if members.is_empty() {
         eprintln!("No stopped containers");
         return Ok(0);
     }
-    let words = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
+    let message = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
-        output::print_line(words)?;
-    } else if !prompt_confirmation(&words)? {
+        output::print_line(message)?;
+    } else if !prompt_confirmation(&message)? {
         return Ok(0);
     }
-    let how = RemoveContainer { force: args.force, volumes: args.volumes };
+    let options = RemoveContainer { force: args.force, volumes: args.volumes };
     context::block_on(async {
         for member in &members {
-            node.engine().remove_member(&project, member, how, &print_progress).await?;
+            node.engine().remove_member(&project, member, options, &print_progress).await?;
         }
         Ok(0)
     })
@@ -230,12 +233,12 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
 
 /// `compose cp`: from the first container of a service, or into all of them.
 fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
-    let way = copy::parse_copy_direction(&args.source, &args.destination)?;
-    let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &way;
+    let direction = copy::parse_copy_direction(&args.source, &args.destination)?;
+    let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &direction;
     let project = project::load_to_inspect(node, flags, slice::from_ref(service))?;
     let mut members = list_service_containers(node, &project, slice::from_ref(service))?;
     members.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
-    match &way {
+    match &direction {
         _ if members.is_empty() => bail!("no container found for service {service:?}"),
         Direction::Out { .. } => members.truncate(1),
         Direction::In { from, .. } if from == "-" && members.len() > 1 => {
@@ -244,7 +247,7 @@ fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<
         Direction::In { .. } => {}
     }
     for member in &members {
-        let (source, destination) = match &way {
+        let (source, destination) = match &direction {
             Direction::Out { path, to, .. } => (format!("{}:{path}", member.name()), to.clone()),
             Direction::In { from, path, .. } => (from.clone(), format!("{}:{path}", member.name())),
         };
@@ -262,7 +265,7 @@ fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result
             continue;
         };
         for image in iter::once(name).chain(&build.tags) {
-            let asked = OfImage {
+            let push_args = OfImage {
                 all_tags: false,
                 to_host: false,
                 content_trust: ContentTrust { disable_content_trust: None },
@@ -270,7 +273,7 @@ fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result
                 quiet: args.quiet,
                 image: image.clone(),
             };
-            match image::push::push_images(node, &asked) {
+            match image::push::push_images(node, &push_args) {
                 Err(error) if args.ignore_push_failures => {
                     eprintln!("Pushing {key}: {}", failure::format_error_chain(&error));
                 }

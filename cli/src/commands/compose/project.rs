@@ -185,7 +185,7 @@ fn check_project_name(name: &str) -> Result<()> {
     }
 }
 
-/// The variables of this process.
+/// The environment variables of this process.
 fn process_environment() -> Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -197,27 +197,27 @@ fn non_empty_variable(environment: &Environment, name: &str) -> Option<String> {
 }
 
 /// The flag's values, or else the list in an environment variable.
-fn flag_or_env_list(given: &[String], environment: &Environment, name: &str, separator: &str) -> Vec<String> {
-    if !given.is_empty() {
-        return given.to_vec();
+fn flag_or_env_list(flag_values: &[String], environment: &Environment, name: &str, separator: &str) -> Vec<String> {
+    if !flag_values.is_empty() {
+        return flag_values.to_vec();
     }
     let text = non_empty_variable(environment, name).unwrap_or_default();
-    text.split(separator).filter(|word| !word.is_empty()).map(str::to_owned).collect()
+    text.split(separator).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Names of files as paths.
+/// Converts file names to paths.
 fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
     names.iter().map(PathBuf::from).collect()
 }
 
 /// Finds the default Compose files in the working directory or the nearest ancestor that has one.
 fn find_default_files() -> Result<Vec<PathBuf>> {
-    let here = std::env::current_dir().context("cannot determine the working directory")?;
-    for directory in here.ancestors() {
+    let cwd = std::env::current_dir().context("cannot determine the working directory")?;
+    for directory in cwd.ancestors() {
         let first = |names: [&str; 4]| {
             // Files in the working directory keep a relative name.
-            let place = |name: &str| if directory == here { PathBuf::from(name) } else { directory.join(name) };
-            names.into_iter().map(place).find(|path| path.is_file())
+            let to_path = |name: &str| if directory == cwd { PathBuf::from(name) } else { directory.join(name) };
+            names.into_iter().map(to_path).find(|path| path.is_file())
         };
         if let Some(file) = first(DEFAULT_FILE_NAMES) {
             return Ok([Some(file), first(OVERRIDE_FILE_NAMES)].into_iter().flatten().collect());
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_variables_says_which_project_is_meant() {
+    fn dotenv_sets_compose_file_project_name_and_profiles() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("shop.yaml");
         fs::write(&file, "services:\n  web: {image: a}\n  debug: {image: b, profiles: [debug]}\n").unwrap();

@@ -26,18 +26,18 @@ use crate::format::output;
 use crate::parse::{env, mount};
 use crate::terminal::{self, End, Forward, Signals};
 
-/// Whether the user has a terminal to type on.
+/// Whether both stdin and stdout are terminals.
 fn has_terminal() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
-/// `compose exec`
+/// Implements `skep compose exec`.
 pub(super) fn exec_in_service(node: &Node, project: &Project, args: Exec) -> Result<i32> {
-    let mut words = args.words;
-    let service = words.first().cloned().unwrap_or_default();
+    let mut argv = args.words;
+    let service = argv.first().cloned().unwrap_or_default();
     let members = node.engine().list_project_containers(&project.name)?;
     let member = find_running_container(&members, &service, Some(args.index))?;
-    if let Some(first) = words.first_mut() {
+    if let Some(first) = argv.first_mut() {
         first.clone_from(&member.container.id);
     }
     let flags = ExecFlags {
@@ -50,10 +50,10 @@ pub(super) fn exec_in_service(node: &Node, project: &Project, args: Exec) -> Res
         user: args.user,
         workdir: args.workdir,
     };
-    container::exec::exec_in_container(node, OfContainer { flags, words })
+    container::exec::exec_in_container(node, OfContainer { flags, words: argv })
 }
 
-/// `compose run`
+/// Implements `skep compose run`.
 pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -> Result<i32> {
     if args.service_ports && !args.publish.is_empty() {
         bail!("--service-ports and --publish are incompatible");
@@ -63,30 +63,30 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
         project.select_services(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
     images::ensure_images(node, project, &services, &ImageOptions { builds: args.build, ..ImageOptions::default() })?;
     let streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
-    let made = context::block_on(async {
+    let created = context::block_on(async {
         let engine = node.engine();
         engine.prepare_one_off(project, &service, args.no_deps, &print_progress).await?;
         let mut request = engine.one_off_container(project, &service, args.service_ports)?;
         apply_run_flags(&mut request, &args, project, &service)?;
         Ok(engine.create_one_off(project, &service, request).await?)
     })?;
-    print_warnings(&made.warnings);
-    let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&made.id)?);
+    print_warnings(&created.warnings);
+    let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&created.id)?);
     let engine = node.engine();
     let run_hooks = || {
         context::block_on_current_thread(async {
-            Ok(engine.run_one_off_hooks(project, &service, &made.id, &print_progress).await?)
+            Ok(engine.run_one_off_hooks(project, &service, &created.id, &print_progress).await?)
         })
     };
     if args.detach {
-        print_warnings(&runtime.start(&made.id)?);
+        print_warnings(&runtime.start(&created.id)?);
         run_hooks()?;
-        output::print_line(&made.id)?;
+        output::print_line(&created.id)?;
         return Ok(0);
     }
     let signals = Signals::block()?;
     let session = runtime
-        .start_attached(&made.id, streams)
+        .start_attached(&created.id, streams)
         .map_err(|error| failure::to_run_command_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
     // A hook may wait for the command, which may wait for its input or output.
@@ -116,11 +116,11 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
     if let Some(entrypoint) = &args.entrypoint {
         config.entrypoint = Some(shell_words::split(entrypoint).map_err(|error| anyhow!("--entrypoint: {error}"))?);
     }
-    let given =
+    let overrides =
         env::merge_env_files_and_flags(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
     // A variable without a value keeps the service's value.
-    let given = given.into_iter().filter(|variable| variable.contains('='));
-    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(given)));
+    let overrides = overrides.into_iter().filter(|variable| variable.contains('='));
+    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(overrides)));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
     config.working_dir = args.workdir.clone().unwrap_or_else(|| config.working_dir.clone());
     let attached = !args.detach;
@@ -137,18 +137,18 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
 
 /// Adds a `--volume` mount, replacing the service's mount at the same target.
 fn override_mount(host: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
-    let mut asked = mount::parse_volume(text).map_err(Error::msg)?;
-    if let Some(volume) = project.volumes.get(&asked.source) {
-        asked.source.clone_from(&volume.name);
+    let mut requested = mount::parse_volume(text).map_err(Error::msg)?;
+    if let Some(volume) = project.volumes.get(&requested.source) {
+        requested.source.clone_from(&volume.name);
     }
     let binds = host.binds.get_or_insert_default().get_or_insert_default();
-    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &asked.target)));
+    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &requested.target)));
     let mounts = host.mounts.get_or_insert_default();
-    mounts.retain(|mount| !same_place(&mount.target, &asked.target));
-    match format_as_bind_string(&asked) {
+    mounts.retain(|mount| !same_place(&mount.target, &requested.target));
+    match format_as_bind_string(&requested) {
         Some(bind) => binds.push(bind),
-        // A colon in the working directory's name.
-        None => mounts.push(to_docker(&asked)),
+        // The `-v` syntax cannot express the mount if the working directory's name has a colon.
+        None => mounts.push(to_docker(&requested)),
     }
     Ok(())
 }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_takes_the_place_of_what_is_there() {
+    fn compose_run_volume_flag_replaces_the_mount_with_the_same_target() {
         let binds = |texts: &[&str]| Some(Some(texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>()));
         let mut host = HostConfig { binds: binds(&["/a:/x:z", "/b:/y:z"]), ..HostConfig::default() };
         override_mount(&mut host, &project("image: app"), "/c:/x").unwrap();

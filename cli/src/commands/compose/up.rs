@@ -19,7 +19,7 @@ use crate::args::compose::{Create, Up as Flags};
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// `compose up`
+/// Implements `skep compose up`.
 pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
     let ends_with_one = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_detached = args.detach || args.wait || args.no_start;
@@ -29,9 +29,10 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     if args.create.force_recreate && args.create.no_recreate {
         bail!("--force-recreate and --no-recreate are incompatible");
     }
-    let how = up_options(args);
+    let up_request = up_options(args);
     print_warnings(&node.engine().check_project(project)?);
-    let services = project.select_services(&how.services, !how.is_alone).map_err(|error| anyhow!(error))?;
+    let services =
+        project.select_services(&up_request.services, !up_request.is_alone).map_err(|error| anyhow!(error))?;
     let unknown = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str()));
     if let Some(name) = unknown {
         bail!("no such service: {name}");
@@ -41,7 +42,7 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     images::ensure_images(node, project, &services, &fresh)?;
     let since = Timestamp::now();
     context::block_on(async {
-        let members = node.engine().compose_up(project, &how, &print_progress).await?;
+        let members = node.engine().compose_up(project, &up_request, &print_progress).await?;
         if is_detached {
             return Ok(0);
         }
@@ -76,17 +77,19 @@ async fn run_attached(
     args: &Flags,
 ) -> Result<i32> {
     let options = LogOptions { follow: true, since: Some(since), ..LogOptions::default() };
-    let is_heard = |member: &&Member| project.services.get(&member.service).is_none_or(|own| own.attach != Some(false));
-    let heard: Vec<Member> = members.iter().filter(is_heard).cloned().collect();
-    let names = LogPrinter::new(&heard, &args.lines);
-    let mut said = merge_logs(engine, &heard, options).await?;
+    let is_attached = |member: &&Member| {
+        project.services.get(&member.service).is_none_or(|definition| definition.attach != Some(false))
+    };
+    let attached: Vec<Member> = members.iter().filter(is_attached).cloned().collect();
+    let names = LogPrinter::new(&attached, &args.lines);
+    let mut entries = merge_logs(engine, &attached, options).await?;
     let mut ends = FuturesUnordered::new();
     for member in &members {
         let end = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
         ends.push(async move { (member, end.await) });
     }
     let aborts = args.abort_on_container_exit || args.exit_code_from.is_some();
-    let is_meant = |member: &Member| args.exit_code_from.as_ref() == Some(&member.service);
+    let is_exit_code_source = |member: &Member| args.exit_code_from.as_ref() == Some(&member.service);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     let (mut code, mut is_silent) = (None, false);
     loop {
@@ -95,7 +98,7 @@ async fn run_attached(
         }
         tokio::select! {
             // All branches are cancel-safe: an item that is not taken stays in its stream.
-            line = said.try_next(), if !is_silent => match line? {
+            line = entries.try_next(), if !is_silent => match line? {
                 Some((index, entry)) => {
                     if !names.write_entry(index, &entry)? {
                         break;
@@ -107,10 +110,10 @@ async fn run_attached(
             Some((member, ended)) = ends.next() => {
                 let ended = ended?;
                 output::print_line(format!("{} exited with code {ended}", member.name()))?;
-                if is_meant(member) {
+                if is_exit_code_source(member) {
                     code = Some(ended);
                 }
-                if aborts && (is_meant(member) || !is_completion_dependency(project, &member.service)) {
+                if aborts && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
                     break;
                 }
             }
@@ -123,13 +126,13 @@ async fn run_attached(
     }
     stop_or_kill_containers(engine, project, &members, args.timeout).await?;
     // Print the remaining log lines.
-    while let Some((index, entry)) = said.try_next().await? {
+    while let Some((index, entry)) = entries.try_next().await? {
         names.write_entry(index, &entry)?;
     }
     // Collect the selected service's exit code if another container exited first.
     while let Some((member, ended)) = ends.next().await {
         let ended = ended?;
-        code = code.or_else(|| is_meant(member).then_some(ended));
+        code = code.or_else(|| is_exit_code_source(member).then_some(ended));
     }
     Ok(code.unwrap_or_default())
 }

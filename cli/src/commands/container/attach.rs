@@ -8,7 +8,7 @@ use crate::args::container::{Attach as Args, AttachFlags};
 use crate::context::Node;
 use crate::terminal::{self, End, Forward, Signals};
 
-/// `attach`
+/// Implements `skep attach`.
 pub(crate) fn attach_to_container(node: &Node, args: &Args) -> Result<i32> {
     let runtime = node.runtime()?;
     let (record, state) = runtime.record(&args.container)?;

@@ -7,7 +7,7 @@ use crate::args::container::Commit;
 use crate::context::Node;
 use crate::format::output;
 
-/// `commit`
+/// Implements `skep commit`.
 pub(crate) fn commit_container(node: &Node, args: &Commit) -> Result<i32> {
     if args.no_pause && args.pause.is_some() {
         bail!("conflicting options: --no-pause and --pause cannot be used together");

@@ -10,12 +10,12 @@ use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_host_path, unpack
 use crate::args::container::{Copy, CopyFlags};
 use crate::context::Node;
 
-/// `cp`
+/// Implements `skep cp`.
 pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
-    let way = parse_copy_direction(&args.source, &args.destination)?;
-    let (theirs, ours) = match way.clone() {
+    let direction = parse_copy_direction(&args.source, &args.destination)?;
+    let (theirs, ours) = match direction.clone() {
         Direction::Out { from, path, to } => thread::scope(|scope| {
             let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
@@ -48,14 +48,14 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
             ours?
         }
     };
-    print_copy_summary(&way, &args.flags, size);
+    print_copy_summary(&direction, &args.flags, size);
     Ok(0)
 }
 
 /// The direction and endpoints of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// To this machine, or to standard output (`-`).
+    /// Copies to this host, or to standard output (`-`).
     Out {
         /// A container or a task.
         from: String,
@@ -64,7 +64,7 @@ pub(crate) enum Direction {
         /// The path on the host.
         to: String,
     },
-    /// From this machine, or from standard input (`-`).
+    /// Copies from this host, or from standard input (`-`).
     In {
         /// The path on the host.
         from: String,
@@ -78,7 +78,7 @@ pub(crate) enum Direction {
 /// Determines from the colon which of the two paths is in a container.
 ///
 /// # Errors
-/// Both are, or neither.
+/// Both paths are in a container, or neither is.
 pub(crate) fn parse_copy_direction(source: &str, destination: &str) -> Result<Direction> {
     match (split_container_path(source), split_container_path(destination)) {
         (Some((from, path)), None) => Ok(Direction::Out { from, path, to: destination.to_owned() }),
@@ -88,9 +88,9 @@ pub(crate) fn parse_copy_direction(source: &str, destination: &str) -> Result<Di
     }
 }
 
-fn split_container_path(place: &str) -> Option<(String, String)> {
-    let (name, path) = place.split_once(':')?;
-    // `./a:b` and `/a:b` are files of this machine.
+fn split_container_path(arg: &str) -> Option<(String, String)> {
+    let (name, path) = arg.split_once(':')?;
+    // `./a:b` and `/a:b` are host paths.
     let is_name = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
     is_name.then(|| (name.to_owned(), path.to_owned()))
 }
@@ -98,7 +98,7 @@ fn split_container_path(place: &str) -> Option<(String, String)> {
 /// Extracts an archive on the host, or writes it to stdout. Returns its size in bytes.
 ///
 /// # Errors
-/// It cannot be written.
+/// The destination cannot be written.
 pub(crate) fn extract_archive_on_host(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
     if to == "-" {
@@ -131,8 +131,8 @@ pub(crate) fn archive_host_path(from: &str, flags: &CopyFlags, archive: impl Wri
 }
 
 /// Prints the size and destination of the copy, unless the archive used stdin or stdout.
-pub(crate) fn print_copy_summary(way: &Direction, flags: &CopyFlags, size: u64) {
-    let to = match way {
+pub(crate) fn print_copy_summary(direction: &Direction, flags: &CopyFlags, size: u64) {
+    let to = match direction {
         Direction::Out { to, .. } if to == "-" => return,
         Direction::In { from, .. } if from == "-" => return,
         Direction::Out { to, .. } => std::path::absolute(to).map_or(to.clone(), |path| path.display().to_string()),
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_colon_tells_what_is_in_a_container() {
+    fn cp_direction_follows_the_container_colon_prefix() {
         let out =
             |from: &str, path: &str, to: &str| Direction::Out { from: from.into(), path: path.into(), to: to.into() };
         assert_eq!(parse_copy_direction("web:/a:b", ".").unwrap(), out("web", "/a:b", "."));

@@ -9,10 +9,10 @@ use crate::args::container::Diff;
 use crate::context::Node;
 use crate::format::printable;
 
-/// `diff`
+/// Implements `skep diff`.
 pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> {
     let mut out = BufWriter::new(io::stdout());
-    let told = node.engine().container_changes(&args.container, &mut |change| {
+    let result = node.engine().container_changes(&args.container, &mut |change| {
         let letter = match change.kind {
             0 => 'C',
             1 => 'A',
@@ -20,14 +20,14 @@ pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> 
         };
         writeln!(out, "{letter} {}", printable::line(&change.path))
     });
-    let told = told.and_then(|()| out.flush().map_err(Error::Pipe));
-    match told {
+    let result = result.and_then(|()| out.flush().map_err(Error::Pipe));
+    match result {
         // A closed pipe is not an error.
         Err(Error::Pipe(source) | Error::Runtime(skep_runtime::Error::Copy { source, .. }))
             if source.kind() == ErrorKind::BrokenPipe =>
         {
             Ok(0)
         }
-        told => Ok(told.map(|()| 0)?),
+        result => Ok(result.map(|()| 0)?),
     }
 }

@@ -9,11 +9,11 @@ use crate::failure::{self, Failure};
 use crate::parse::env;
 use crate::terminal::{self, End, Forward, Signals};
 
-/// `exec`
+/// Implements `skep exec`.
 pub(crate) fn exec_in_container(node: &Node, args: Exec) -> Result<i32> {
-    let mut words = args.words.into_iter();
-    let container = words.next().unwrap_or_default();
-    let options = build_exec_options(&args.flags, words.collect())?;
+    let mut positionals = args.words.into_iter();
+    let container = positionals.next().unwrap_or_default();
+    let options = build_exec_options(&args.flags, positionals.collect())?;
     let outcome = match args.flags.detach {
         true => node.runtime()?.exec_detached(&container, &options).map(|()| 0).map_err(anyhow::Error::from),
         false => exec_attached(node, &container, &options, args.flags.detach_keys),
@@ -28,9 +28,9 @@ pub(crate) fn exec_in_container(node: &Node, args: Exec) -> Result<i32> {
 ///
 /// # Errors
 /// An env file cannot be read, or an interactive TTY is requested and stdin is not a terminal.
-pub(crate) fn build_exec_options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptions> {
+pub(crate) fn build_exec_options(flags: &ExecFlags, command: Vec<String>) -> Result<ExecOptions> {
     let options = ExecOptions {
-        args: words,
+        args: command,
         env: env::merge_env_files_and_flags(&flags.environment.env_file, &flags.environment.env)
             .map_err(anyhow::Error::msg)?,
         user: flags.user.clone(),

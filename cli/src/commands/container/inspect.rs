@@ -7,7 +7,7 @@ use crate::args::container::Inspect;
 use crate::commands::inspect::print_objects;
 use crate::context::Node;
 
-/// `container inspect`
+/// Implements `skep container inspect`.
 pub(crate) fn inspect_containers(node: &Node, args: &Inspect) -> Result<i32> {
     node.runtime()?;
     print_objects(&args.containers, args.format.as_deref(), |name| inspect_json(node, name, args.size))

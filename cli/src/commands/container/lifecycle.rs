@@ -1,4 +1,4 @@
-//! start, stop, kill, restart, rm, pause, unpause, rename, wait: one call of the runtime for each container.
+//! `start`, `stop`, `kill`, `restart`, `rm`, `pause`, `unpause`, `rename` and `wait`, which call the runtime once for each container.
 
 use anyhow::{Result, bail};
 use skep_common::signal;
@@ -13,7 +13,7 @@ use crate::failure::{self, for_each_name, for_each_name_parallel};
 use crate::parse::options;
 use crate::terminal::{self, End, Forward, Signals};
 
-/// `start`
+/// Implements `skep start`.
 pub(crate) fn start_containers(node: &Node, args: &Start) -> Result<i32> {
     let runtime = node.runtime()?;
     if !args.attach && !args.interactive {
@@ -52,7 +52,7 @@ fn stop_options(args: &Stop) -> Result<StopOptions> {
     Ok(StopOptions { signal: args.signal.clone(), timeout: args.timeout })
 }
 
-/// `stop`
+/// Implements `skep stop`.
 pub(crate) fn stop_containers(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
@@ -62,7 +62,7 @@ pub(crate) fn stop_containers(node: &Node, args: &Stop) -> Result<i32> {
     })
 }
 
-/// `restart`
+/// Implements `skep restart`.
 pub(crate) fn restart_containers(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
@@ -72,7 +72,7 @@ pub(crate) fn restart_containers(node: &Node, args: &Stop) -> Result<i32> {
     })
 }
 
-/// `kill`
+/// Implements `skep kill`.
 pub(crate) fn kill_containers(node: &Node, args: &Kill) -> Result<i32> {
     node.runtime()?;
     signal::parse(&args.signal)?;
@@ -82,7 +82,7 @@ pub(crate) fn kill_containers(node: &Node, args: &Kill) -> Result<i32> {
     })
 }
 
-/// `rm`
+/// Implements `skep rm`.
 pub(crate) fn remove_containers(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     if args.link {
@@ -91,8 +91,8 @@ pub(crate) fn remove_containers(node: &Node, args: &Remove) -> Result<i32> {
             Ok(name.to_owned())
         });
     }
-    let how = RemoveContainer { force: args.force, volumes: args.volumes };
-    for_each_name_parallel(&args.containers, &|name| match remove_container_and_leases(node, name, how) {
+    let options = RemoveContainer { force: args.force, volumes: args.volumes };
+    for_each_name_parallel(&args.containers, &|name| match remove_container_and_leases(node, name, options) {
         Ok(()) => Ok(name.to_owned()),
         Err(error) if args.force && failure::engine_error_kind(&error) == Some(ErrorKind::NotFound) => {
             // As in Docker: print the error but succeed, since the container is gone.
@@ -103,12 +103,12 @@ pub(crate) fn remove_containers(node: &Node, args: &Remove) -> Result<i32> {
     })
 }
 
-fn remove_container_and_leases(node: &Node, name: &str, how: RemoveContainer) -> Result<()> {
-    let lent = node.engine().begin_container_removal(name, how)?;
-    release_swarm_leases(node, &lent)
+fn remove_container_and_leases(node: &Node, name: &str, options: RemoveContainer) -> Result<()> {
+    let leases = node.engine().begin_container_removal(name, options)?;
+    release_swarm_leases(node, &leases)
 }
 
-/// `pause`
+/// Implements `skep pause`.
 pub(crate) fn pause_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name_parallel(&args.containers, &|name| {
@@ -117,7 +117,7 @@ pub(crate) fn pause_containers(node: &Node, args: &Names) -> Result<i32> {
     })
 }
 
-/// `unpause`
+/// Implements `skep unpause`.
 pub(crate) fn unpause_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name_parallel(&args.containers, &|name| {
@@ -126,7 +126,7 @@ pub(crate) fn unpause_containers(node: &Node, args: &Names) -> Result<i32> {
     })
 }
 
-/// `rename`
+/// Implements `skep rename`.
 pub(crate) fn rename_container(node: &Node, args: &Rename) -> Result<i32> {
     if args.name.is_empty() {
         bail!("neither old nor new names may be empty");
@@ -136,7 +136,7 @@ pub(crate) fn rename_container(node: &Node, args: &Rename) -> Result<i32> {
     Ok(0)
 }
 
-/// `wait`
+/// Implements `skep wait`.
 pub(crate) fn wait_for_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name(&args.containers, |name| Ok(node.engine().wait_container(name)?.to_string()))

@@ -25,7 +25,7 @@ const COLUMNS: [Column; 7] = [
     ("NAMES", "Names"),
 ];
 
-/// `ps`
+/// Implements `skep ps`.
 pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
     let limit = match (args.latest, args.last) {
         (true, _) => Some(1),
@@ -62,7 +62,7 @@ fn print_container_table(rows: Vec<Value>, args: &Flags) -> Result<()> {
     if args.size {
         columns.push(("SIZE", "Size"));
     }
-    let more = [
+    let extra_columns = [
         ("CREATED AT", "CreatedAt"),
         ("SIZE", "Size"),
         ("LABELS", "Labels"),
@@ -71,7 +71,7 @@ fn print_container_table(rows: Vec<Value>, args: &Flags) -> Result<()> {
         ("LOCAL VOLUMES", "LocalVolumes"),
         ("NETWORKS", "Networks"),
     ];
-    let list = List { columns: &columns, more: &more, rows };
+    let list = List { columns: &columns, extra_columns: &extra_columns, rows };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))
 }
 
@@ -130,9 +130,9 @@ fn truncate_cell(text: &str, limit: usize, no_trunc: bool) -> String {
 
 /// The size of the writable layer, and the total size if known.
 fn format_container_size(container: &Summary) -> String {
-    let shown = |bytes: i64| human::size(bytes as f64, 3);
-    let written = shown(container.size_rw.unwrap_or(0));
-    container.size_root_fs.map_or(written.clone(), |all| format!("{written} (virtual {})", shown(all)))
+    let format_size = |bytes: i64| human::size(bytes as f64, 3);
+    let written = format_size(container.size_rw.unwrap_or(0));
+    container.size_root_fs.map_or(written.clone(), |all| format!("{written} (virtual {})", format_size(all)))
 }
 
 /// The host's platform, without the variant, as in Docker.
@@ -147,9 +147,9 @@ fn mount_name(mount: &MountPoint) -> &str {
     names.into_iter().find(|name| !name.is_empty()).map_or("", String::as_str)
 }
 
-/// An image as the user named it; an id is shortened, a digest is left out.
-fn format_image_name(name: &str, whole: bool) -> String {
-    if whole {
+/// Formats an image name as the user wrote it, but shortens an ID and omits a digest.
+fn format_image_name(name: &str, no_trunc: bool) -> String {
+    if no_trunc {
         return name.to_owned();
     }
     if name.starts_with("sha256:") {
@@ -161,16 +161,16 @@ fn format_image_name(name: &str, whole: bool) -> String {
     }
 }
 
-/// `0.0.0.0:8080->80/tcp, 443/tcp`
+/// Formats ports as in `0.0.0.0:8080->80/tcp, 443/tcp`.
 fn format_ports(ports: &[Port]) -> String {
-    let shown: Vec<String> = ports
+    let formatted: Vec<String> = ports
         .iter()
         .map(|port| match published_address(port) {
             Some(address) => format!("{address}->{}/{}", port.private_port, port.kind),
             None => format!("{}/{}", port.private_port, port.kind),
         })
         .collect();
-    shown.join(", ")
+    formatted.join(", ")
 }
 
 #[cfg(test)]
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shows_ports_as_docker_does() {
+    fn ps_formats_ports_like_docker() {
         let exposed = Port { private_port: 443, kind: "tcp".to_owned(), ..Port::default() };
         let bound =
             Port { ip: Some("0.0.0.0".to_owned()), private_port: 80, public_port: Some(8080), kind: "tcp".to_owned() };
@@ -186,15 +186,15 @@ mod tests {
     }
 
     #[test]
-    fn shows_sizes_as_docker_does() {
-        let of =
+    fn ps_formats_container_sizes_like_docker() {
+        let format_size =
             |size_rw, size_root_fs| format_container_size(&Summary { size_rw, size_root_fs, ..Summary::default() });
-        assert_eq!(of(Some(2), Some(4_430_002)), "2B (virtual 4.43MB)");
-        assert_eq!((of(Some(1_500), None), of(None, None)), ("1.5kB".to_owned(), "0B".to_owned()));
+        assert_eq!(format_size(Some(2), Some(4_430_002)), "2B (virtual 4.43MB)");
+        assert_eq!((format_size(Some(1_500), None), format_size(None, None)), ("1.5kB".to_owned(), "0B".to_owned()));
     }
 
     #[test]
-    fn hides_digests() {
+    fn ps_shortens_image_ids_and_hides_digests_of_tagged_images() {
         assert_eq!(format_image_name("nginx:latest@sha256:ab", false), "nginx:latest");
         assert_eq!(format_image_name("sha256:0123456789abcdef", false), "0123456789ab");
         assert_eq!(format_image_name("localhost:5000/x@sha256:ab", false), "localhost:5000/x@sha256:ab");

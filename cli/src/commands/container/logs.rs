@@ -12,7 +12,7 @@ use crate::args::container::Logs;
 use crate::context::Node;
 use crate::format::human;
 
-/// `logs`
+/// Implements `skep logs`.
 pub(crate) fn print_container_logs(node: &Node, args: &Logs) -> Result<i32> {
     let runtime = node.runtime()?;
     let now = Timestamp::now();
@@ -51,9 +51,9 @@ pub(crate) fn print_container_logs(node: &Node, args: &Logs) -> Result<i32> {
 ///
 /// # Errors
 /// The write failed.
-pub(crate) fn write_prefixed_line(stream: LogStream, before: &str, said: &[u8]) -> Result<bool> {
-    let mut line = before.as_bytes().to_vec();
-    line.extend(said);
+pub(crate) fn write_prefixed_line(stream: LogStream, prefix: &str, content: &[u8]) -> Result<bool> {
+    let mut line = prefix.as_bytes().to_vec();
+    line.extend(content);
     if !line.ends_with(b"\n") {
         line.push(b'\n');
     }
@@ -67,7 +67,7 @@ pub(crate) fn write_prefixed_line(stream: LogStream, before: &str, said: &[u8]) 
     }
 }
 
-/// `--tail`: a number, or all.
+/// Parses `--tail`, which is a number or `all`.
 pub(crate) fn parse_tail(text: &str) -> Result<Option<u64>> {
     match text {
         "all" => Ok(None),
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_tails() {
+    fn logs_tail_accepts_a_number_or_all() {
         assert_eq!(parse_tail("5").unwrap(), Some(5));
         assert_eq!(parse_tail("all").unwrap(), None);
         assert!(parse_tail("x").is_err());

@@ -7,31 +7,31 @@ use crate::args::container::Port as Flags;
 use crate::context::Node;
 use crate::format::output;
 
-/// Where a port is reached on the host, if it is published: an IPv6 address is in brackets.
+/// The host address of a published port. An IPv6 address is in brackets.
 pub(crate) fn published_address(port: &Port) -> Option<String> {
     let (address, public) = (port.ip.as_ref()?, port.public_port?);
     Some(if address.contains(':') { format!("[{address}]:{public}") } else { format!("{address}:{public}") })
 }
 
-/// `port`
+/// Implements `skep port`.
 pub(crate) fn print_published_ports(node: &Node, args: &Flags) -> Result<i32> {
     let ports = node.engine().container_ports(&args.container)?;
     let host = |port: &Port| published_address(port).unwrap_or_default();
-    let Some(wanted) = &args.port else {
+    let Some(requested) = &args.port else {
         for port in &ports {
             output::print_line(format!("{}/{} -> {}", port.private_port, port.kind, host(port)))?;
         }
         return Ok(0);
     };
-    let (number, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
-    let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {wanted}") };
+    let (number, protocol) = requested.split_once('/').unwrap_or((requested, "tcp"));
+    let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {requested}") };
     let mut found = false;
     for port in ports.iter().filter(|port| port.private_port == number && port.kind == protocol) {
         output::print_line(host(port))?;
         found = true;
     }
     if !found {
-        bail!("No public port '{wanted}' published for {}", args.container);
+        bail!("No public port '{requested}' published for {}", args.container);
     }
     Ok(0)
 }

@@ -10,7 +10,7 @@ use crate::context::Node;
 use crate::format::{human, output};
 use crate::parse::filter;
 
-/// `container prune`
+/// Implements `skep container prune`.
 pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneContainers { filters: filter::to_filters(&args.filter) };
     request.check()?;
@@ -30,9 +30,9 @@ pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
 /// Prompts for confirmation, as Docker does. No input counts as no.
 pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
     output::print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    let yes = matches!(answer.trim(), "y" | "Y" | "yes");
+    let mut reply = String::new();
+    std::io::stdin().read_line(&mut reply)?;
+    let yes = matches!(reply.trim(), "y" | "Y" | "yes");
     if !yes {
         output::print_line("")?;
     }

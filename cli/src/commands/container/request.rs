@@ -25,11 +25,11 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 /// Builds the request from the flags. `terminal` is the initial terminal size in rows and columns.
 pub(crate) fn create_request_from_flags(
     flags: &ContainerFlags,
-    words: &[String],
+    positionals: &[String],
     streams: Attach,
     terminal: Option<(u16, u16)>,
 ) -> Result<CreateContainer> {
-    let (image, cmd) = words.split_first().ok_or_else(|| anyhow!("no image given"))?;
+    let (image, cmd) = positionals.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let restart = into_anyhow(options::parse_restart_policy(flags.restart.as_deref().unwrap_or_default()))?;
     if flags.rm && restart.name != "no" {
         bail!("conflicting options: cannot specify both --restart and --rm");
@@ -133,8 +133,8 @@ fn host_config_from_flags(flags: &ContainerFlags) -> Result<HostConfig> {
 fn resources_from_flags(flags: &ContainerFlags) -> Result<Resources> {
     let (names, paths): (Vec<&String>, Vec<&String>) = flags.device.iter().partition(|text| is_cdi_device(text));
     let names: Vec<String> = names.into_iter().cloned().collect();
-    let named = DeviceRequest { driver: "cdi".to_owned(), device_ids: Some(names), ..DeviceRequest::default() };
-    let named = Some(named).filter(|request| request.device_ids.iter().any(|names| !names.is_empty()));
+    let cdi_request = DeviceRequest { driver: "cdi".to_owned(), device_ids: Some(names), ..DeviceRequest::default() };
+    let cdi_request = Some(cdi_request).filter(|request| request.device_ids.iter().any(|names| !names.is_empty()));
     Ok(Resources {
         blkio_weight: flags.blkio_weight,
         blkio_weight_device: to_optional_api_list(&flags.block_devices.blkio_weight_device),
@@ -144,7 +144,7 @@ fn resources_from_flags(flags: &ContainerFlags) -> Result<Resources> {
         blkio_device_write_iops: to_optional_api_list(&flags.block_devices.device_write_iops),
         memory_swappiness: flags.memory_swappiness.map(Some),
         devices: Some(Some(paths.into_iter().map(|text| parse_device_mapping(text)).collect::<Result<_>>()?)),
-        device_requests: Some(Some(flags.gpus.iter().cloned().chain(named).collect())),
+        device_requests: Some(Some(flags.gpus.iter().cloned().chain(cdi_request).collect())),
         device_cgroup_rules: Some(Some(flags.device_cgroup_rule.clone())),
         oom_kill_disable: Some(Some(flags.oom_kill_disable)),
         pids_limit: Some(flags.pids_limit),
@@ -154,18 +154,18 @@ fn resources_from_flags(flags: &ContainerFlags) -> Result<Resources> {
 }
 
 /// Converts the CPU and memory flags to resource limits.
-pub(crate) fn cpu_and_memory_limits(processors: &CpuFlags, memory: &MemoryFlags) -> Resources {
+pub(crate) fn cpu_and_memory_limits(cpu: &CpuFlags, memory: &MemoryFlags) -> Resources {
     let signed = |value: Option<u64>| value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     Resources {
-        cpu_shares: signed(processors.cpu_shares),
+        cpu_shares: signed(cpu.cpu_shares),
         memory: memory.memory,
-        nano_cpus: processors.cpus,
-        cpu_period: signed(processors.cpu_period),
-        cpu_quota: processors.cpu_quota,
-        cpu_realtime_period: processors.cpu_rt_period,
-        cpu_realtime_runtime: processors.cpu_rt_runtime,
-        cpuset_cpus: processors.cpuset_cpus.clone(),
-        cpuset_mems: processors.cpuset_mems.clone(),
+        nano_cpus: cpu.cpus,
+        cpu_period: signed(cpu.cpu_period),
+        cpu_quota: cpu.cpu_quota,
+        cpu_realtime_period: cpu.cpu_rt_period,
+        cpu_realtime_runtime: cpu.cpu_rt_runtime,
+        cpuset_cpus: cpu.cpuset_cpus.clone(),
+        cpuset_mems: cpu.cpuset_mems.clone(),
         memory_reservation: memory.memory_reservation,
         memory_swap: memory.memory_swap,
         ..Resources::default()
@@ -181,7 +181,7 @@ struct Mounts {
 }
 
 fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
-    let given = flags.volume.iter().map(|text| mount::parse_volume(text)).collect::<Result<Vec<_>, _>>()?;
+    let volume_specs = flags.volume.iter().map(|text| mount::parse_volume(text)).collect::<Result<Vec<_>, _>>()?;
     let mut tmpfs = Named::default();
     for spec in &flags.tmpfs {
         if tmpfs.get(&spec.target).is_some() {
@@ -198,12 +198,12 @@ fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
     }
     let mut mounts: Vec<Mount> = flags.mount.iter().map(to_docker).collect();
     let (mut binds, mut volumes) = (Vec::new(), Named::default());
-    for spec in &given {
+    for spec in &volume_specs {
         match format_as_bind_string(spec) {
             // Only a target: an anonymous volume, which another mount may override.
             Some(text) if text == spec.target => volumes.set(&text, Empty {}),
             Some(text) => binds.push(text),
-            // A colon in the working directory's name.
+            // The `-v` syntax cannot express the mount if the working directory's name has a colon.
             None => mounts.push(to_docker(spec)),
         }
     }
@@ -240,7 +240,7 @@ fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
 }
 
 /// Replaces the path of a seccomp profile with the file's contents. Other options are passed to the engine unchanged.
-pub(crate) fn resolve_security_options(given: &[String]) -> Result<Vec<String>> {
+pub(crate) fn resolve_security_options(values: &[String]) -> Result<Vec<String>> {
     let read = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
         Some(("seccomp", "unconfined" | "builtin")) | None => Ok(text.clone()),
         Some(("seccomp", file)) => {
@@ -252,7 +252,7 @@ pub(crate) fn resolve_security_options(given: &[String]) -> Result<Vec<String>> 
         }
         Some(_) => Ok(text.clone()),
     };
-    given.iter().map(read).collect()
+    values.iter().map(read).collect()
 }
 
 /// Converts a health check to Docker's request format.
@@ -289,7 +289,7 @@ pub(crate) fn parse_device_mapping(text: &str) -> Result<DeviceMapping> {
     })
 }
 
-/// The mode, and the networks. `--ip`, `--mac-address` and `--network-alias` are about the first one.
+/// The network mode and the endpoints. `--ip`, `--mac-address` and `--network-alias` apply to the first network.
 fn networks_from_flags(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)> {
     let is_alone =
         |spec: &NetworkSpec| matches!(spec.name.as_str(), "host" | "none") || spec.name.starts_with("container:");
@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_devices() {
+    fn device_flag_parses_container_path_and_permissions() {
         let found = parse_device_mapping("/dev/fuse:/dev/x:r").unwrap();
         assert_eq!((found.path_in_container.as_str(), found.cgroup_permissions.as_str()), ("/dev/x", "r"));
         assert_eq!(parse_device_mapping("/dev/fuse:rw").unwrap().path_in_container, "/dev/fuse");
@@ -365,14 +365,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_security_options() {
+    fn security_opt_passes_plain_options_and_reports_missing_seccomp_file() {
         assert_eq!(resolve_security_options(&["no-new-privileges".to_owned()]).unwrap(), ["no-new-privileges"]);
         let error = resolve_security_options(&["seccomp=/nowhere.json".to_owned()]).unwrap_err();
         assert!(format!("{error:#}").contains("/nowhere.json"));
     }
 
     #[test]
-    fn ranges_of_ports_stay_ranges() {
+    fn publish_flag_keeps_host_port_ranges_and_addresses() {
         let bindings = parse_port_bindings(&["8000-8010:80".to_owned(), "127.0.0.1:53:53/udp".to_owned()]).unwrap();
         let first = bindings.get("80/tcp").cloned().flatten().unwrap().remove(0);
         assert_eq!((first.host_ip.as_str(), first.host_port.as_str()), ("", "8000-8010"));

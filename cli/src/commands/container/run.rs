@@ -19,7 +19,7 @@ use crate::failure::{self, Failure};
 use crate::format::output;
 use crate::terminal::{self, End, Forward, Signals};
 
-/// `run`
+/// Implements `skep run`.
 pub(crate) fn run_container(node: &Node, args: Run) -> Result<i32> {
     let detach = args.detach;
     if detach && !args.create.attach.is_empty() {
@@ -40,7 +40,7 @@ pub(crate) fn run_container(node: &Node, args: Run) -> Result<i32> {
     result.map_err(|error| failure::to_run_command_failure("run", &error))
 }
 
-/// `create`
+/// Implements `skep create`.
 pub(crate) fn create_container(node: &Node, args: Create) -> Result<i32> {
     let streams = streams_to_attach(&args.create, false);
     let container = create_from_flags(node, &args.create, &args.words, streams, false)
@@ -51,13 +51,15 @@ pub(crate) fn create_container(node: &Node, args: Create) -> Result<i32> {
 
 /// Which streams the command is attached to.
 fn streams_to_attach(flags: &ContainerFlags, detach: bool) -> Attach {
-    let named = |name: &str| flags.attach.iter().any(|stream| stream.eq_ignore_ascii_case(name));
+    let is_listed = |name: &str| flags.attach.iter().any(|stream| stream.eq_ignore_ascii_case(name));
     match (detach, flags.attach.is_empty()) {
         (true, _) => Attach { stdin: false, stdout: false, stderr: false },
         (false, true) => Attach { stdin: flags.interactive, stdout: true, stderr: true },
-        (false, false) => {
-            Attach { stdin: flags.interactive && named("stdin"), stdout: named("stdout"), stderr: named("stderr") }
-        }
+        (false, false) => Attach {
+            stdin: flags.interactive && is_listed("stdin"),
+            stdout: is_listed("stdout"),
+            stderr: is_listed("stderr"),
+        },
     }
 }
 
@@ -65,7 +67,7 @@ fn streams_to_attach(flags: &ContainerFlags, detach: bool) -> Attach {
 fn create_from_flags(
     node: &Node,
     flags: &ContainerFlags,
-    words: &[String],
+    positionals: &[String],
     streams: Attach,
     starts: bool,
 ) -> Result<NewContainer> {
@@ -75,7 +77,7 @@ fn create_from_flags(
     node.runtime()?;
     let engine = node.engine();
     let size = flags.tty.then(terminal::terminal_size).flatten();
-    let request = CreateContainer { starts, ..request::create_request_from_flags(flags, words, streams, size)? };
+    let request = CreateContainer { starts, ..request::create_request_from_flags(flags, positionals, streams, size)? };
     engine.check_container(&request)?;
     if let Some(path) = &flags.cidfile
         && Path::new(path).exists()
@@ -101,8 +103,8 @@ fn ensure_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request
         return Ok(());
     }
     if policy == PullPolicy::Missing && !flags.quiet {
-        let shown = image.parse::<Reference>().map_or_else(|_| image.clone(), |name| name.familiar_reference());
-        eprintln!("Unable to find image '{shown}' locally");
+        let display_name = image.parse::<Reference>().map_or_else(|_| image.clone(), |name| name.familiar_reference());
+        eprintln!("Unable to find image '{display_name}' locally");
     }
     pull::pull_image_for_container(node, image, &platform, flags.quiet)
 }

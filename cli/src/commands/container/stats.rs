@@ -14,7 +14,7 @@ use crate::format::output::{self, List};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `stats`
+/// Implements `skep stats`.
 pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
     let runtime = node.runtime()?;
     for name in &args.containers {
@@ -40,7 +40,7 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
                 ("BLOCK I/O", "BlockIO"),
                 ("PIDS", "PIDs"),
             ],
-            more: &[("CONTAINER", "Container")],
+            extra_columns: &[("CONTAINER", "Container")],
             rows,
         };
         list.print(args.format.as_deref(), None)?;
@@ -61,7 +61,7 @@ fn collect_stats_samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSam
         match runtime.stats(name) {
             Ok(sample) => samples.push(sample),
             Err(error) if error.kind() == ErrorKind::NotSupported => return Err(error.into()),
-            // A container that has ended meanwhile is not in the table.
+            // Omit a container that has exited since it was listed.
             Err(_) => {}
         }
     }

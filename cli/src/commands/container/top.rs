@@ -7,7 +7,7 @@ use crate::args::container::Top;
 use crate::context::Node;
 use crate::format::{output, table};
 
-/// `top`
+/// Implements `skep top`.
 pub(crate) fn print_container_processes(node: &Node, args: &Top) -> Result<i32> {
     let name = args.words.first().map_or("", String::as_str);
     let processes = node.engine().top_container(name, args.words.get(1..).unwrap_or_default())?;

@@ -10,7 +10,7 @@ use crate::context::Node;
 use crate::failure::for_each_name;
 use crate::parse::options;
 
-/// `update`
+/// Implements `skep update`.
 pub(crate) fn update_containers(node: &Node, args: &Flags) -> Result<i32> {
     args.kernel_memory.warn_if_flag_set();
     let resources = Resources {

@@ -66,9 +66,9 @@ pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
 
 /// The progress mode: from the flag, or else from the environment variable.
 fn resolve_progress_mode(flag: &str, variable: Option<String>) -> Result<String> {
-    match variable.filter(|way| flag == "auto" && !way.is_empty()) {
-        Some(way) if PROGRESS.contains(&way.as_str()) => Ok(way),
-        Some(way) => bail!("invalid {PROGRESS_VARIABLE} {way:?}: must be one of {}", PROGRESS.join(", ")),
+    match variable.filter(|mode| flag == "auto" && !mode.is_empty()) {
+        Some(mode) if PROGRESS.contains(&mode.as_str()) => Ok(mode),
+        Some(mode) => bail!("invalid {PROGRESS_VARIABLE} {mode:?}: must be one of {}", PROGRESS.join(", ")),
         None => Ok(flag.to_owned()),
     }
 }
@@ -116,14 +116,14 @@ fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], q
 }
 
 fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildImage) -> Result<ImageId> {
-    let is_wanted = |text: &Option<String>| text.as_deref().and_then(parse::parse_attestation_flag).is_some();
-    for (name, is_given) in [
+    let is_enabled = |text: &Option<String>| text.as_deref().and_then(parse::parse_attestation_flag).is_some();
+    for (name, is_set) in [
         ("output", args.output.is_some()),
         ("progress=rawjson", progress == "rawjson"),
-        ("provenance", is_wanted(&args.provenance)),
-        ("sbom", is_wanted(&args.sbom)),
+        ("provenance", is_enabled(&args.provenance)),
+        ("sbom", is_enabled(&args.sbom)),
     ] {
-        if is_given {
+        if is_set {
             bail!("--{name} requires BuildKit: set {} to the address of a BuildKit daemon", buildkit::HOST_VARIABLE);
         }
     }
@@ -146,7 +146,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
         request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
     }
     let environment = context::registry_environment();
-    // buildah would do nothing at all without the file.
+    // buildah does not run if the named credentials file is missing, so supply an empty one.
     let none = environment.names_missing_credentials().then(|| "{}".to_owned());
     request.logins = request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(none);
     let output = if request.quiet { Stdio::null() } else { Stdio::inherit() };
@@ -192,17 +192,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_says_how_builds_are_shown_unless_the_flag_does() {
-        let shown = |flag: &str, variable: &str| resolve_progress_mode(flag, Some(variable.to_owned()));
-        assert_eq!(shown("auto", "rawjson").unwrap(), "rawjson");
-        assert_eq!(shown("tty", "plain").unwrap(), "tty");
-        assert_eq!(shown("auto", "").unwrap(), "auto");
-        let refused = shown("auto", "loud").unwrap_err().to_string();
+    fn buildkit_progress_variable_applies_unless_flag_is_set() {
+        let resolve = |flag: &str, variable: &str| resolve_progress_mode(flag, Some(variable.to_owned()));
+        assert_eq!(resolve("auto", "rawjson").unwrap(), "rawjson");
+        assert_eq!(resolve("tty", "plain").unwrap(), "tty");
+        assert_eq!(resolve("auto", "").unwrap(), "auto");
+        let refused = resolve("auto", "loud").unwrap_err().to_string();
         assert!(refused.starts_with("invalid BUILDKIT_PROGRESS \"loud\": must be one of auto, plain"), "{refused}");
     }
 
     #[test]
-    fn an_image_that_went_elsewhere_has_an_id() {
+    fn exported_image_id_prefers_config_digest_over_manifest_digest() {
         let id = |details: Value| exported_image_id(details.as_object().unwrap()).map(str::to_owned);
         let pushed = json!({"containerimage.digest": "sha256:m", "containerimage.config.digest": "sha256:c"});
         assert_eq!(id(pushed).as_deref(), Some("sha256:c"));

@@ -14,7 +14,7 @@ pub(crate) fn print_image_distribution(node: &Node, args: &Flags) -> Result<i32>
     let images = context::block_on(async { Ok(node.engine().swarm().await?.image_distribution().await?) })?;
     let rows = images.iter().map(|image| distribution_table_row(image, args.no_trunc)).collect();
     let columns = [("IMAGE", "Image"), ("DIGEST", "Digest"), ("NODES", "Nodes"), ("ON ITS WAY TO", "Coming")];
-    List { columns: &columns, more: &[], rows }.print(args.format.as_deref(), None)?;
+    List { columns: &columns, extra_columns: &[], rows }.print(args.format.as_deref(), None)?;
     Ok(0)
 }
 

@@ -22,8 +22,9 @@ pub(crate) fn print_image_history(node: &Node, args: &History) -> Result<i32> {
     let rows = steps.iter().map(|step| history_table_row(step, args, now)).collect();
     let created = if args.human { ("CREATED", "CreatedSince") } else { ("CREATED AT", "CreatedAt") };
     let columns = [("IMAGE", "ID"), created, ("CREATED BY", "CreatedBy"), ("SIZE", "Size"), ("COMMENT", "Comment")];
-    let more = [("CREATED", "CreatedSince"), ("CREATED AT", "CreatedAt")];
-    List { columns: &columns, more: &more, rows }.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
+    let extra_columns = [("CREATED", "CreatedSince"), ("CREATED AT", "CreatedAt")];
+    List { columns: &columns, extra_columns: &extra_columns, rows }
+        .print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
@@ -35,12 +36,12 @@ fn history_table_row(step: &HistoryItem, args: &History, now: Timestamp) -> Valu
         Some(created) if args.human => human::format_time_ago(created, now),
         _ => at.clone(),
     };
-    let by = step.created_by.replace('\t', " ");
+    let created_by = step.created_by.replace('\t', " ");
     json!({
         "ID": if args.no_trunc { &step.id } else { human::short_id(&step.id) },
         "CreatedSince": since,
         "CreatedAt": at,
-        "CreatedBy": if args.no_trunc { by } else { human::ellipsis(&by, CREATED_BY_MAX) },
+        "CreatedBy": if args.no_trunc { created_by } else { human::ellipsis(&created_by, CREATED_BY_MAX) },
         "Size": if args.human { human::size(step.size as f64, 3) } else { step.size.to_string() },
         "Comment": step.comment,
     })

@@ -34,7 +34,7 @@ pub(crate) fn list_images(node: &Node, args: &Flags) -> Result<i32> {
         columns.push(("DIGEST", "Digest"));
     }
     columns.extend([("IMAGE ID", "ID"), ("CREATED", "CreatedSince"), ("SIZE", "Size")]);
-    let list = List { columns: &columns, more: &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")], rows };
+    let list = List { columns: &columns, extra_columns: &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")], rows };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
     Ok(0)
 }
@@ -59,7 +59,7 @@ fn image_display_names(image: &Summary) -> Vec<ImageDisplayName<'_>> {
     if !names.is_empty() {
         return names;
     }
-    // Pulled by digest, or its tag went to another image.
+    // The image was pulled by digest, or its tag moved to another image.
     let repository = digests.first().map_or(NONE, |(repository, _)| repository);
     vec![ImageDisplayName { repository, tag: NONE, digest: digest(repository) }]
 }
@@ -76,8 +76,8 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         .and_then(|seconds| Timestamp::from_second(seconds).ok());
     let size = human::size(image.size as f64, 3);
     // A value that was not requested is -1.
-    let known = |number: i64, shown: String| if number < 0 { "N/A".to_owned() } else { shown };
-    let of_shared = |bytes: i64| known(image.shared_size, human::size(bytes as f64, 4));
+    let or_unknown = |number: i64, text: String| if number < 0 { "N/A".to_owned() } else { text };
+    let of_shared = |bytes: i64| or_unknown(image.shared_size, human::size(bytes as f64, 4));
     json!({
         "ID": id,
         "Repository": name.repository,
@@ -86,7 +86,7 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         "CreatedSince": created.map_or_else(|| "N/A".to_owned(), |created| human::format_time_ago(created, now)),
         "CreatedAt": created.map_or_else(|| "N/A".to_owned(), human::format_local_time),
         "Size": size,
-        "Containers": known(image.containers, image.containers.to_string()),
+        "Containers": or_unknown(image.containers, image.containers.to_string()),
         "SharedSize": of_shared(image.shared_size),
         "UniqueSize": of_shared(image.size - image.shared_size),
         "VirtualSize": size,
@@ -98,8 +98,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_tag_is_a_line_with_the_digest_of_its_repository() {
-        let text = |words: &[&str]| Some(words.iter().map(|word| (*word).to_owned()).collect());
+    fn image_list_has_row_per_tag_with_repository_digest() {
+        let text = |items: &[&str]| Some(items.iter().map(|item| (*item).to_owned()).collect());
         let image = Summary {
             repo_tags: text(&["nginx:1", "localhost:5000/nginx:2"]),
             repo_digests: text(&["nginx@sha256:ab"]),

@@ -23,20 +23,20 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     if has_inline_password {
         eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
     }
-    let kept = match (&args.username, &args.password) {
+    let stored = match (&args.username, &args.password) {
         // If the credential file is unreadable or the helper is missing, prompt instead.
         (None, None) => {
             logins::stored_login(args.server.as_deref(), &context::registry_environment()).unwrap_or_default()
         }
         _ => None,
     };
-    if let Some(kept) = &kept
-        && try_stored_login(node, kept)
+    if let Some(stored) = &stored
+        && try_stored_login(node, stored)
     {
         output::print_line("Login Succeeded")?;
         return Ok(0);
     }
-    let request = read_login_credentials(args, kept.map(|kept| kept.username))?;
+    let request = read_login_credentials(args, stored.map(|stored| stored.username))?;
     let outcome = context::block_on(async { Ok(logins::login(&request, &context::registry_environment()).await?) })?;
     if let Some(file) = &outcome.file {
         eprintln!("\nWARNING! Your credentials are stored unencrypted in '{}'.\n", file.display());
@@ -51,12 +51,12 @@ fn reads_password_from_stdin(args: &Login) -> bool {
 }
 
 /// Tries the stored credentials, and returns whether the registry still accepts them.
-fn try_stored_login(node: &Node, kept: &Request) -> bool {
-    eprintln!("Authenticating with existing credentials... [Username: {}]\n", kept.username);
+fn try_stored_login(node: &Node, stored: &Request) -> bool {
+    eprintln!("Authenticating with existing credentials... [Username: {}]\n", stored.username);
     eprintln!("To login with a different account, run 'skep logout' followed by 'skep login'\n");
-    match context::block_on(async { Ok(logins::check_login(kept, &context::registry_environment()).await?) }) {
+    match context::block_on(async { Ok(logins::check_login(stored, &context::registry_environment()).await?) }) {
         Ok(server) => {
-            renew_swarm_login(node, kept, &server);
+            renew_swarm_login(node, stored, &server);
             true
         }
         Err(error) => {
@@ -123,10 +123,10 @@ pub(crate) fn logout(args: &Logout) -> Result<i32> {
     Ok(0)
 }
 
-/// Asks on the terminal; a password is not echoed.
-fn prompt_on_terminal(question: &str, is_secret: bool) -> Result<String> {
+/// Prompts on the terminal; a password is not echoed.
+fn prompt_on_terminal(prompt: &str, is_secret: bool) -> Result<String> {
     if !nix::unistd::isatty(std::io::stdin()).unwrap_or(false) {
         bail!("cannot perform an interactive login from a non TTY device");
     }
-    terminal::prompt_for_line(question, is_secret).context("cannot read the answer")
+    terminal::prompt_for_line(prompt, is_secret).context("cannot read the answer")
 }

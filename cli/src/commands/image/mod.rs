@@ -38,11 +38,11 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 }
 
 /// The single `--platform` value. Docker accepts several, but a local image in skep has only one platform.
-fn require_single_platform(given: &[String]) -> Result<Option<&str>> {
-    match given {
+fn require_single_platform(platforms: &[String]) -> Result<Option<&str>> {
+    match platforms {
         [] => Ok(None),
         [platform] => Ok(Some(platform.as_str())),
-        _ => bail!("local images have a single platform: give --platform once (got {})", given.join(", ")),
+        _ => bail!("local images have a single platform: give --platform once (got {})", platforms.join(", ")),
     }
 }
 
@@ -55,24 +55,24 @@ mod tests {
     use crate::args::{Command as Verb, usage};
 
     #[test]
-    fn of_several_platforms_none_is_left_out_in_silence() {
-        let said = |line: &str| {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let given = match usage::parse_command_line(&words).unwrap().command {
+    fn image_save_load_and_rmi_reject_multiple_platforms() {
+        let parse_platform = |line: &str| {
+            let argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let platforms = match usage::parse_command_line(&argv).unwrap().command {
                 Some(Verb::Save(args)) => args.platform,
                 Some(Verb::Load(args)) => args.platform,
                 Some(Verb::Rmi(args)) => args.platform,
                 _ => Vec::new(),
             };
-            require_single_platform(&given)
+            require_single_platform(&platforms)
                 .map(|platform| platform.map(str::to_owned))
                 .map_err(|error| error.to_string())
         };
         for line in ["save --platform a --platform b x", "load --platform a,b", "rmi --platform a --platform b x"] {
-            let refused = said(&format!("skep {line}")).unwrap_err();
+            let refused = parse_platform(&format!("skep {line}")).unwrap_err();
             assert!(refused.ends_with("give --platform once (got a, b)"), "{line}: {refused}");
         }
-        assert_eq!(said("skep save --platform linux/amd64 x").unwrap().as_deref(), Some("linux/amd64"));
-        assert_eq!(said("skep load").unwrap(), None);
+        assert_eq!(parse_platform("skep save --platform linux/amd64 x").unwrap().as_deref(), Some("linux/amd64"));
+        assert_eq!(parse_platform("skep load").unwrap(), None);
     }
 }

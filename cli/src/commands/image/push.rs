@@ -64,8 +64,8 @@ pub(super) fn push_image_with_progress(
     quiet: bool,
 ) -> Result<Pushed> {
     let progress = PullProgress::new(std::io::stdout().is_terminal(), false);
-    let shown: &dyn Progress = if quiet { &NoProgress } else { &progress };
-    let pushing = async { Ok(node.engine().push_image(reference, platform, options, shown).await?) };
+    let reporter: &dyn Progress = if quiet { &NoProgress } else { &progress };
+    let pushing = async { Ok(node.engine().push_image(reference, platform, options, reporter).await?) };
     let pushed = context::block_on(pushing)?;
     progress.finish();
     if !quiet {

@@ -35,9 +35,9 @@ pub(crate) fn load_images(node: &Node, args: &Load) -> Result<i32> {
         None => Box::new(File::from(io::stdin().as_fd().try_clone_to_owned()?)),
     };
     let progress = PullProgress::new(io::stdout().is_terminal(), false);
-    let shown: &dyn Progress = if args.quiet { &NoProgress } else { &progress };
+    let reporter: &dyn Progress = if args.quiet { &NoProgress } else { &progress };
     let request = LoadImages { platform, names: None };
-    let loaded = node.engine().load_images(&request, archive, shown)?;
+    let loaded = node.engine().load_images(&request, archive, reporter)?;
     progress.finish();
     loaded.iter().flat_map(words::loaded).try_for_each(output::print_line)?;
     Ok(0)

@@ -31,7 +31,11 @@ pub(crate) fn search_registry(node: &Node, args: &Search) -> Result<i32> {
     };
     let columns =
         [("NAME", "Name"), ("DESCRIPTION", "Description"), ("STARS", "StarCount"), ("OFFICIAL", "IsOfficial")];
-    let list = List { columns: &columns, more: &[("AUTOMATED", "IsAutomated")], rows: found.iter().map(row).collect() };
+    let list = List {
+        columns: &columns,
+        extra_columns: &[("AUTOMATED", "IsAutomated")],
+        rows: found.iter().map(row).collect(),
+    };
     list.print(args.format.as_deref(), None)?;
     Ok(0)
 }

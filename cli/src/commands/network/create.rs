@@ -14,8 +14,8 @@ use crate::parse::env;
 /// `network create`
 pub(crate) fn create_network(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), create_request_from_flags(args)?);
-    let made = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
-    let id = match made {
+    let created = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
+    let id = match created {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
     };
@@ -71,9 +71,9 @@ fn ipam_pools_from_flags(args: &Create) -> Result<Vec<IpamConfig>> {
 
 fn find_pool_containing<'a>(
     pools: &'a mut [(IpNet, IpamConfig)],
-    what: &str,
+    kind: &str,
     address: IpAddr,
 ) -> Result<&'a mut IpamConfig> {
     let found = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
-    found.with_context(|| format!("no matching subnet for {what} {address}"))
+    found.with_context(|| format!("no matching subnet for {kind} {address}"))
 }

@@ -58,7 +58,7 @@ fn print_findings(examined: &[Examined], format: Option<&str>) -> Result<i32> {
         None => output::print(&examined.iter().map(format_findings).collect::<String>())?,
         Some(format) => {
             let columns = &[("NODE", "Node"), ("PROBLEM", "Problem"), ("REMEDY", "Remedy"), ("REPAIRED", "Repaired")];
-            List { columns, more: &[], rows: examined.iter().flat_map(finding_table_rows).collect() }
+            List { columns, extra_columns: &[], rows: examined.iter().flat_map(finding_table_rows).collect() }
                 .print(Some(format), None)?;
         }
     }

@@ -19,7 +19,7 @@ pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
     let rows = listed.networks.iter().map(|network| network_table_row(network, args.no_trunc)).collect();
     let list = List {
         columns: &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")],
-        more: &[
+        extra_columns: &[
             ("IPV4", "IPv4"),
             ("IPV6", "IPv6"),
             ("INTERNAL", "Internal"),
@@ -40,11 +40,11 @@ pub(crate) fn fetch_networks(node: &Node, request: &ListNetworks) -> Result<List
     }
 }
 
-fn network_table_row(network: &Network, whole: bool) -> Value {
+fn network_table_row(network: &Network, no_trunc: bool) -> Value {
     let labels = network.labels.clone().unwrap_or_default();
     let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     json!({
-        "ID": if whole { &network.id } else { human::short_id(&network.id) },
+        "ID": if no_trunc { &network.id } else { human::short_id(&network.id) },
         "Name": network.name,
         "Driver": network.driver,
         "Scope": network.scope,

@@ -1,4 +1,4 @@
-//! `skep network …`: this machine's networks and, where there is one, the swarm's.
+//! `skep network …`: this host's networks and, in a swarm, the swarm's networks.
 
 pub(super) mod connect;
 pub(super) mod create;

@@ -221,10 +221,10 @@ fn probe_remote_host(args: &Add) -> Result<ProbedHost> {
 const NO_SSH: &str = "cannot run ssh: install the OpenSSH client";
 
 fn read_own_binary(name: &str, architecture: &str) -> Result<Binary> {
-    let own = std::env::consts::ARCH;
+    let local_arch = std::env::consts::ARCH;
     ensure!(
-        architecture == own,
-        "wrong architecture: {name} is {architecture} and this binary is for {own}. Name a release directory with --from"
+        architecture == local_arch,
+        "wrong architecture: {name} is {architecture} and this binary is for {local_arch}. Name a release directory with --from"
     );
     Ok(Binary::new(std::fs::read("/proc/self/exe").context("cannot read this binary")?))
 }
@@ -274,9 +274,9 @@ fn build_ssh_command(args: &Add, script: &[&str], arguments: &[&str]) -> Command
     command.args(args.destination.user.iter().flat_map(|user| ["-l", user.as_str()]));
     command.args(args.destination.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]));
     let script = script.join("; ");
-    let words = ["sh", "-c", AS_ROOT, "sh", "sh", "-c", script.as_str(), "sh"];
+    let shell_args = ["sh", "-c", AS_ROOT, "sh", "sh", "-c", script.as_str(), "sh"];
     let quoted: Vec<String> =
-        words.iter().chain(arguments).map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
+        shell_args.iter().chain(arguments).map(|arg| format!("'{}'", arg.replace('\'', r"'\''"))).collect();
     command.arg("--").arg(&args.destination.host).arg(quoted.join(" "));
     command
 }

@@ -69,13 +69,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_runcs() {
+    fn oci_log_lines_match_runc_text_and_json_formats() {
         let time = "2026-12-24T04:48:41Z";
-        let said = |format| format_log_line(format, "error", "container does not exist", time);
+        let line = |format| format_log_line(format, "error", "container does not exist", time);
         assert_eq!(
-            said(LogFormat::Json),
+            line(LogFormat::Json),
             r#"{"level":"error","msg":"container does not exist","time":"2026-12-24T04:48:41Z"}"#
         );
-        assert_eq!(said(LogFormat::Text), r#"time="2026-12-24T04:48:41Z" level=error msg="container does not exist""#);
+        assert_eq!(line(LogFormat::Text), r#"time="2026-12-24T04:48:41Z" level=error msg="container does not exist""#);
     }
 }

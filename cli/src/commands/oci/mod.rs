@@ -33,20 +33,20 @@ const WIDTH_MIN: usize = 12;
 const RUNTIME_BINARY_NAMES: [&str; 2] = ["skep-oci", "runc"];
 
 /// The program name and arguments, if the binary was invoked as an OCI runtime.
-pub(crate) fn detect_invocation(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
-    let name = Path::new(words.first()?).file_name()?;
-    match RUNTIME_BINARY_NAMES.into_iter().find(|own| name == *own) {
-        Some(own) => Some((own, words)),
-        None if words.get(1)? == "oci" => Some(("skep oci", &words[1..])),
+pub(crate) fn detect_invocation(argv: &[OsString]) -> Option<(&'static str, &[OsString])> {
+    let name = Path::new(argv.first()?).file_name()?;
+    match RUNTIME_BINARY_NAMES.into_iter().find(|binary_name| name == *binary_name) {
+        Some(binary_name) => Some((binary_name, argv)),
+        None if argv.get(1)? == "oci" => Some(("skep oci", &argv[1..])),
         None => None,
     }
 }
 
 /// Runs a command line; the result is the exit code.
-pub(crate) fn main(name: &'static str, words: &[OsString]) -> i32 {
-    let oci = match usage::parse_oci(name, words) {
+pub(crate) fn main(name: &'static str, argv: &[OsString]) -> i32 {
+    let oci = match usage::parse_oci(name, argv) {
         Ok(oci) => oci,
-        Err(refusal) if refusal.asked_for => {
+        Err(refusal) if refusal.is_requested => {
             output::print(&refusal.message).ok();
             return refusal.code;
         }

@@ -175,24 +175,24 @@ pub(crate) async fn print_final_lines(swarm: &Swarm, ids: &[String]) -> Result<(
 struct ConvergenceView {
     screen: StatusLines,
     /// The line number of each slot or node, in order of first appearance.
-    places: BTreeMap<String, usize>,
+    line_numbers: BTreeMap<String, usize>,
 }
 
 impl ConvergenceView {
     fn new(screen: StatusLines) -> Self {
-        Self { screen, places: BTreeMap::new() }
+        Self { screen, line_numbers: BTreeMap::new() }
     }
 
     fn show_event(&mut self, event: Event) {
         match event {
-            Event::RollingBack(why) => self.screen.set_line("rollback", &why),
-            Event::Updating(words) => self.screen.set_line("update status", &words),
+            Event::RollingBack(reason) => self.screen.set_line("rollback", &reason),
+            Event::Updating(message) => self.screen.set_line("update status", &message),
             Event::NoTasks => self.screen.set_line("overall progress", "waiting for new tasks"),
             Event::Tasks(tasks) if tasks.expected <= BARS_MAX => self.show_task_progress(&tasks),
             Event::Tasks(_) => {}
             Event::Overall { running, expected, rolling_back } => {
-                let what = if rolling_back { "rolling back update: " } else { "" };
-                self.screen.set_line("overall progress", &format!("{what}{running} out of {expected} tasks"));
+                let prefix = if rolling_back { "rolling back update: " } else { "" };
+                self.screen.set_line("overall progress", &format!("{prefix}{running} out of {expected} tasks"));
             }
             Event::Verifying(seconds) => {
                 self.screen
@@ -202,9 +202,9 @@ impl ConvergenceView {
             Event::Scheduled(next) => self.screen.print_final_message(&format!("next run at {next}")),
             Event::JobComplete => self.screen.print_final_message("job complete"),
             Event::Unstable => self.screen.set_line("verify", "Detected task failure"),
-            Event::Canary(words) => self.screen.set_line("canary", &words),
+            Event::Canary(message) => self.screen.set_line("canary", &message),
             Event::Converged(service) => self.screen.set_line("verify", &format!("Service {service} converged")),
-            Event::RolledBack(words) => self.screen.set_line("rollback", &words),
+            Event::RolledBack(message) => self.screen.set_line("rollback", &message),
         }
     }
 
@@ -228,26 +228,26 @@ impl ConvergenceView {
         }
     }
 
-    fn show_task_progress(&mut self, shown: &Tasks) {
-        let expected = shown.expected;
-        if !shown.on_nodes {
+    fn show_task_progress(&mut self, progress: &Tasks) {
+        let expected = progress.expected;
+        if !progress.on_nodes {
             for number in 1..=expected {
                 self.screen.reserve_line(&format!("{number}/{expected}"));
             }
         }
-        for task in &shown.tasks {
-            let next = self.places.len() + 1;
-            let number = *self.places.entry(task.place.clone()).or_insert(next);
+        for task in &progress.tasks {
+            let next = self.line_numbers.len() + 1;
+            let number = *self.line_numbers.entry(task.place.clone()).or_insert(next);
             if number > expected {
                 // A slot was removed (scaled down): restart the numbering.
-                self.places.clear();
+                self.line_numbers.clear();
                 return;
             }
             let name = task.node.clone().unwrap_or_else(|| format!("{number}/{expected}"));
             if !task.error.is_empty() {
                 self.screen.set_line(&name, &human::ellipsis(&task.error.replace('\n', " "), 75));
             } else if let Some(state) = &task.state {
-                self.screen.set_progress_line(&name, state, (task.step, shown.steps));
+                self.screen.set_progress_line(&name, state, (task.step, progress.steps));
             }
         }
     }
@@ -275,7 +275,7 @@ impl StatusLines {
         self.lines.iter().any(|(other, _)| other == name)
     }
 
-    /// Whether lines can be drawn again.
+    /// Whether lines can be redrawn.
     pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
     }
@@ -338,9 +338,9 @@ mod tests {
 
     use super::*;
 
-    fn task(place: &str) -> Progress {
+    fn task(slot: &str) -> Progress {
         let state = Some("running".to_owned());
-        Progress { place: place.to_owned(), node: None, state, step: 9, error: String::new() }
+        Progress { place: slot.to_owned(), node: None, state, step: 9, error: String::new() }
     }
 
     #[test]
@@ -353,15 +353,15 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_numbered_as_they_come_until_one_goes() {
-        let mut board = ConvergenceView::new(StatusLines { terminal: false, quiet: true, lines: Vec::new() });
-        let tasks = |expected, places: &[&str]| {
-            let tasks = places.iter().map(|place| task(place)).collect();
+    fn service_progress_numbers_slots_by_arrival_and_resets_on_scale_down() {
+        let mut view = ConvergenceView::new(StatusLines { terminal: false, quiet: true, lines: Vec::new() });
+        let tasks = |expected, slots: &[&str]| {
+            let tasks = slots.iter().map(|slot| task(slot)).collect();
             Event::Tasks(Tasks { expected, on_nodes: false, steps: 9, tasks })
         };
-        board.show_event(tasks(2, &["7", "9"]));
-        assert_eq!(board.places.get("9"), Some(&2));
-        board.show_event(tasks(1, &["9"]));
-        assert!(board.places.is_empty(), "scaled down");
+        view.show_event(tasks(2, &["7", "9"]));
+        assert_eq!(view.line_numbers.get("9"), Some(&2));
+        view.show_event(tasks(1, &["9"]));
+        assert!(view.line_numbers.is_empty(), "scaled down");
     }
 }

@@ -10,11 +10,11 @@ use crate::context::{self, Node};
 
 /// `service cp`
 pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
-    let way = parse_copy_direction(&args.source, &args.destination)?;
+    let direction = parse_copy_direction(&args.source, &args.destination)?;
     let flags = args.flags.clone();
     let size = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        Ok(match way.clone() {
+        Ok(match direction.clone() {
             Direction::Out { from, path, to } => {
                 let follow_link = flags.follow_link;
                 swarm
@@ -29,6 +29,6 @@ pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
             }
         })
     })?;
-    print_copy_summary(&way, &args.flags, size);
+    print_copy_summary(&direction, &args.flags, size);
     Ok(0)
 }

@@ -88,8 +88,8 @@ fn build_key_value_change(removed: &[String], added: &[String]) -> Change<String
 }
 
 /// The names in a list of `NAME` or `NAME=VALUE`; Docker accepts both.
-fn keys_of_pairs(given: &[String]) -> Vec<String> {
-    env::key_values_to_map(given).into_keys().collect()
+fn keys_of_pairs(pairs: &[String]) -> Vec<String> {
+    env::key_values_to_map(pairs).into_keys().collect()
 }
 
 fn flatten_port_configs(ports: &[Ports]) -> Vec<PortConfig> {
@@ -113,15 +113,15 @@ mod tests {
     use crate::args::{Command, service, usage};
 
     fn read(line: &str) -> Edit {
-        let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        match usage::parse_command_line(&words).unwrap().command {
+        let argv: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        match usage::parse_command_line(&argv).unwrap().command {
             Some(Command::Service(service::Command::Update(args))) => service_edit_from_flags(&args).unwrap(),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn flags_become_changes() {
+    fn service_update_flags_convert_to_edit() {
         let edit = read(
             "skep service update --env-add A=3 --env-add C=4 --env-rm B --mount-rm /a --publish-add 9090:80 --publish-rm 80 \
              --host-rm db:10.0.0.1 --host-rm old --label-add x=y --constraint-add node.role==worker --network-rm app \
@@ -142,37 +142,37 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_without_a_value_is_kept() {
+    fn service_update_env_add_keeps_variable_without_value() {
         assert_eq!(read("skep service update --env-add UNSET_A web").env.added, ["UNSET_A"]);
     }
 
     #[test]
-    fn no_flags_change_nothing() {
+    fn service_update_without_flags_changes_nothing() {
         let edit = read("skep service update web");
-        let asked = serde_json::to_value(&edit.set).unwrap();
+        let request = serde_json::to_value(&edit.set).unwrap();
         let nothing = serde_json::json!({
             "Labels": null, "Mode": {},
             "TaskTemplate": {"ContainerSpec": {}, "ForceUpdate": 0, "Resources": {"Limits": {}, "Reservations": {}}},
         });
-        assert_eq!(asked, nothing);
+        assert_eq!(request, nothing);
         assert_eq!(Edit { set: ServiceSpec::default(), ..edit }, Edit::default());
     }
 
     #[test]
-    fn what_is_emptied_differs_from_what_is_not_named() {
+    fn service_update_distinguishes_empty_flag_from_omitted_flag() {
         let edit = read("skep service update --health-cmd= --health-retries 0 --stop-signal= web");
-        let asked = serde_json::to_value(edit.set.task_template.container_spec).unwrap();
-        assert_eq!(asked, serde_json::json!({"Healthcheck": {"Test": [], "Retries": 0}, "StopSignal": ""}));
+        let request = serde_json::to_value(edit.set.task_template.container_spec).unwrap();
+        assert_eq!(request, serde_json::json!({"Healthcheck": {"Test": [], "Retries": 0}, "StopSignal": ""}));
     }
 
     #[test]
-    fn sysctls_and_ulimits_go_as_they_came() {
+    fn sysctl_rm_and_ulimit_rm_accept_key_value_form() {
         let edit = read("skep service update --sysctl-rm net.a=1 --sysctl-rm net.b --ulimit-rm core=1:2 web");
         assert_eq!([edit.sysctls.removed, edit.ulimits.removed].concat(), ["net.a", "net.b", "core"]);
     }
 
     #[test]
-    fn a_seccomp_profile_goes_by_the_file_that_it_came_by() {
+    fn security_opt_rm_reads_seccomp_profile_from_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "{}").unwrap();
         let path = file.path().display();

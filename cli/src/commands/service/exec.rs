@@ -10,17 +10,17 @@ use crate::terminal::{Forward, Options};
 
 /// `service exec`
 pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
-    let mut words = args.words.into_iter();
-    let task = words.next().unwrap_or_default();
-    let options = exec::build_exec_options(&args.flags, words.collect())?;
+    let mut positional = args.words.into_iter();
+    let task = positional.next().unwrap_or_default();
+    let options = exec::build_exec_options(&args.flags, positional.collect())?;
     let outcome = match args.flags.detach {
         true => context::block_on(async {
             node.engine().swarm().await?.exec_in_task_detached(&task, options).await?;
             Ok(0)
         }),
         false => {
-            let own_end = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
-            session::relay_task_session(node, own_end, async |swarm| {
+            let terminal_options = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
+            session::relay_task_session(node, terminal_options, async |swarm| {
                 let opened = swarm.exec_in_task(&task, options).await?;
                 if crate::remote::is_active() {
                     opened.session.terminate_on_disconnect()?;

@@ -13,7 +13,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_leave_digests_out() {
+    fn service_image_display_omits_digest_when_tagged() {
         assert_eq!(display_name("nginx:latest@sha256:ab"), "nginx:latest");
         assert_eq!(display_name("nginx@sha256:ab"), "nginx@sha256:ab");
         assert_eq!(display_name("h:5000/nginx"), "h:5000/nginx");

@@ -37,7 +37,7 @@ pub(crate) fn print_service_table(found: &[Service], flags: &ListFlags) -> Resul
             ("IMAGE", "Image"),
             ("PORTS", "Ports"),
         ],
-        more: &[],
+        extra_columns: &[],
         rows,
     };
     list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))?;
@@ -64,7 +64,7 @@ fn format_replica_counts(service: &Service) -> String {
     let (mode, placement) = (&service.spec.mode, service.spec.task_template.placement.as_ref());
     let per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
     let completed = counts.completed_tasks;
-    let more = match &mode.replicated_job {
+    let suffix = match &mode.replicated_job {
         Some(job) => format!(" ({completed}/{} completed)", job.total_completions.unwrap_or_default()),
         // Completed tasks no longer count as desired.
         None if mode.is_job() => format!(" ({completed}/{} completed)", completed + counts.desired_tasks),
@@ -74,7 +74,7 @@ fn format_replica_counts(service: &Service) -> String {
     let follows = service.spec.autoscale.as_ref().map(|limits| {
         format!(" (autoscale {}-{})", limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default())
     });
-    format!("{}/{}{more}{}", counts.running_tasks, counts.desired_tasks, follows.unwrap_or_default())
+    format!("{}/{}{suffix}{}", counts.running_tasks, counts.desired_tasks, follows.unwrap_or_default())
 }
 
 fn format_ingress_ports(service: &Service) -> String {
@@ -95,19 +95,19 @@ pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortCon
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();
     for port in ports {
         match ranges.last_mut() {
-            Some((first, more))
+            Some((first, extra))
                 if protocol_of(first) == protocol_of(port) && first.host_ip == port.host_ip && {
                     let (published, target) = numbers(first);
-                    numbers(port) == (published + *more + 1, target + *more + 1)
+                    numbers(port) == (published + *extra + 1, target + *extra + 1)
                 } =>
             {
-                *more += 1;
+                *extra += 1;
             }
             _ => ranges.push((port, 0)),
         }
     }
-    let shown = ranges.iter().map(|(first, more)| {
-        let range = |port: u32| if *more == 0 { port.to_string() } else { format!("{port}-{}", port + more) };
+    let formatted = ranges.iter().map(|(first, extra)| {
+        let range = |port: u32| if *extra == 0 { port.to_string() } else { format!("{port}-{}", port + extra) };
         let (published, target) = numbers(first);
         let address = match first.host_ip.as_deref() {
             Some(address) if address.contains(':') => format!("[{address}]"),
@@ -115,7 +115,7 @@ pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortCon
         };
         format!("{address}:{}->{}/{}", range(published), range(target), protocol_of(first))
     });
-    shown.collect::<Vec<_>>().join(", ")
+    formatted.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -123,17 +123,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merges_ranges() {
+    fn service_ls_merges_consecutive_ports_into_ranges() {
         let port = |published, target| PortConfig {
             published_port: Some(published),
             target_port: Some(target),
             ..PortConfig::default()
         };
         assert_eq!(format_port_ranges(&[port(8080, 80)]), "*:8080->80/tcp");
-        let at_home = |port| PortConfig { host_ip: Some("127.0.0.1".to_owned()), ..port };
-        assert_eq!(format_port_ranges(&[port(80, 80), at_home(port(81, 81))]), "*:80->80/tcp, 127.0.0.1:81->81/tcp");
-        let far = PortConfig { host_ip: Some("2001:db8::1".to_owned()), ..port(80, 80) };
-        assert_eq!(format_port_ranges(&[far]), "[2001:db8::1]:80->80/tcp");
+        let on_loopback = |port| PortConfig { host_ip: Some("127.0.0.1".to_owned()), ..port };
+        assert_eq!(
+            format_port_ranges(&[port(80, 80), on_loopback(port(81, 81))]),
+            "*:80->80/tcp, 127.0.0.1:81->81/tcp"
+        );
+        let ipv6 = PortConfig { host_ip: Some("2001:db8::1".to_owned()), ..port(80, 80) };
+        assert_eq!(format_port_ranges(&[ipv6]), "[2001:db8::1]:80->80/tcp");
         assert_eq!(
             format_port_ranges(&[port(8080, 80), port(8081, 81), port(9000, 90)]),
             "*:8080-8081->80-81/tcp, *:9000->90/tcp"
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_ports_by_protocol_and_number() {
+    fn service_ls_orders_ports_by_protocol_and_number() {
         let port = |protocol: &str, published| PortConfig {
             protocol: Some(protocol.to_owned()),
             published_port: Some(published),

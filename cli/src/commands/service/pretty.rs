@@ -35,18 +35,18 @@ fn or_empty(field: &Option<String>) -> &str {
 
 /// One line for each setting that is not empty.
 fn format_settings(indent: &str, settings: &[(&str, Value)]) -> String {
-    let worded = settings.iter().map(|(title, value)| (title, format_setting(value)));
-    let set = worded.filter(|(_, words)| !words.is_empty());
-    set.map(|(title, words)| format!("{indent}{title}:\t{words}\n")).collect::<Vec<_>>().concat()
+    let formatted = settings.iter().map(|(title, value)| (title, format_setting(value)));
+    let set = formatted.filter(|(_, text)| !text.is_empty());
+    set.map(|(title, text)| format!("{indent}{title}:\t{text}\n")).collect::<Vec<_>>().concat()
 }
 
 /// Formats a setting and its nested values; empty if it is missing, empty or false.
 fn format_setting(value: &Value) -> String {
     let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, format_setting(inner)) {
         ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
-        (_, _, words) if words.is_empty() && !inner.is_string() => None,
-        (_, Value::Array(_) | Value::Object(_), words) => Some(format!("{name}=[{words}]")),
-        (_, _, words) => Some(format!("{name}={words}")),
+        (_, _, formatted) if formatted.is_empty() && !inner.is_string() => None,
+        (_, Value::Array(_) | Value::Object(_), formatted) => Some(format!("{name}=[{formatted}]")),
+        (_, _, formatted) => Some(format!("{name}={formatted}")),
     };
     match value {
         Value::Null | Value::Bool(false) => String::new(),
@@ -95,14 +95,14 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
         write_update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
         write_update_config(text, "RollbackConfig", spec.rollback_config.as_ref(), "Rollback")?;
     }
-    let own = task.container_spec.clone().unwrap_or_default();
-    write_container_spec(text, &own)?;
-    text.push_str(&format_extra_settings(&own, task));
-    write_privileges(text, &own)?;
-    write_mounts(text, own.mounts.as_deref().unwrap_or_default())?;
+    let container = task.container_spec.clone().unwrap_or_default();
+    write_container_spec(text, &container)?;
+    text.push_str(&format_extra_settings(&container, task));
+    write_privileges(text, &container)?;
+    write_mounts(text, container.mounts.as_deref().unwrap_or_default())?;
     write_volume_backups(text, spec.volume_backups.as_deref().unwrap_or_default())?;
-    write_file_references(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
-    write_file_references(text, "Secrets", own.secrets.as_deref().unwrap_or_default())?;
+    write_file_references(text, "Configs", container.configs.as_deref().unwrap_or_default())?;
+    write_file_references(text, "Secrets", container.secrets.as_deref().unwrap_or_default())?;
     write_log_driver(text, task.log_driver.as_ref())?;
     write_resources(text, &task.resources.clone().unwrap_or_default())?;
     write_networks(text, task, networks)?;
@@ -115,14 +115,14 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
         writeln!(text, " Idle Timeout:\t{}", duration::display(time))?;
     }
     write_ports(text, service.endpoint.ports.as_deref().unwrap_or_default())?;
-    for kept in service.endpoint.kept_ports.iter().flatten() {
-        let ConflictingPort { hostname, protocol, published_port: port, .. } = kept;
+    for conflict in service.endpoint.kept_ports.iter().flatten() {
+        let ConflictingPort { hostname, protocol, published_port: port, .. } = conflict;
         writeln!(text, " Not on node {hostname}: a program of its own listens on {port}/{protocol}")?;
     }
     if let Some(routes) = &spec.routes {
         writeln!(text, "Routes:\n {}", routes.join("\n "))?;
     }
-    write_health_check(text, own.healthcheck.as_ref())?;
+    write_health_check(text, container.healthcheck.as_ref())?;
     match &service.allocation_error {
         Some(error) => writeln!(text, "Allocation Error:\t{error}"),
         None => Ok(()),
@@ -158,8 +158,8 @@ fn write_job_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(runs) = &status.runs else { return Ok(()) };
     writeln!(text, " Runs:")?;
     for run in runs {
-        let why = run.err.as_ref().map_or_else(String::new, |err| format!("\t{err}"));
-        writeln!(text, "  {}\t{}{why}", run.started_at, run.state)?;
+        let reason = run.err.as_ref().map_or_else(String::new, |err| format!("\t{err}"));
+        writeln!(text, "  {}\t{}{reason}", run.started_at, run.state)?;
     }
     Ok(())
 }
@@ -176,8 +176,8 @@ fn write_schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::R
 
 fn write_autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(limits) = &service.spec.autoscale else { return Ok(()) };
-    let (least, most) = (limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default());
-    writeln!(text, "Autoscale:\n Replicas:\t{least}-{most}")?;
+    let (min, max) = (limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default());
+    writeln!(text, "Autoscale:\n Replicas:\t{min}-{max}")?;
     let status = service.autoscale_status.clone().unwrap_or_default();
     for (name, target, load) in
         [("CPU", limits.cpu_percent, status.cpu_percent), ("Memory", limits.memory_percent, status.memory_percent)]
@@ -232,7 +232,7 @@ fn write_placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
 fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt::Result {
     let Some(policy) = policy else { return Ok(()) };
     let settings = [
-        ("Condition", json!(policy.condition.as_deref().filter(|word| *word != "any"))),
+        ("Condition", json!(policy.condition.as_deref().filter(|condition| *condition != "any"))),
         ("Delay", non_default_duration(policy.delay, Some(RESTART_DELAY_DEFAULT_NS))),
         ("Max delay", non_default_duration(policy.max_delay, None)),
         ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
@@ -242,8 +242,8 @@ fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> st
     if set.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{set}") }
 }
 
-fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, what: &str) -> std::fmt::Result {
-    let or = |word: Option<&str>, default: &str| word.unwrap_or(default).to_owned();
+fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, kind: &str) -> std::fmt::Result {
+    let or = |value: Option<&str>, default: &str| value.unwrap_or(default).to_owned();
     let action = or(config.and_then(|config| config.failure_action.as_deref()), "pause");
     let order = or(config.and_then(|config| config.order.as_deref()), "stop-first");
     let parallelism = config.and_then(|config| config.parallelism).unwrap_or(1);
@@ -264,20 +264,20 @@ fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateCon
     let ratio = config.and_then(|config| config.max_failure_ratio.as_ref()).map_or(0.0, Ratio::value);
     writeln!(
         text,
-        " On failure:\t{action}\n Monitoring Period: {}\n Max failure ratio: {ratio}\n {what} order:      {order}",
+        " On failure:\t{action}\n Monitoring Period: {}\n Max failure ratio: {ratio}\n {kind} order:      {order}",
         duration::display(monitor),
     )
 }
 
 fn write_container_spec(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     writeln!(text, "ContainerSpec:\n Image:\t\t{}", or_empty(&spec.image))?;
-    let words = |text: &mut String, title: &str, list: &Option<Vec<String>>| match list {
+    let write_list = |text: &mut String, title: &str, list: &Option<Vec<String>>| match list {
         None => Ok(()),
         Some(list) => writeln!(text, " {title}:\t\t{}", list.join(" ")),
     };
-    words(text, "Command", &spec.command)?;
-    words(text, "Args", &spec.args)?;
-    words(text, "Env", &spec.env)?;
+    write_list(text, "Command", &spec.command)?;
+    write_list(text, "Args", &spec.args)?;
+    write_list(text, "Env", &spec.env)?;
     if let Some(dir) = &spec.dir {
         writeln!(text, " Dir:\t\t{dir}")?;
     }
@@ -397,7 +397,7 @@ fn write_health_check(text: &mut String, check: Option<&HealthConfig>) -> std::f
     }
     let Some(test) = &check.test else { return Ok(()) };
     writeln!(text, "  Tests:")?;
-    test.iter().try_for_each(|word| writeln!(text, "\t Test = {word}"))
+    test.iter().try_for_each(|arg| writeln!(text, "\t Test = {arg}"))
 }
 
 fn write_file_references(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::Result {
@@ -408,12 +408,12 @@ fn write_file_references(text: &mut String, title: &str, files: &[FileReference]
         let target = file.file.as_ref().map_or("", |target| or_empty(&target.name));
         let source = file.config_name.as_deref().or(file.secret_name.as_deref()).unwrap_or_default();
         writeln!(text, " Target:\t{target}\n  Source:\t{source}")?;
-        let own = file.file.clone().unwrap_or_default();
+        let target_file = file.file.clone().unwrap_or_default();
         let settings = [
             ("Type", json!(file.kind)),
-            ("UID", json!(own.uid.as_deref().filter(|id| *id != "0"))),
-            ("GID", json!(own.gid.as_deref().filter(|id| *id != "0"))),
-            ("Mode", json!(own.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
+            ("UID", json!(target_file.uid.as_deref().filter(|id| *id != "0"))),
+            ("GID", json!(target_file.gid.as_deref().filter(|id| *id != "0"))),
+            ("Mode", json!(target_file.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
             ("On change", json!(file.on_change)),
         ];
         text.push_str(&format_settings("  ", &settings));
@@ -457,8 +457,8 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
             ("Time zone", json!(backup.time_zone)),
             ("Keep", json!(backup.keep)),
             ("Consistency", json!(backup.consistency)),
-            ("Pre hook", json!(backup.pre_hook.as_ref().map(|words| words.join(" ")))),
-            ("Post hook", json!(backup.post_hook.as_ref().map(|words| words.join(" ")))),
+            ("Pre hook", json!(backup.pre_hook.as_ref().map(|args| args.join(" ")))),
+            ("Post hook", json!(backup.post_hook.as_ref().map(|args| args.join(" ")))),
         ];
         text.push_str(&format_settings("  ", &settings));
     }
@@ -549,8 +549,8 @@ mod tests {
 
     fn page_with(flags: &str) -> Option<String> {
         let line = format!("skep service create {flags} bb");
-        let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        let Command::Service(service::Command::Create(args)) = usage::parse_command_line(&words).ok()?.command? else {
+        let argv: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        let Command::Service(service::Command::Create(args)) = usage::parse_command_line(&argv).ok()?.command? else {
             return None;
         };
         let mut service = Service { spec: spec::service_spec_from_flags(&args).ok()?, ..Service::default() };
@@ -559,12 +559,12 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_of_create_shows() {
+    fn service_inspect_pretty_reflects_every_create_flag() {
         for flag in service::Create::augment_args(clap::Command::new("create")).get_arguments() {
             let Some(name) = flag.get_long() else { continue };
             let two = |value: &str| ["7", "8"].map(|digit| value.replace('#', digit));
             let values = match name {
-                // No settings of their own, or for Windows.
+                // These flags have no setting in the spec, or are Windows-only.
                 "detach" | "quiet" | "no-resolve-image" | "with-registry-auth" | "env-file" => continue,
                 "timeout" | "progress-timeout" | "credential-spec" | "isolation" => continue,
                 "mode" => ["global", "replicated"].map(str::to_owned),
@@ -598,15 +598,15 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_a_published_port_are_shown() {
-        let kept = serde_json::json!([{"Hostname": "node2", "Protocol": "tcp", "PublishedPort": 22}]);
-        let service = serde_json::json!({"Endpoint": {"KeptPorts": kept}});
+    fn service_inspect_pretty_shows_nodes_with_port_conflicts() {
+        let conflicts = serde_json::json!([{"Hostname": "node2", "Protocol": "tcp", "PublishedPort": 22}]);
+        let service = serde_json::json!({"Endpoint": {"KeptPorts": conflicts}});
         let page = format_service(&serde_json::from_value(service).unwrap(), &[]);
         assert!(page.contains(" Not on node node2: a program of its own listens on 22/tcp\n"), "{page}");
     }
 
     #[test]
-    fn what_a_container_is_told_is_shown() {
+    fn service_inspect_pretty_shows_container_settings() {
         let service: Service = serde_json::from_value(serde_json::json!({"Spec": {"TaskTemplate": {
             "ContainerSpec": {
                 "Image": "bb", "CapabilityAdd": ["CAP_NET_ADMIN"], "Sysctls": {"net.core.somaxconn": "9"},
@@ -619,14 +619,14 @@ mod tests {
         }}}))
         .unwrap();
         let page = format_service(&service, &[]);
-        for words in [
+        for expected in [
             " Pre stop:\tsync -f\n",
             "Privileged:\ttrue\n PID mode:\thost\nCapabilities:\n Add: CAP_NET_ADMIN\n",
             "SysCtls:\n net.core.somaxconn: 9\nUlimits:\n nofile: 1:2\nDevices:\n /dev/fuse:/dev/x:r\n",
             "Log Driver:\n Name:\t\tjson-file\n LogOpts:\n  max-size:\t1m\n",
             " Healthcheck:\n  Interval = 5s\n  Retries = 3\n  StartPeriod =\t0s\n  Timeout =\t0s\n  Tests:\n\t Test = CMD-SHELL\n\t Test = true\n",
         ] {
-            assert!(page.contains(words), "no {words:?} in {page}");
+            assert!(page.contains(expected), "no {expected:?} in {page}");
         }
     }
 }

@@ -12,14 +12,14 @@ use crate::format::output;
 
 /// `service scale`
 pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
-    let mut wanted = Vec::new();
+    let mut targets = Vec::new();
     for text in &args.services {
         let Some((name, count)) = text.split_once('=') else {
             let message = format!("invalid scale specifier '{text}'.\nSee 'skep service scale --help'.");
             return Err(Failure { message, code: 1 }.into());
         };
         match count.parse::<u64>() {
-            Ok(count) => wanted.push((name, count)),
+            Ok(count) => targets.push((name, count)),
             Err(error) => {
                 let reason = match error.kind() {
                     IntErrorKind::PosOverflow => "value out of range",
@@ -33,7 +33,7 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let mut scaled = Vec::new();
         let mut code = 0;
-        for (name, replicas) in wanted {
+        for (name, replicas) in targets {
             match swarm.scale_service(name, replicas).await {
                 Ok(changed) => {
                     output::print_line(format!("{name} scaled to {replicas}"))?;

@@ -16,7 +16,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Opens a session and relays the terminal until it ends.
 ///
 /// # Errors
-/// It cannot be opened, or breaks.
+/// The session cannot be opened, or its connection fails.
 pub(super) fn relay_task_session(
     node: &Node,
     options: Options,
@@ -35,21 +35,21 @@ pub(super) fn relay_task_session(
             eprintln!("WARNING: {warning}");
         }
         let TaskSession { session, carrying, .. } = opened;
-        let (over, is_over) = tokio::sync::oneshot::channel::<()>();
+        let (done_tx, done_rx) = tokio::sync::oneshot::channel::<()>();
         let attending = async {
             let end = run_blocking(move || terminal::relay_session(session, signals, &options)).await;
-            drop(over);
+            drop(done_tx);
             end
         };
-        let given_up = async {
-            is_over.await.ok();
+        let abandoned = async {
+            done_rx.await.ok();
             tokio::time::sleep(CLOSE_TIMEOUT).await;
         };
         // Cancel safe: only the tunnel is dropped.
         let carrying = async {
             tokio::select! {
                 () = carrying => {}
-                () = given_up => {}
+                () = abandoned => {}
             }
         };
         let (end, ()) = tokio::join!(attending, carrying);

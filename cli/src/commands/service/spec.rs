@@ -24,14 +24,14 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 
 /// Builds the whole spec. Networks keep the names that the user gave.
 pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
-    let (image, words) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
+    let (image, command_args) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let common_flags = &args.common;
     let mut labels = env::key_values_to_map(&args.container_label);
     labels.extend(relabel::to_container_labels(&args.mount));
     let container = ContainerSpec {
         image: Some(image.clone()),
         labels: Some(labels),
-        args: Some(words.to_vec()),
+        args: Some(command_args.to_vec()),
         env: Some(into_anyhow(env::merge_env_files_and_flags(&args.env_file, &args.env))?),
         groups: Some(args.group.clone()),
         mounts: Some(args.mount.iter().map(to_docker).collect()),
@@ -88,8 +88,8 @@ pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-fn parse_service_mode(word: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<Mode> {
-    match word {
+fn parse_service_mode(name: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<Mode> {
+    match name {
         "global" | "global-job" if replicas.is_some() => {
             bail!("replicas can only be used with replicated or replicated-job mode")
         }
@@ -109,8 +109,8 @@ fn parse_service_mode(word: &str, replicas: Option<u64>, max_concurrent: Option<
 
 /// The log driver from `--log-driver` and `--log-opt`; `None` if neither is given.
 pub(crate) fn log_driver_from_flags(name: Option<&String>, options: &[String]) -> Option<Driver> {
-    let is_said = name.is_some() || !options.is_empty();
-    is_said.then(|| Driver { name: name.cloned(), options: Some(env::key_values_to_map(options)) })
+    let is_set = name.is_some() || !options.is_empty();
+    is_set.then(|| Driver { name: name.cloned(), options: Some(env::key_values_to_map(options)) })
 }
 
 /// Applies the flags shared by `create` and `update`. Fields without a flag stay unset.
@@ -275,8 +275,8 @@ mod tests {
     use crate::args::{Command, service, usage};
 
     fn read(line: &str) -> Result<ServiceSpec> {
-        let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        match usage::parse_command_line(&words).unwrap().command {
+        let argv: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        match usage::parse_command_line(&argv).unwrap().command {
             Some(Command::Service(service::Command::Create(args))) => {
                 let request = service_spec_from_flags(&args)?;
                 services::check(&request)?;
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_become_a_request() {
+    fn service_create_flags_convert_to_spec() {
         let spec = read(
             "skep service create --name web --replicas 3 -p 8080:80 --network app -e A=1 --limit-memory 64m \
              --restart-condition on-failure --update-parallelism 2 --constraint node.role==worker \
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_runs_all_its_tasks_at_once_unless_told_otherwise() {
+    fn replicated_job_max_concurrent_defaults_to_replicas() {
         for (flags, max_concurrent, total_completions) in [
             ("", None, None),
             ("--replicas 5 ", Some(5), Some(5)),
@@ -328,8 +328,8 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
-        for (line, words) in [
+    fn service_create_rejects_conflicting_flags() {
+        for (line, expected) in [
             ("skep service create --mode global --replicas 2 x", "replicas can only be used"),
             ("skep service create --mode global --replicas-max-per-node 2 x", "replicas-max-per-node can only"),
             ("skep service create --mode global-job --replicas-max-per-node 2 x", "replicas-max-per-node can only"),
@@ -378,7 +378,7 @@ mod tests {
             ("skep service create --mount type=tmpfs,dst=/a --mount type=tmpfs,dst=/a/ x", "Duplicate mount point"),
         ] {
             let error = format!("{:#}", read(line).unwrap_err());
-            assert!(error.contains(words), "{line}: {error}");
+            assert!(error.contains(expected), "{line}: {error}");
         }
     }
 }

@@ -51,9 +51,9 @@ pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
 }
 
 /// Prints the table.
-pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result<()> {
-    let flags = &shown.list;
-    if shown.no_resolve {
+pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFlags) -> Result<()> {
+    let flags = &options.list;
+    if options.no_resolve {
         for listed in &mut tasks {
             listed.service = listed.task.service_id.clone().unwrap_or_default();
             listed.node = listed.task.node_id.clone().unwrap_or_default();
@@ -75,9 +75,9 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, shown: &TaskListFlags
     let mut rows = Vec::new();
     for listed in &tasks {
         let name = listed.task.name_in(&listed.service);
-        let again = name == before && is_table && !flags.quiet;
-        let label = if again { format!(" \\_ {name}") } else { name.clone() };
-        rows.push(task_table_row(listed, &label, now, shown.no_trunc));
+        let is_repeat = name == before && is_table && !flags.quiet;
+        let label = if is_repeat { format!(" \\_ {name}") } else { name.clone() };
+        rows.push(task_table_row(listed, &label, now, options.no_trunc));
         before = name;
     }
     let list = List {
@@ -91,7 +91,7 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, shown: &TaskListFlags
             ("ERROR", "Error"),
             ("PORTS", "Ports"),
         ],
-        more: &[("REASON", "Reason")],
+        extra_columns: &[("REASON", "Reason")],
         rows,
     };
     list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
@@ -109,7 +109,7 @@ fn global_slot_node(task: &Task) -> &str {
 fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value {
     let (task, status) = (&listed.task, &listed.task.status);
     let container = task.spec.container_spec.as_ref();
-    let whole = container.and_then(|container| container.image.clone()).unwrap_or_default();
+    let full_image = container.and_then(|container| container.image.clone()).unwrap_or_default();
     let since = docker::parse_json_time(&status.timestamp)
         .map(|time| human::format_time_ago(time, now).to_lowercase())
         .unwrap_or_else(|| "less than a second ago".to_owned());
@@ -131,7 +131,7 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
     json!({
         "ID": if no_trunc { &task.id } else { human::short_id(&task.id) },
         "Name": name,
-        "Image": if no_trunc { whole } else { image::display_name(&whole) },
+        "Image": if no_trunc { full_image } else { image::display_name(&full_image) },
         "Node": listed.node,
         "DesiredState": capitalize(task.desired_state.as_deref().unwrap_or_default()),
         "CurrentState": format!("{state} {since}"),
@@ -143,8 +143,9 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
 
 /// The message for a task whose start is delayed by restart backoff.
 fn format_crash_loop_message(status: &TaskStatus, now: Timestamp) -> Option<String> {
-    let left = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
-    (left > 0).then(|| format!("crash loop: next start in {}", duration::display(left.saturating_mul(SECOND_NS))))
+    let remaining = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
+    (remaining > 0)
+        .then(|| format!("crash loop: next start in {}", duration::display(remaining.saturating_mul(SECOND_NS))))
 }
 
 /// Capitalizes the first letter, as tables show JSON values.
@@ -169,20 +170,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_loop_says_when_it_goes_on() {
+    fn crash_loop_message_shows_time_until_next_start() {
         let now: Timestamp = "2026-01-01T10:00:00Z".parse().unwrap();
-        let said = |next_start: &str| {
+        let message = |next_start: &str| {
             let status = TaskStatus { next_start: Some(next_start.to_owned()), ..TaskStatus::default() };
             format_crash_loop_message(&status, now)
         };
-        assert_eq!(said("2026-01-01T10:00:40.5Z").as_deref(), Some("crash loop: next start in 40s"));
-        assert_eq!(said("2026-01-01T10:02:00Z").as_deref(), Some("crash loop: next start in 2m0s"));
-        assert_eq!(said("2026-01-01T09:59:00Z"), None);
+        assert_eq!(message("2026-01-01T10:00:40.5Z").as_deref(), Some("crash loop: next start in 40s"));
+        assert_eq!(message("2026-01-01T10:02:00Z").as_deref(), Some("crash loop: next start in 2m0s"));
+        assert_eq!(message("2026-01-01T09:59:00Z"), None);
         assert_eq!(format_crash_loop_message(&TaskStatus::default(), now), None);
     }
 
     #[test]
-    fn words_are_capitalised() {
+    fn capitalize_uppercases_first_letter() {
         assert_eq!(capitalize("running"), "Running");
         assert_eq!(capitalize(""), "");
     }

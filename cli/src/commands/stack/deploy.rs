@@ -46,7 +46,7 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
     }
-    let how = deploy_options(&args.deploy, args.with_registry_auth)?;
+    let settings = deploy_options(&args.deploy, args.with_registry_auth)?;
     let source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
@@ -63,9 +63,10 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let (prepared, index) = match source {
-            DeploySource::Files(project) => {
-                (swarm.prepare_stack_with_images(&project, how, &registries, &images).await?, args.check_index.clone())
-            }
+            DeploySource::Files(project) => (
+                swarm.prepare_stack_with_images(&project, settings, &registries, &images).await?,
+                args.check_index.clone(),
+            ),
             DeploySource::Plan(prepared, index) => (*prepared, Some(index)),
         };
         let make_plan = async || check_index(swarm.plan_stack(&prepared).await?, index.as_deref());
@@ -73,7 +74,7 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         if args.plan {
             return plan::print_plan(&first, &args.format);
         }
-        let started = start_release(&swarm, first, make_plan, how, &options, &registries).await?;
+        let started = start_release(&swarm, first, make_plan, settings, &options, &registries).await?;
         let detaches = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
         // Without a release, only this process can enforce a time limit.
         if !detaches || args.fail_on_rollback || (started.release.is_none() && args.limits.is_set()) {
@@ -96,10 +97,10 @@ fn check_index(plan: Plan, index: Option<&str>) -> Result<Plan> {
 
 pub(super) fn release_options(message: Option<&str>, waiting: WaitOptions) -> ReleaseOptions {
     let sudo_user = std::env::var("SUDO_USER").ok().filter(|name| !name.is_empty());
-    let own_name = if getuid().is_root() { "root".to_owned() } else { getuid().to_string() };
+    let current_user = if getuid().is_root() { "root".to_owned() } else { getuid().to_string() };
     ReleaseOptions {
         message: message.unwrap_or_default().to_owned(),
-        account: sudo_user.unwrap_or(own_name),
+        account: sudo_user.unwrap_or(current_user),
         timeout_ns: waiting.timeout_ns(),
         progress_timeout_ns: waiting.progress_timeout_ns(),
         ..ReleaseOptions::default()
@@ -111,7 +112,7 @@ pub(super) async fn start_release(
     swarm: &Swarm,
     mut plan: Plan,
     replan: impl AsyncFn() -> Result<Plan>,
-    how: DeployStack,
+    settings: DeployStack,
     options: &ReleaseOptions,
     registries: &PullOptions,
 ) -> Result<StartedRelease> {
@@ -121,7 +122,7 @@ pub(super) async fn start_release(
         plan.warnings.retain(|warning| !printed.contains(warning));
         print_warnings(&plan.warnings);
         printed.append(&mut plan.warnings);
-        match swarm.release_stack(plan, how, options, registries, &mut print_progress).await {
+        match swarm.release_stack(plan, settings, options, registries, &mut print_progress).await {
             Err(error) if error.kind() == ErrorKind::OutOfSequence && attempt < PLAN_ATTEMPTS_MAX => {
                 plan = replan().await?
             }

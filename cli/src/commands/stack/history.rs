@@ -45,7 +45,7 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
             ("IMAGES", "Images"),
             ("MESSAGE", "Description"),
         ],
-        more: &[
+        extra_columns: &[
             ("ID", "ID"),
             ("CREATED AT", "CreatedAt"),
             ("ENDED AT", "EndedAt"),
@@ -120,7 +120,7 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
     }
     let mut rollback = RollBackStack::default();
     (rollback.to, rollback.run_jobs, rollback.with_secrets) = (args.to, args.run_jobs, args.with_secrets);
-    let how = DeployStack { with_registry_auth: args.with_registry_auth, ..DeployStack::default() };
+    let settings = DeployStack { with_registry_auth: args.with_registry_auth, ..DeployStack::default() };
     let waiting = WaitOptions::new(args.quiet, true, &args.limits);
     let (options, registries) = (release_options(args.message.as_deref(), waiting), context::registry_options()?);
     context::block_on(async {
@@ -135,7 +135,7 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
             return plan::print_plan(&first, &args.format);
         }
         let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?);
-        let started = start_release(&swarm, first, replan, how, &options, &registries).await?;
+        let started = start_release(&swarm, first, replan, settings, &options, &registries).await?;
         if !args.detach {
             wait_for_deploy(&swarm, &started, waiting).await?;
         }

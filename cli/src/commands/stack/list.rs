@@ -19,7 +19,7 @@ pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
     found.sort_by(|a, b| natural_order(&a.name, &b.name));
     let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
     let rows = found.iter().map(row).collect();
-    let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], more: &[], rows };
+    let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], extra_columns: &[], rows };
     list.print(args.format.as_deref(), None)?;
     Ok(0)
 }

@@ -23,7 +23,7 @@ const PLAN_FILE_MODE: u32 = 0o600;
 
 /// `stack plan`
 pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
-    let how = deploy::deploy_options(&args.deploy, false)?;
+    let settings = deploy::deploy_options(&args.deploy, false)?;
     let out = match &args.out {
         Some(file) if !remote::is_active() => Some(archive::resolve_output_path(file)?),
         out => out.clone(),
@@ -32,7 +32,7 @@ pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let (prepared, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let registries = context::registry_options()?;
-        let prepared = swarm.prepare_stack(&project, how, &registries).await?;
+        let prepared = swarm.prepare_stack(&project, settings, &registries).await?;
         let plan = swarm.plan_stack(&prepared).await?;
         Ok((prepared, plan))
     })?;
@@ -76,10 +76,10 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
     };
     let mut text = String::new();
     for step in &plan.steps {
-        let (sign, colour, words) = action_style(step.action);
+        let (sign, colour, description) = action_style(step.action);
         let line = format!("{sign} {} {}", step.kind.word(), step.name);
         // Writing to a string cannot fail.
-        writeln!(text, "{} {words}", paint(colour, &line)).ok();
+        writeln!(text, "{} {description}", paint(colour, &line)).ok();
         if let Some(refused) = &step.refused {
             writeln!(text, "    {}", paint(31, &format!("will be refused: {refused}"))).ok();
         }
@@ -129,12 +129,12 @@ fn format_diff_lines(change: &Change) -> Vec<String> {
         value => vec![value.clone()],
     };
     let (before, after) = (items(&change.before), items(&change.after));
-    let said = |sign: char, value: &Value| match value {
+    let format_line = |sign: char, value: &Value| match value {
         Value::String(text) => format!("{sign} {}: {text}", change.field),
         value => format!("{sign} {}: {value}", change.field),
     };
-    let gone = before.iter().filter(|value| !after.contains(value)).map(|value| said('-', value));
-    gone.chain(after.iter().filter(|value| !before.contains(value)).map(|value| said('+', value))).collect()
+    let removed = before.iter().filter(|value| !after.contains(value)).map(|value| format_line('-', value));
+    removed.chain(after.iter().filter(|value| !before.contains(value)).map(|value| format_line('+', value))).collect()
 }
 
 fn format_plan_summary(plan: &Plan) -> String {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_how_tasks_are_replaced() {
+    fn stack_plan_describes_rollout_parallelism_and_order() {
         assert_eq!(describe_rollout(None, None), "");
         assert_eq!(
             describe_rollout(Some(1), Some("stop-first")),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_list_only_what_differs_is_shown() {
+    fn stack_plan_diff_shows_only_changed_list_items() {
         let change = |before: Value, after: Value| Change { field: "Env".to_owned(), before, after };
         assert_eq!(
             format_diff_lines(&change(json!(["A=1", "B=2"]), json!(["A=1", "B=3"]))),

@@ -54,8 +54,8 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
 fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
     let volumes =
         context::block_on(async { Ok(node.engine().swarm().await?.list_stack_volumes(&args.stacks).await?) })?;
-    let kept = volumes.kept.iter().map(|(volume, reason)| format!("volume {} is kept: {reason}", describe(volume)));
-    print_warnings(&Vec::from_iter(kept));
+    let retained = volumes.kept.iter().map(|(volume, reason)| format!("volume {} is kept: {reason}", describe(volume)));
+    print_warnings(&Vec::from_iter(retained));
     if args.force || volumes.removable.is_empty() {
         return Ok(volumes);
     }
@@ -66,7 +66,8 @@ fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
         serde_json::json!({ "Node": volume.node, "Name": volume.name, "Size": size })
     };
     let columns = [("NODE", "Node"), ("VOLUME", "Name"), ("SIZE", "Size")];
-    List { columns: &columns, more: &[], rows: volumes.removable.iter().map(row).collect() }.print(None, None)?;
+    List { columns: &columns, extra_columns: &[], rows: volumes.removable.iter().map(row).collect() }
+        .print(None, None)?;
     if !prompt_confirmation("WARNING! This will remove these volumes and their data.")? {
         bail!("nothing was removed: answer y, or use --force");
     }

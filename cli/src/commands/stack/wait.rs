@@ -228,7 +228,7 @@ fn progress_text(service: &ReleaseService, cause: &str) -> String {
 
 /// What a failed release has left: the services by their fate, and the release that runs or can be restored.
 fn describe_aftermath(release: &Release) -> String {
-    let fate = |service: &ReleaseService| match (service.stage(), service.action()) {
+    let outcome = |service: &ReleaseService| match (service.stage(), service.action()) {
         (ReleaseStage::Failed, _) => Some("Failed"),
         (ReleaseStage::Reverted, ReleaseAction::Create) | (ReleaseStage::Done, ReleaseAction::Remove) => {
             Some("Removed")
@@ -241,8 +241,8 @@ fn describe_aftermath(release: &Release) -> String {
         (ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Reverting, _) => Some("Not finished"),
     };
     let mut groups = std::collections::BTreeMap::<_, Vec<&str>>::new();
-    for (fate, service) in release.services.iter().filter_map(|service| Some((fate(service)?, service))) {
-        groups.entry(fate).or_default().push(&service.name);
+    for (outcome, service) in release.services.iter().filter_map(|service| Some((outcome(service)?, service))) {
+        groups.entry(outcome).or_default().push(&service.name);
     }
     let stack = &release.stack;
     let ending = match (release.state(), release.previous_good) {
@@ -258,7 +258,7 @@ fn describe_aftermath(release: &Release) -> String {
             format!("The last good release is {good}: `skep stack rollback --to {good} {stack}` returns to it.")
         }
     };
-    let lines = groups.iter().map(|(fate, names)| format!("{fate}: {}", names.join(", ")));
+    let lines = groups.iter().map(|(outcome, names)| format!("{outcome}: {}", names.join(", ")));
     lines.chain([ending]).collect::<Vec<_>>().join("\n")
 }
 

@@ -36,13 +36,13 @@ pub(super) fn show_or_rotate_ca(node: &Node, args: &Ca) -> Result<i32> {
 
 /// Validates the flags by Docker's rules.
 fn validate_ca_flags(args: &Ca) -> Result<()> {
-    let given = [
+    let flags = [
         ("ca-cert", args.ca_cert.is_some()),
         ("ca-key", args.ca_key.is_some()),
         ("cert-expiry", args.cert_expiry.is_some()),
         ("external-ca", !args.external_ca.is_empty()),
     ];
-    if let Some((flag, _)) = given.iter().find(|(_, is_given)| *is_given && !args.rotate) {
+    if let Some((flag, _)) = flags.iter().find(|(_, is_set)| *is_set && !args.rotate) {
         bail!("`--{flag}` flag requires the `--rotate` flag to update the CA");
     }
     match (&args.ca_cert, &args.ca_key) {
@@ -75,8 +75,8 @@ async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
     loop {
         tokio::select! {
             // Cancel-safe: an update is either taken or still in the stream.
-            told = rotation.next() => match told {
-                Some(told) => show_rotation_progress(&mut screen, &told?),
+            progress = rotation.next() => match progress {
+                Some(progress) => show_rotation_progress(&mut screen, &progress?),
                 None => return Ok(true),
             },
             // Cancel-safe: the future is pinned and resumes.
@@ -91,22 +91,22 @@ async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
     }
 }
 
-fn show_rotation_progress(screen: &mut StatusLines, told: &Rotation) {
-    screen.set_line("desired root digest", &told.digest);
-    // The second name is shorter by one letter.
+fn show_rotation_progress(screen: &mut StatusLines, rotation: &Rotation) {
+    screen.set_line("desired root digest", &rotation.digest);
+    // `gap` aligns the bars: the second name is one letter shorter.
     for (name, gap, count) in
-        [("  rotated TLS certificates", "", told.certificates), ("  rotated CA certificates", " ", told.roots)]
+        [("  rotated TLS certificates", "", rotation.certificates), ("  rotated CA certificates", " ", rotation.roots)]
     {
-        let words = format!("{count}/{} nodes", told.nodes);
-        let shown = if screen.is_terminal() {
-            format!("{gap}{} {words}", format_progress_bar(count, told.nodes))
+        let counts = format!("{count}/{} nodes", rotation.nodes);
+        let line = if screen.is_terminal() {
+            format!("{gap}{} {counts}", format_progress_bar(count, rotation.nodes))
         } else {
-            words
+            counts
         };
-        screen.set_line(name, &shown);
+        screen.set_line(name, &line);
     }
-    if !told.missing.is_empty() {
-        let names = told.missing.join(", ");
+    if !rotation.missing.is_empty() {
+        let names = rotation.missing.join(", ");
         screen.set_line(
             "waiting for",
             &format!("{names} (start them again, or remove those that are lost for good with \"skep node rm\")"),
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_is_refused_in_dockers_words() {
+    fn invalid_swarm_ca_flags_are_rejected_with_docker_messages() {
         let file = || Some("x.pem".into());
         let refused = |args: Ca| validate_ca_flags(&args).unwrap_err().to_string();
         assert!(
@@ -132,8 +132,8 @@ mod tests {
             "`--ca-cert` flag requires the `--rotate` flag to update the CA"
         );
         let half = Ca { ca_cert: file(), rotate: true, ..Ca::default() };
-        let words = "the --ca-cert flag requires that a --ca-key flag and/or --external-ca flag be provided as well";
-        assert_eq!(refused(half), words);
+        let expected = "the --ca-cert flag requires that a --ca-key flag and/or --external-ca flag be provided as well";
+        assert_eq!(refused(half), expected);
         let external =
             |ca_cert| Ca { external_ca: vec![ExternalCa::default()], rotate: true, ca_cert, ..Ca::default() };
         assert!(refused(external(None)).starts_with("rotating to an external CA requires the `--ca-cert` flag"));

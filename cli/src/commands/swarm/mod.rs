@@ -111,7 +111,7 @@ fn warn_ignored_flags(args: &Init) {
         ("--data-path-port", args.data_path_port.is_some()),
         ("--default-addr-pool", !args.default_addr_pool.is_empty()),
     ];
-    for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given) {
+    for (flag, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
         eprintln!("WARNING: with --force-new-cluster, {flag} stays as it was");
     }
 }

@@ -71,7 +71,7 @@ pub(super) fn print_backup_advice(node: &Node) {
 /// The table of managers and their reachability.
 fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
     let row = |manager: &Manager| {
-        let own = if *manager == quorum.own { " *" } else { "" };
+        let self_marker = if *manager == quorum.own { " *" } else { "" };
         let status = match &manager.silence {
             Some(_) if manager.refusal().is_some() => "Refused",
             Some(_) => "Unreachable",
@@ -80,12 +80,15 @@ fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
         };
         let newest = manager.newest.as_ref().map(|entry| format_newest_raft_entry(entry, now)).unwrap_or_default();
         let error = manager.refusal().or(manager.silence.as_deref()).unwrap_or_default().to_owned();
-        vec![format!("{}{own}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
+        vec![format!("{}{self_marker}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
     };
     let header = ["HOSTNAME", "ADDRESS", "MANAGER STATUS", "NEWEST ENTRY", "ERROR"].map(str::to_owned).to_vec();
     let rows: Vec<_> = std::iter::once(header).chain(quorum.managers().map(row)).collect();
-    let (answering, count, needed) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
-    format!("{}\nManagers that answer: {answering} of {count} ({needed} needed)\n\n", table::format_aligned_rows(&rows))
+    let (responding, count, needed) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
+    format!(
+        "{}\nManagers that answer: {responding} of {count} ({needed} needed)\n\n",
+        table::format_aligned_rows(&rows)
+    )
 }
 
 fn format_newest_raft_entry(entry: &Entry, now: Timestamp) -> String {
@@ -95,12 +98,12 @@ fn format_newest_raft_entry(entry: &Entry, now: Timestamp) -> String {
 
 /// The warning shown before recovery, in Docker's style.
 fn format_recovery_warning(quorum: &Quorum) -> String {
-    let own = &quorum.own.name;
+    let local_name = &quorum.own.name;
     let mut text = format!(
-        "WARNING! This will make {own} the only manager of the swarm, with its current state:\n  - services, \
+        "WARNING! This will make {local_name} the only manager of the swarm, with its current state:\n  - services, \
          networks, secrets and join tokens are kept, and running containers are not touched\n  - changes known only \
          to other managers are lost\n  - the other managers lose their role: each must leave and rejoin, or those \
-         that return would form a separate swarm\nIf the other managers are healthy and only {own} cannot reach \
+         that return would form a separate swarm\nIf the other managers are healthy and only {local_name} cannot reach \
          them, repair the network instead. A manager that is locked, or whose agent is stopped, is unreachable too."
     );
     if let Some(newer) = quorum.more_up_to_date_manager() {
@@ -115,8 +118,8 @@ fn format_recovery_warning(quorum: &Quorum) -> String {
 
 /// Instructions for adding managers again.
 fn format_rejoin_instructions(quorum: &Quorum, join: &str) -> String {
-    let ids = |answers: bool| {
-        let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == answers);
+    let ids = |responds: bool| {
+        let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == responds);
         others.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")
     };
     let mut text = format!("{} is now the only manager of the swarm.\n\n{join}\n", quorum.own.name);

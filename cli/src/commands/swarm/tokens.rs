@@ -22,8 +22,8 @@ pub(super) fn run_join_token_command(node: &Node, args: &JoinToken) -> Result<i3
 }
 
 fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
-    let word = args.role.as_deref().unwrap_or_default();
-    let role = Role::of_word(word)?;
+    let role_name = args.role.as_deref().unwrap_or_default();
+    let role = Role::of_word(role_name)?;
     let limits = TokenLimits { expires_ns: args.expires, uses: args.uses };
     let is_limited = limits != TokenLimits::default();
     if is_limited && args.rotate {
@@ -32,7 +32,7 @@ fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
     let JoinInfo { token, address } = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         if args.rotate && swarm.limited_tokens().await?.iter().any(|token| token.role == role) {
-            eprintln!("The {word} tokens with limits stay valid: `skep swarm join-token ls` lists them.");
+            eprintln!("The {role_name} tokens with limits stay valid: `skep swarm join-token ls` lists them.");
         }
         Ok(if is_limited {
             swarm.create_limited_token(role, limits).await?
@@ -45,9 +45,9 @@ fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
         return Ok(0);
     }
     if args.rotate {
-        output::print(&format!("Successfully rotated {word} join token.\n\n"))?;
+        output::print(&format!("Successfully rotated {role_name} join token.\n\n"))?;
     }
-    output::print(&format!("{}\n", format_join_instructions(word, &token, &address)))?;
+    output::print(&format!("{}\n", format_join_instructions(role_name, &token, &address)))?;
     Ok(0)
 }
 
@@ -55,7 +55,7 @@ fn list_limited_tokens(node: &Node, args: &ListTokens) -> Result<i32> {
     let tokens = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
     let list = List {
         columns: &[("ID", "ID"), ("ROLE", "Role"), ("EXPIRES", "Expires"), ("USES LEFT", "UsesLeft")],
-        more: &[("TOKEN", "Token")],
+        extra_columns: &[("TOKEN", "Token")],
         rows: tokens.iter().map(token_table_row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
@@ -68,7 +68,7 @@ fn token_table_row(token: &Token) -> serde_json::Value {
         "ID": token.id,
         "Role": token.role.word(),
         "Expires": expires.unwrap_or_else(|| "never".to_owned()),
-        "UsesLeft": token.uses_left.map_or_else(|| "unlimited".to_owned(), |left| left.to_string()),
+        "UsesLeft": token.uses_left.map_or_else(|| "unlimited".to_owned(), |remaining| remaining.to_string()),
         "Token": token.token,
     })
 }

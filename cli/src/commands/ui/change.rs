@@ -30,7 +30,7 @@ pub(super) enum Operation {
 /// An operation and its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Change {
-    pub deed: Operation,
+    pub operation: Operation,
     pub object: Object,
 }
 
@@ -67,8 +67,8 @@ impl Operation {
 impl Change {
     /// Describes the change, for the confirmation prompt and the result message.
     pub(super) fn describe(&self) -> String {
-        let (word, kind, name) = (self.deed.verb(), self.object.view.object_type_name(), &self.object.name);
-        match self.deed {
+        let (word, kind, name) = (self.operation.verb(), self.object.view.object_type_name(), &self.object.name);
+        match self.operation {
             Operation::Scale(replicas) => format!("{word} {kind} {name} to {replicas}"),
             _ => format!("{word} {kind} {name}"),
         }
@@ -90,7 +90,7 @@ impl Change {
 
     async fn apply_in_swarm(&self, node: &Node) -> Result<Vec<String>> {
         let (swarm, id) = (node.engine().swarm().await?, self.object.id.as_str());
-        match (self.object.view, self.deed) {
+        match (self.object.view, self.operation) {
             (_, Operation::Scale(replicas)) => return Ok(swarm.scale_service(id, replicas).await?.warnings),
             (_, Operation::RollBack) => return Ok(swarm.step_service(id, Step::RollBack).await?.warnings),
             (_, Operation::Restart) => {
@@ -99,7 +99,7 @@ impl Change {
                 swarm.edit_service(id, &again, registries, Pinning::default()).await?;
             }
             (_, Operation::Drain | Operation::Activate) => {
-                let word = if self.deed == Operation::Drain { "drain" } else { "active" };
+                let word = if self.operation == Operation::Drain { "drain" } else { "active" };
                 let change = NodeChange { availability: Some(word.to_owned()), ..NodeChange::default() };
                 swarm.change_node(id, &change).await?;
             }
@@ -116,12 +116,12 @@ impl Change {
 
     async fn apply_locally(&self, node: &Node) -> Result<()> {
         let (engine, id) = (node.engine().clone(), self.object.id.clone());
-        if self.object.view == View::Containers && self.deed == Operation::Remove {
+        if self.object.view == View::Containers && self.operation == Operation::Remove {
             return Ok(engine.remove_container(&id, RemoveContainer { force: true, volumes: false }).await?);
         }
-        let (view, deed) = (self.object.view, self.deed);
+        let (view, operation) = (self.object.view, self.operation);
         let work = move || -> Result<()> {
-            match (view, deed) {
+            match (view, operation) {
                 (View::Images, _) => drop(engine.remove_image(&id, false, &PlatformChoice::default())?),
                 (View::Volumes, _) => engine.remove_volume(&id, false)?,
                 (_, Operation::Restart) => drop(engine.restart_container(&id, &StopOptions::default())?),

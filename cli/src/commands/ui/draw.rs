@@ -13,7 +13,7 @@ use crate::format::human::ellipsis;
 /// Spaces between columns.
 const GAP: usize = 2;
 
-/// Keys that mean the same everywhere.
+/// The help for the key bindings that work in every view.
 const GLOBAL_KEY_HELP: [(&str, &str); 10] = [
     ("↑ ↓ j k", "select a row; PgUp, PgDn, Home and End jump further"),
     ("Tab ← → 1 2 3", "another list"),
@@ -29,13 +29,13 @@ const GLOBAL_KEY_HELP: [(&str, &str); 10] = [
 
 /// Renders one frame.
 pub(super) fn draw_frame(frame: &mut Frame<'_>, model: &Model) {
-    let mut sheet = Canvas { area: frame.area(), buffer: frame.buffer_mut() };
-    match (&model.asked, &model.text) {
-        (Prompt::Help, _) => draw_help_page(&mut sheet, model),
-        (_, Some(text)) => draw_text(&mut sheet, text),
-        (_, None) => draw_list_page(&mut sheet, model),
+    let mut canvas = Canvas { area: frame.area(), buffer: frame.buffer_mut() };
+    match (&model.prompt, &model.text) {
+        (Prompt::Help, _) => draw_help_page(&mut canvas, model),
+        (_, Some(text)) => draw_text(&mut canvas, text),
+        (_, None) => draw_list_page(&mut canvas, model),
     }
-    draw_status_line(&mut sheet, model);
+    draw_status_line(&mut canvas, model);
 }
 
 /// A drawing surface that clips what does not fit.
@@ -62,7 +62,7 @@ impl Canvas<'_> {
         usize::from(self.buffer.set_stringn(column, line, text, width, style).0)
     }
 
-    /// Puts a text on a whole line.
+    /// Draws text across the full width of a row.
     fn draw_full_line(&mut self, y: usize, text: &str, style: Style) {
         let width = self.width();
         self.draw_text_at(0, y, &format!("{text:width$}"), width, style);
@@ -86,22 +86,22 @@ fn tone_style(tone: Tone) -> Style {
     }
 }
 
-fn draw_list_page(sheet: &mut Canvas<'_>, model: &Model) {
+fn draw_list_page(canvas: &mut Canvas<'_>, model: &Model) {
     let page = &model.page;
     let mut x = 0;
-    for (index, view) in model.place.tab_views().iter().enumerate() {
+    for (index, view) in model.scope.tab_views().iter().enumerate() {
         let style = if *view == page.view { reverse_video_style() } else { Style::new() };
-        x = sheet.draw_text_at(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
+        x = canvas.draw_text_at(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
     }
     let rows = page.visible_rows();
-    sheet.draw_full_line(1, &format_page_title(page, rows.len(), &model.title_remark()), bold_style());
-    draw_table(sheet, page.view, &rows, page.chosen);
+    canvas.draw_full_line(1, &format_page_title(page, rows.len(), &model.title_remark()), bold_style());
+    draw_table(canvas, page.view, &rows, page.chosen);
 }
 
 /// `Tasks of service web (3): updating: update in progress`
 fn format_page_title(page: &Page, count: usize, remark: &str) -> String {
     let mut title = page.view.title().to_owned();
-    if let Some(object) = &page.within {
+    if let Some(object) = &page.parent {
         title.push_str(&format!(" of {} {}", object.view.object_type_name(), object.name));
     }
     title.push_str(&format!(" ({count})"));
@@ -114,18 +114,18 @@ fn format_page_title(page: &Page, count: usize, remark: &str) -> String {
     title
 }
 
-fn draw_table(sheet: &mut Canvas<'_>, view: View, rows: &[&Row], chosen: usize) {
-    let height = sheet.height().saturating_sub(LIST_CHROME_LINES);
-    let widths = fit_column_widths(view.column_headers(), rows, sheet.width());
+fn draw_table(canvas: &mut Canvas<'_>, view: View, rows: &[&Row], selected: usize) {
+    let height = canvas.height().saturating_sub(LIST_CHROME_LINES);
+    let widths = fit_column_widths(view.column_headers(), rows, canvas.width());
     let headers = format_columns(view.column_headers().iter().copied(), &widths);
-    sheet.draw_full_line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
+    canvas.draw_full_line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
     // Keep the selected row centred, except near the ends of the list.
-    let first = chosen.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
+    let first = selected.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
     for (index, row) in rows.iter().enumerate().skip(first).take(height) {
         let style =
-            if index == chosen { tone_style(row.tone).patch(reverse_video_style()) } else { tone_style(row.tone) };
+            if index == selected { tone_style(row.tone).patch(reverse_video_style()) } else { tone_style(row.tone) };
         let cells = format_columns(row.cells.iter().map(String::as_str), &widths);
-        sheet.draw_full_line(3 + index - first, &cells, style);
+        canvas.draw_full_line(3 + index - first, &cells, style);
     }
 }
 
@@ -136,16 +136,16 @@ fn format_columns<'a>(cells: impl Iterator<Item = &'a str>, widths: &[usize]) ->
 
 /// Column widths that fit the contents. If the total is too wide, the widest columns shrink, but not below their
 /// headers.
-fn fit_column_widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
+fn fit_column_widths(headers: &[&str], rows: &[&Row], max_width: usize) -> Vec<usize> {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(&row.cells) {
-            *width = cell.chars().take(most).count().max(*width);
+            *width = cell.chars().take(max_width).count().max(*width);
         }
     }
     let gaps = GAP * widths.len().saturating_sub(1);
-    let more = (widths.iter().sum::<usize>() + gaps).saturating_sub(most);
-    for _ in 0..more {
+    let excess = (widths.iter().sum::<usize>() + gaps).saturating_sub(max_width);
+    for _ in 0..excess {
         let wide = widths.iter_mut().zip(headers).filter(|(width, header)| **width > header.chars().count());
         let Some((widest, _)) = wide.max_by_key(|(width, _)| **width) else { break };
         *widest -= 1;
@@ -153,36 +153,37 @@ fn fit_column_widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize>
     widths
 }
 
-fn draw_text(sheet: &mut Canvas<'_>, text: &Text) {
-    let shown = text.visible_lines();
-    let height = sheet.height().saturating_sub(2);
-    let first = text.first_visible_line(shown.len(), height);
-    let word = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
+fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
+    let visible = text.visible_lines();
+    let height = canvas.height().saturating_sub(2);
+    let first = text.first_visible_line(visible.len(), height);
+    let heading = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
     let filter = if text.filter.is_empty() { String::new() } else { format!(" with \"{}\"", text.filter) };
     let (kind, name) = (text.object.view.object_type_name(), &text.object.name);
-    let place = format!("{}-{}/{}", first + 1, shown.len().min(first + height), shown.len());
-    sheet.draw_full_line(0, &format!("{word} of {kind} {name}{filter} {place}"), reverse_video_style());
-    for (index, line) in shown.iter().skip(first).take(height).enumerate() {
-        let part: String = line.chars().skip(text.left).collect();
-        sheet.draw_text_at(0, index + 1, &part, usize::MAX, Style::new());
+    let position = format!("{}-{}/{}", first + 1, visible.len().min(first + height), visible.len());
+    canvas.draw_full_line(0, &format!("{heading} of {kind} {name}{filter} {position}"), reverse_video_style());
+    for (index, line) in visible.iter().skip(first).take(height).enumerate() {
+        let part: String = line.chars().skip(text.scroll_x).collect();
+        canvas.draw_text_at(0, index + 1, &part, usize::MAX, Style::new());
     }
 }
 
-fn draw_help_page(sheet: &mut Canvas<'_>, model: &Model) {
-    sheet.draw_full_line(0, "Keys", reverse_video_style());
+fn draw_help_page(canvas: &mut Canvas<'_>, model: &Model) {
+    canvas.draw_full_line(0, "Keys", reverse_video_style());
     let changes = change::operation_key_bindings(model.page.view)
         .iter()
-        .map(|(key, deed)| (key.to_string(), deed.verb().to_owned()));
-    let own = changes.filter(|_| model.allows_changes).map(|(key, word)| (key, format!("{word}, after a question")));
-    let usual = GLOBAL_KEY_HELP.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
-    for (index, (key, meaning)) in usual.chain(own).enumerate() {
-        let x = sheet.draw_text_at(1, index + 2, &format!("{key:15}"), usize::MAX, bold_style());
-        sheet.draw_text_at(x, index + 2, &meaning, usize::MAX, Style::new());
+        .map(|(key, operation)| (key.to_string(), operation.verb().to_owned()));
+    let view_keys =
+        changes.filter(|_| model.allows_changes).map(|(key, action)| (key, format!("{action}, after a question")));
+    let global_keys = GLOBAL_KEY_HELP.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
+    for (index, (key, meaning)) in global_keys.chain(view_keys).enumerate() {
+        let x = canvas.draw_text_at(1, index + 2, &format!("{key:15}"), usize::MAX, bold_style());
+        canvas.draw_text_at(x, index + 2, &meaning, usize::MAX, Style::new());
     }
 }
 
-fn draw_status_line(sheet: &mut Canvas<'_>, model: &Model) {
-    let (text, style) = match (&model.asked, &model.notice) {
+fn draw_status_line(canvas: &mut Canvas<'_>, model: &Model) {
+    let (text, style) = match (&model.prompt, &model.notice) {
         (Prompt::Filter, _) => {
             let filter = model.text.as_ref().map_or(&model.page.filter, |text| &text.filter);
             (format!("/{filter}_"), bold_style())
@@ -190,26 +191,28 @@ fn draw_status_line(sheet: &mut Canvas<'_>, model: &Model) {
         (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold_style()),
         (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold_style()),
         (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
-        (Prompt::Nothing, Some((how, said))) => return draw_notice(sheet, said, tone_style(*how).patch(bold_style())),
+        (Prompt::Nothing, Some((tone, message))) => {
+            return draw_notice(canvas, message, tone_style(*tone).patch(bold_style()));
+        }
         (Prompt::Nothing, None) => match &model.missing {
             Some(reason) => (reason.replace('\n', " "), tone_style(Tone::Bad)),
             None => (format_key_hints(model), Style::new()),
         },
     };
-    sheet.draw_full_line(sheet.height().saturating_sub(1), &text, style);
+    canvas.draw_full_line(canvas.height().saturating_sub(1), &text, style);
 }
 
 /// Wraps a notice over as many of the last lines as it needs.
-fn draw_notice(sheet: &mut Canvas<'_>, text: &str, style: Style) {
+fn draw_notice(canvas: &mut Canvas<'_>, text: &str, style: Style) {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
-        match lines.last_mut().filter(|line| line.chars().count() + word.chars().count() < sheet.width()) {
+        match lines.last_mut().filter(|line| line.chars().count() + word.chars().count() < canvas.width()) {
             Some(line) => line.extend([" ", word]),
             None => lines.push(word.to_owned()),
         }
     }
-    for (y, line) in (sheet.height().saturating_sub(lines.len())..).zip(&lines) {
-        sheet.draw_full_line(y, line, style);
+    for (y, line) in (canvas.height().saturating_sub(lines.len())..).zip(&lines) {
+        canvas.draw_full_line(y, line, style);
     }
 }
 
@@ -224,7 +227,7 @@ fn format_key_hints(model: &Model) -> String {
         hints.extend(model.allows_changes.then_some("s shell"));
     }
     let changes = change::operation_key_bindings(model.page.view).iter().filter(|_| model.allows_changes);
-    let changes = changes.map(|(key, deed)| format!("{key} {}", deed.verb()));
+    let changes = changes.map(|(key, operation)| format!("{key} {}", operation.verb()));
     hints.into_iter().map(str::to_owned).chain(changes).collect::<Vec<_>>().join("  ")
 }
 
@@ -239,7 +242,7 @@ mod tests {
     use super::super::view::Scope;
     use super::*;
 
-    /// The lines of a window, without the blanks at their ends.
+    /// Renders the model and returns the screen's lines, without trailing spaces.
     fn drawn(model: &Model, width: u16, height: u16) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw_frame(frame, model)).unwrap();
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_fits_a_small_window_and_uses_a_wide_one() {
+    fn ui_list_fits_narrow_and_wide_terminals() {
         let model = swarm(false);
         let lines = drawn(&model, 80, 24);
         assert_eq!(lines[0], " 1 Services  2 Tasks  3 Nodes  4 Stacks  5 Networks  6 Events  7 Problems");
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn no_window_is_too_small() {
+    fn ui_renders_in_tiny_terminals_without_panic() {
         let mut model = swarm(true);
         for keys in ["", "?", "xl", "/", "\n\n"] {
             press(&mut model, keys);
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_and_notices_are_on_the_last_line() {
+    fn ui_shows_prompts_and_notices_on_the_last_line() {
         let mut model = swarm(true);
         press(&mut model, "x");
         assert_eq!(drawn(&model, 80, 24)[23], "remove service api? (y/N)");
@@ -302,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn logs_show_their_end_and_the_chosen_row_is_always_there() {
+    fn ui_keeps_log_tail_and_selected_row_visible() {
         let mut model = swarm(false);
         press(&mut model, "l");
         let lines = (1..=100).map(|number| format!("line {number}")).collect();
         model.apply_updates([FeedUpdate::Lines(model.subscription().opened, lines)]);
-        let shown = drawn(&model, 80, 24);
-        assert_eq!((shown[0].as_str(), shown[22].as_str()), ("Logs of service api 79-100/100", "line 100"));
+        let screen = drawn(&model, 80, 24);
+        assert_eq!((screen[0].as_str(), screen[22].as_str()), ("Logs of service api 79-100/100", "line 100"));
 
         let mut model = Model::new(Scope::Machine, false);
         model.set_window_height(24);

@@ -52,14 +52,14 @@ const BATCH_MAX: usize = 256;
 
 /// Sends updates to the UI thread, and wakes it through the socket that it polls.
 pub(super) struct UpdateSender {
-    pub news: mpsc::Sender<FeedUpdate>,
+    pub updates: mpsc::Sender<FeedUpdate>,
     pub bell: UnixStream,
 }
 
 impl UpdateSender {
-    async fn send_update(&self, news: FeedUpdate) {
+    async fn send_update(&self, update: FeedUpdate) {
         // Both errors are harmless: the UI has quit, or the socket is full and a wakeup is already pending.
-        self.news.send(news).await.ok();
+        self.updates.send(update).await.ok();
         (&self.bell).write_all(&[0]).ok();
     }
 }
@@ -67,33 +67,33 @@ impl UpdateSender {
 /// Fetches data for as long as it is polled.
 pub(super) struct Feed {
     pub node: Node,
-    pub place: Scope,
-    pub wanted: watch::Receiver<Subscription>,
-    pub teller: UpdateSender,
+    pub scope: Scope,
+    pub subscription: watch::Receiver<Subscription>,
+    pub sender: UpdateSender,
 }
 
 impl Feed {
     /// Fetches what the UI subscribes to. Never returns.
     pub(super) async fn fetch_subscribed_data(&self) {
-        let told = Cell::new(Timestamp::now() - EVENT_HISTORY);
-        let things = async {
-            match self.place {
+        let event_cursor = Cell::new(Timestamp::now() - EVENT_HISTORY);
+        let objects = async {
+            match self.scope {
                 Scope::Swarm => {
                     tokio::join!(
                         self.retry_forever(|| self.stream_swarm_overview()),
-                        self.retry_forever(|| self.stream_swarm_events(&told)),
+                        self.retry_forever(|| self.stream_swarm_events(&event_cursor)),
                         self.poll_problems()
                     );
                 }
-                Scope::Machine => self.retry_forever(|| self.watch_local_objects(&told)).await,
+                Scope::Machine => self.retry_forever(|| self.watch_local_objects(&event_cursor)).await,
             }
         };
-        let usages = self.restart_on_change(|wanted| wanted.view, |view| self.stream_resource_usage(view));
+        let usages = self.restart_on_change(|subscription| subscription.view, |view| self.stream_resource_usage(view));
         let texts = self.restart_on_change(
-            |wanted| (wanted.opened, wanted.text.clone()),
+            |subscription| (subscription.opened, subscription.text.clone()),
             |(opened, text)| self.load_logs_or_inspect(opened, text),
         );
-        tokio::join!(things, usages, texts);
+        tokio::join!(objects, usages, texts);
     }
 
     /// Retries `read` whenever it ends. A single failure is not reported, as the leader may just have changed.
@@ -102,7 +102,7 @@ impl Feed {
         loop {
             let outcome = read().await;
             if let Some(error) = outcome.as_ref().err().filter(|_| has_failed) {
-                self.teller.send_update(FeedUpdate::Missing(failure::format_error_chain(error))).await;
+                self.sender.send_update(FeedUpdate::Missing(failure::format_error_chain(error))).await;
             }
             has_failed = outcome.is_err();
             tokio::time::sleep(RETRY_DELAY).await;
@@ -111,9 +111,9 @@ impl Feed {
 
     /// Runs `read` for one part of the subscription, and restarts it when that part changes.
     async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Subscription) -> T, read: impl AsyncFn(T)) {
-        let mut wanted = self.wanted.clone();
+        let mut subscription = self.subscription.clone();
         loop {
-            let now = part(&wanted.borrow_and_update());
+            let now = part(&subscription.borrow_and_update());
             let reading = async {
                 read(now.clone()).await;
                 std::future::pending::<()>().await;
@@ -121,7 +121,7 @@ impl Feed {
             // Cancel safe: the data being read is no longer needed.
             tokio::select! {
                 () = reading => {}
-                other = wanted.wait_for(|wanted| part(wanted) != now) => if other.is_err() { return },
+                other = subscription.wait_for(|subscription| part(subscription) != now) => if other.is_err() { return },
             }
         }
     }
@@ -133,19 +133,19 @@ impl Feed {
     pub(super) async fn apply_changes(&self, mut changes: mpsc::Receiver<Change>) -> Result<()> {
         let mut unheard = Ok(());
         while let Some(change) = changes.recv().await {
-            let made = change.apply(&self.node).await;
-            if self.teller.news.is_closed() {
-                unheard = unheard.and(made.map(drop).with_context(|| change.describe()));
+            let result = change.apply(&self.node).await;
+            if self.sender.updates.is_closed() {
+                unheard = unheard.and(result.map(drop).with_context(|| change.describe()));
                 continue;
             }
-            let news = match made {
+            let update = match result {
                 Ok(warnings) if warnings.is_empty() => FeedUpdate::Done(format!("{}: done", change.describe())),
                 Ok(warnings) => {
                     FeedUpdate::Warned(format!("{}: done. WARNING: {}", change.describe(), warnings.join("; ")))
                 }
                 Err(error) => FeedUpdate::Failed(failure::format_error_chain(&error)),
             };
-            self.teller.send_update(news).await;
+            self.sender.send_update(update).await;
         }
         unheard
     }
@@ -157,7 +157,7 @@ impl Feed {
             let status = self.node.engine().swarm_status(true).await;
             let problems = Problems::new(status.map_err(|error| error.to_string()));
             if before.replace(problems.clone()).as_ref() != Some(&problems) {
-                self.teller.send_update(FeedUpdate::Problems(problems)).await;
+                self.sender.send_update(FeedUpdate::Problems(problems)).await;
             }
             tokio::time::sleep(PROBLEMS_INTERVAL).await;
         }
@@ -166,16 +166,16 @@ impl Feed {
     async fn stream_swarm_overview(&self) -> Result<()> {
         let mut overviews = self.node.engine().swarm().await?.overview().await?;
         while let Some(overview) = overviews.next().await {
-            self.teller.send_update(FeedUpdate::Swarm(overview?)).await;
+            self.sender.send_update(FeedUpdate::Swarm(overview?)).await;
         }
         Ok(())
     }
 
-    async fn stream_swarm_events(&self, told: &Cell<Timestamp>) -> Result<()> {
-        let request = ReadEvents { since: Some(told.get()), ..ReadEvents::default() };
+    async fn stream_swarm_events(&self, event_cursor: &Cell<Timestamp>) -> Result<()> {
+        let request = ReadEvents { since: Some(event_cursor.get()), ..ReadEvents::default() };
         let mut events = self.node.engine().swarm().await?.all_events(request).await?.ready_chunks(BATCH_MAX);
-        while let Some(news) = events.next().await {
-            self.forward_events(news, told).await?;
+        while let Some(batch) = events.next().await {
+            self.forward_events(batch, event_cursor).await?;
         }
         Ok(())
     }
@@ -183,43 +183,43 @@ impl Feed {
     /// Forwards events to the UI, and returns their object types.
     async fn forward_events(
         &self,
-        news: Vec<skep_engine::Result<events::EventItem>>,
-        told: &Cell<Timestamp>,
+        received: Vec<skep_engine::Result<events::EventItem>>,
+        event_cursor: &Cell<Timestamp>,
     ) -> Result<Vec<String>> {
         let mut happened = Vec::new();
-        for news in news {
-            match news? {
+        for received in received {
+            match received? {
                 events::EventItem::Event(event) => happened.push(event),
-                events::EventItem::Notice(notice) => self.teller.send_update(FeedUpdate::Missing(notice)).await,
+                events::EventItem::Notice(notice) => self.sender.send_update(FeedUpdate::Missing(notice)).await,
             }
         }
         if let Some(last) = happened.last() {
-            told.set(Timestamp::from_nanosecond(i128::from(last.time_nano) + 1)?);
+            event_cursor.set(Timestamp::from_nanosecond(i128::from(last.time_nano) + 1)?);
         }
         let kinds = happened.iter().map(|event| event.kind.clone()).collect();
-        self.teller.send_update(FeedUpdate::Events(happened)).await;
+        self.sender.send_update(FeedUpdate::Events(happened)).await;
         Ok(kinds)
     }
 
     /// Loads the current local list, and reloads it on events of its object type.
-    async fn watch_local_objects(&self, told: &Cell<Timestamp>) -> Result<()> {
+    async fn watch_local_objects(&self, event_cursor: &Cell<Timestamp>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("scope", "local");
-        let request = ReadEvents { since: Some(told.get()), filters, ..ReadEvents::default() };
+        let request = ReadEvents { since: Some(event_cursor.get()), filters, ..ReadEvents::default() };
         let mut events = self.node.engine().events(request).await?.ready_chunks(BATCH_MAX);
-        let mut wanted = self.wanted.clone();
-        let mut view = wanted.borrow_and_update().view;
+        let mut subscription = self.subscription.clone();
+        let mut view = subscription.borrow_and_update().view;
         loop {
             self.refresh_local_resource_list(view).await?;
             loop {
                 // Cancel safe: pending events stay in the stream.
                 tokio::select! {
-                    other = wanted.wait_for(|wanted| wanted.view != view) => {
+                    other = subscription.wait_for(|subscription| subscription.view != view) => {
                         view = other?.view;
                         break;
                     }
-                    news = events.next() => {
-                        let kinds = self.forward_events(news.context("the event stream has ended")?, told).await?;
+                    batch = events.next() => {
+                        let kinds = self.forward_events(batch.context("the event stream has ended")?, event_cursor).await?;
                         if kinds.iter().any(|kind| kind == view.object_type_name()) {
                             tokio::time::sleep(RELOAD_DEBOUNCE).await;
                             break;
@@ -232,7 +232,7 @@ impl Feed {
 
     async fn refresh_local_resource_list(&self, view: View) -> Result<()> {
         let engine = self.node.engine().clone();
-        let news = match view {
+        let update = match view {
             View::Containers => {
                 let request = ListContainers { all: true, ..ListContainers::default() };
                 FeedUpdate::Containers(run_blocking(move || engine.list_containers(&request)).await??)
@@ -246,7 +246,7 @@ impl Feed {
             View::Networks => FeedUpdate::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
             View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events | View::Problems => return Ok(()),
         };
-        self.teller.send_update(news).await;
+        self.sender.send_update(update).await;
         Ok(())
     }
 
@@ -265,9 +265,9 @@ impl Feed {
     }
 
     async fn watch_swarm_usage(&self, of: UsageOf) -> Result<()> {
-        let mut looks = self.node.engine().swarm().await?.watch_usage(of, &[]).await?;
+        let mut samples = self.node.engine().swarm().await?.watch_usage(of, &[]).await?;
         let mut before = Usages::new();
-        while let Some(sums) = looks.next().await {
+        while let Some(sums) = samples.next().await {
             let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::usage_table_row(sum)))).collect();
             self.send_usages_if_changed(&mut before, now).await;
         }
@@ -297,13 +297,13 @@ impl Feed {
     async fn send_usages_if_changed(&self, before: &mut Usages, now: Usages) {
         if *before != now {
             before.clone_from(&now);
-            self.teller.send_update(FeedUpdate::Usages(now)).await;
+            self.sender.send_update(FeedUpdate::Usages(now)).await;
         }
     }
 
     async fn load_logs_or_inspect(&self, opened: u64, text: Option<(TextViewKind, Object)>) {
         let Some((topic, object)) = text else { return };
-        let outcome = match (topic, self.place) {
+        let outcome = match (topic, self.scope) {
             (TextViewKind::Inspect, _) => self.load_inspect_json(opened, &object).await,
             (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(opened, &object).await,
             (TextViewKind::Logs, Scope::Machine) => self.stream_container_logs(opened, &object).await,
@@ -313,14 +313,14 @@ impl Feed {
             Ok(()) if topic == TextViewKind::Logs => "-- there is no more to come".to_owned(),
             Ok(()) => return,
         };
-        self.teller.send_update(FeedUpdate::Lines(opened, vec![last])).await;
+        self.sender.send_update(FeedUpdate::Lines(opened, vec![last])).await;
     }
 
     async fn load_inspect_json(&self, opened: u64, object: &Object) -> Result<()> {
         let (node, kind, id) = (self.node.clone(), object.view.object_type_name(), object.id.clone());
         let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await??;
         let lines = output::to_indented_json(&found)?.lines().map(str::to_owned).collect();
-        self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
+        self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
         Ok(())
     }
 
@@ -330,7 +330,7 @@ impl Feed {
         while let Some(entries) = entries.next().await {
             let lines =
                 entries.into_iter().map(|entry| Ok(strip_control_sequences(&entry?.line))).collect::<Result<_>>()?;
-            self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
+            self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
         }
         Ok(())
     }
@@ -338,14 +338,14 @@ impl Feed {
     /// Streams a task's or a service's logs. A service's lines are prefixed with the task name.
     async fn stream_task_logs(&self, opened: u64, object: &Object) -> Result<()> {
         let swarm = self.node.engine().swarm().await?;
-        let asked =
+        let request =
             ReadServiceLogs { follow: true, tail: Some(u64::from(LOG_TAIL_LINES)), ..ReadServiceLogs::default() };
-        let mut said = swarm.service_logs(&object.id, &asked).await?.ready_chunks(BATCH_MAX);
+        let mut log_output = swarm.service_logs(&object.id, &request).await?.ready_chunks(BATCH_MAX);
         let mut names = BTreeMap::new();
-        while let Some(said) = said.next().await {
+        while let Some(log_output) = log_output.next().await {
             let mut lines = Vec::new();
-            for said in said {
-                lines.push(match said? {
+            for log_output in log_output {
+                lines.push(match log_output? {
                     ServiceLog::Line(line) if object.view == View::Services => {
                         format!(
                             "{} | {}",
@@ -357,7 +357,7 @@ impl Feed {
                     ServiceLog::Notice(notice) => format!("-- {notice}"),
                 });
             }
-            self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
+            self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ const CHANGES_MAX: usize = 16;
 /// Starts bash if the image has it, otherwise sh.
 const SHELL_SCRIPT: &str = "command -v bash >/dev/null 2>&1 && exec bash; exec sh";
 
-/// `ui`
+/// Runs `skep ui`.
 pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
     if !stdin().is_terminal() || !stdout().is_terminal() {
         bail!("'skep ui' needs a terminal: without one, see 'skep service ps' and 'skep ps'");
@@ -51,41 +51,42 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
     let signals = Arc::new(Signals::block_with_sigchld()?);
     context::block_on(async {
         // Cancel safe: it only reads.
-        let (place, notice) = tokio::select! {
+        let (scope, notice) = tokio::select! {
             found = choose_swarm_or_host(node, args.local) => found?,
             signal = signals.wait_for_termination() => return Ok(128 + signal),
         };
-        let mut model = Model::new(place, args.allow_changes);
+        let mut model = Model::new(scope, args.allow_changes);
         model.notice = notice.map(|notice| (Tone::Busy, notice));
-        let (want, wanted) = watch::channel(model.subscription());
+        let (want, subscription_rx) = watch::channel(model.subscription());
         let (order, orders) = mpsc::channel(CHANGES_MAX);
-        let (news, heard) = mpsc::channel(UPDATES_MAX);
+        let (updates, update_rx) = mpsc::channel(UPDATES_MAX);
         let (bell, rung) = UnixStream::pair().context("socketpair failed")?;
         bell.set_nonblocking(true)?;
         rung.set_nonblocking(true)?;
-        let feed = Feed { node: node.clone(), place, wanted, teller: UpdateSender { news, bell } };
-        let desk = UiThread { node: node.clone(), model, want, order, heard, rung };
-        let held = Arc::clone(&signals);
-        let sitting = skep_common::blocking::spawn_blocking(move || desk.run_event_loop(held));
-        let left = || feed.teller.news.closed();
+        let feed =
+            Feed { node: node.clone(), scope, subscription: subscription_rx, sender: UpdateSender { updates, bell } };
+        let ui_thread = UiThread { node: node.clone(), model, want, order, update_rx, rung };
+        let ui_signals = Arc::clone(&signals);
+        let ui_task = skep_common::blocking::spawn_blocking(move || ui_thread.run_event_loop(ui_signals));
+        let ui_closed = || feed.sender.updates.closed();
         // Cancel safe: the UI has closed.
         let reading = async {
             tokio::select! {
                 () = feed.fetch_subscribed_data() => {}
-                () = left() => {}
+                () = ui_closed() => {}
             }
         };
         // Requested changes run to completion (an interrupted restart would leave a container stopped), unless a signal
         // arrives after the UI has closed.
-        let making = async {
+        let applying = async {
             tokio::select! {
-                made = feed.apply_changes(orders) => made.map(|()| None),
-                signal = async { left().await; signals.wait_for_termination().await } => Ok(Some(128 + signal)),
+                applied = feed.apply_changes(orders) => applied.map(|()| None),
+                signal = async { ui_closed().await; signals.wait_for_termination().await } => Ok(Some(128 + signal)),
             }
         };
-        let (sat, (), made) = tokio::join!(sitting, reading, making);
-        let code = sat.context("the UI thread failed")??;
-        Ok(made?.unwrap_or(code))
+        let (ui_result, (), applied) = tokio::join!(ui_task, reading, applying);
+        let code = ui_result.context("the UI thread failed")??;
+        Ok(applied?.unwrap_or(code))
     })
 }
 
@@ -111,7 +112,7 @@ struct UiThread {
     model: Model,
     want: watch::Sender<Subscription>,
     order: mpsc::Sender<Change>,
-    heard: mpsc::Receiver<FeedUpdate>,
+    update_rx: mpsc::Receiver<FeedUpdate>,
     /// Readable when updates are pending.
     rung: UnixStream,
 }
@@ -137,11 +138,11 @@ impl UiThread {
                     return Ok(code);
                 }
             }
-            self.want.send_if_modified(|wanted| {
+            self.want.send_if_modified(|current| {
                 let now = self.model.subscription();
-                let is_other = *wanted != now;
-                *wanted = now;
-                is_other
+                let has_changed = *current != now;
+                *current = now;
+                has_changed
             });
         }
     }
@@ -151,10 +152,11 @@ impl UiThread {
         let mut rings = [0; UPDATES_MAX];
         while matches!((&self.rung).read(&mut rings), Ok(1..)) {}
         // At most this many were queued before the wakeups were drained; later ones wake the loop again.
-        let news: Vec<FeedUpdate> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(UPDATES_MAX).collect();
-        let has_heard = !news.is_empty();
-        self.model.apply_updates(news);
-        has_heard
+        let updates: Vec<FeedUpdate> =
+            std::iter::from_fn(|| self.update_rx.try_recv().ok()).take(UPDATES_MAX).collect();
+        let has_updates = !updates.is_empty();
+        self.model.apply_updates(updates);
+        has_updates
     }
 
     /// Handles one input. Returns the exit code if it ends the UI.
@@ -202,10 +204,10 @@ impl UiThread {
             command.arg("service");
         }
         command.args(["exec", "-it", &object.id, "sh", "-c", SHELL_SCRIPT]);
-        let lent = screen.run_child(&mut command).context("cannot start a shell")?;
-        let said = lent.said.lines().rfind(|line| !line.trim().is_empty());
-        if let Some(said) = said.filter(|_| !lent.status.success()) {
-            self.model.notice = Some((Tone::Bad, view::strip_control_sequences(said.as_bytes())));
+        let child = screen.run_child(&mut command).context("cannot start a shell")?;
+        let last_line = child.stderr.lines().rfind(|line| !line.trim().is_empty());
+        if let Some(last_line) = last_line.filter(|_| !child.status.success()) {
+            self.model.notice = Some((Tone::Bad, view::strip_control_sequences(last_line.as_bytes())));
         }
         Ok(())
     }

@@ -58,12 +58,12 @@ pub(super) enum Action {
     Change(Change),
 }
 
-/// A list on the screen.
+/// The state of one list view.
 #[derive(Debug)]
 pub(super) struct Page {
     pub view: View,
     /// The parent object that the list is restricted to.
-    pub within: Option<Object>,
+    pub parent: Option<Object>,
     /// Show only rows that contain this text.
     pub filter: String,
     /// The index of the selected row among the visible ones.
@@ -83,30 +83,30 @@ pub(super) enum Prompt {
     Help,
 }
 
-/// Everything that is to be drawn.
+/// The complete state that the terminal UI renders.
 #[derive(Debug)]
 pub(super) struct Model {
-    pub place: Scope,
+    pub scope: Scope,
     pub allows_changes: bool,
     pub page: Page,
     /// The parent pages that Esc returns to.
-    above: Vec<Page>,
+    parent_pages: Vec<Page>,
     pub text: Option<Text>,
     /// The number of text views opened so far.
     opened: u64,
-    pub asked: Prompt,
+    pub prompt: Prompt,
     /// A result or error message.
     pub notice: Option<(Tone, String)>,
     /// Why the data shown may be stale.
     pub missing: Option<String>,
     /// The window height in lines.
     height: usize,
-    seen: Snapshot,
+    snapshot: Snapshot,
 }
 
 impl Page {
-    fn new(view: View, within: Option<Object>) -> Self {
-        Self { view, within, filter: String::new(), chosen: 0, rows: Vec::new() }
+    fn new(view: View, parent: Option<Object>) -> Self {
+        Self { view, parent, filter: String::new(), chosen: 0, rows: Vec::new() }
     }
 
     /// The rows that match the filter.
@@ -124,27 +124,27 @@ impl Page {
     fn preserve_selection(&mut self, change: impl FnOnce(&mut Self)) {
         let chosen = self.selected_object().map(|object| object.id);
         change(self);
-        let shown = self.visible_rows();
-        let same = shown.iter().position(|row| Some(&row.id) == chosen.as_ref());
-        self.chosen = same.unwrap_or(self.chosen.min(shown.len().saturating_sub(1)));
+        let visible = self.visible_rows();
+        let new_index = visible.iter().position(|row| Some(&row.id) == chosen.as_ref());
+        self.chosen = new_index.unwrap_or(self.chosen.min(visible.len().saturating_sub(1)));
     }
 }
 
 impl Model {
-    pub(super) fn new(place: Scope, allows_changes: bool) -> Self {
-        let first = place.tab_views().first().copied().unwrap_or(View::Events);
+    pub(super) fn new(scope: Scope, allows_changes: bool) -> Self {
+        let first = scope.tab_views().first().copied().unwrap_or(View::Events);
         Self {
-            place,
+            scope,
             allows_changes,
             page: Page::new(first, None),
-            above: Vec::new(),
+            parent_pages: Vec::new(),
             text: None,
             opened: 0,
-            asked: Prompt::Nothing,
+            prompt: Prompt::Nothing,
             notice: None,
             missing: None,
             height: 0,
-            seen: Snapshot::default(),
+            snapshot: Snapshot::default(),
         }
     }
 
@@ -161,36 +161,36 @@ impl Model {
 
     /// What the title says besides the list's name: the state of its parent service, or else how many problems there are.
     pub(super) fn title_remark(&self) -> String {
-        match &self.page.within {
-            Some(parent) => self.seen.problems.describe_service(&parent.id),
-            None if self.page.view == View::Problems => self.seen.problems.list_remark().to_owned(),
-            None => self.seen.problems.headline(),
+        match &self.page.parent {
+            Some(parent) => self.snapshot.problems.describe_service(&parent.id),
+            None if self.page.view == View::Problems => self.snapshot.problems.list_remark().to_owned(),
+            None => self.snapshot.problems.headline(),
         }
     }
 
     /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
-    pub(super) fn apply_updates(&mut self, news: impl IntoIterator<Item = FeedUpdate>) {
-        let mut is_other = false;
-        for news in news {
-            is_other |= self.apply_update(news);
+    pub(super) fn apply_updates(&mut self, update: impl IntoIterator<Item = FeedUpdate>) {
+        let mut has_changed = false;
+        for update in update {
+            has_changed |= self.apply_update(update);
         }
-        if is_other {
+        if has_changed {
             self.rebuild_rows();
         }
     }
 
     /// Applies one update, and returns whether the rows may have changed.
-    fn apply_update(&mut self, news: FeedUpdate) -> bool {
-        match news {
-            FeedUpdate::Swarm(overview) => self.seen.apply_overview(overview),
-            FeedUpdate::Containers(containers) => self.seen.set_containers(containers),
-            FeedUpdate::Images(images) => self.seen.set_images(images),
-            FeedUpdate::Volumes(volumes) => self.seen.set_volumes(volumes),
-            FeedUpdate::Networks(networks) => self.seen.set_networks(networks),
-            FeedUpdate::Usages(usages) => self.seen.set_usages(usages),
-            FeedUpdate::Events(events) => self.seen.add_events(&events),
+    fn apply_update(&mut self, update: FeedUpdate) -> bool {
+        match update {
+            FeedUpdate::Swarm(overview) => self.snapshot.apply_overview(overview),
+            FeedUpdate::Containers(containers) => self.snapshot.set_containers(containers),
+            FeedUpdate::Images(images) => self.snapshot.set_images(images),
+            FeedUpdate::Volumes(volumes) => self.snapshot.set_volumes(volumes),
+            FeedUpdate::Networks(networks) => self.snapshot.set_networks(networks),
+            FeedUpdate::Usages(usages) => self.snapshot.set_usages(usages),
+            FeedUpdate::Events(events) => self.snapshot.add_events(&events),
             FeedUpdate::Problems(problems) => {
-                self.seen.problems = problems;
+                self.snapshot.problems = problems;
                 return true;
             }
             FeedUpdate::Lines(opened, lines) => {
@@ -199,20 +199,20 @@ impl Model {
                 }
                 return false;
             }
-            FeedUpdate::Done(said) => {
-                self.notice = Some((Tone::Usual, said));
+            FeedUpdate::Done(description) => {
+                self.notice = Some((Tone::Usual, description));
                 return false;
             }
             FeedUpdate::Warned(message) => {
                 self.notice = Some((Tone::Busy, message));
                 return false;
             }
-            FeedUpdate::Failed(said) => {
-                self.notice = Some((Tone::Bad, said));
+            FeedUpdate::Failed(description) => {
+                self.notice = Some((Tone::Bad, description));
                 return false;
             }
-            FeedUpdate::Missing(said) => {
-                self.missing = Some(said);
+            FeedUpdate::Missing(description) => {
+                self.missing = Some(description);
                 return false;
             }
         }
@@ -222,7 +222,7 @@ impl Model {
 
     /// Rebuilds the rows from the current state.
     fn rebuild_rows(&mut self) {
-        let rows = self.seen.rows_for_view(self.page.view, self.page.within.as_ref());
+        let rows = self.snapshot.rows_for_view(self.page.view, self.page.parent.as_ref());
         self.page.preserve_selection(|page| page.rows = rows);
     }
 
@@ -232,7 +232,7 @@ impl Model {
             return Some(Action::Quit);
         }
         self.notice = None;
-        match std::mem::take(&mut self.asked) {
+        match std::mem::take(&mut self.prompt) {
             Prompt::Nothing if self.text.is_some() => self.handle_text_key(key),
             Prompt::Nothing => return self.handle_list_key(key),
             Prompt::Help => {}
@@ -254,17 +254,17 @@ impl Model {
         }
         match key {
             Key::Char('q') => return Some(Action::Quit),
-            Key::Char('?') => self.asked = Prompt::Help,
-            Key::Char('/') => self.asked = Prompt::Filter,
+            Key::Char('?') => self.prompt = Prompt::Help,
+            Key::Char('/') => self.prompt = Prompt::Filter,
             Key::Escape if !self.page.filter.is_empty() => self.page.preserve_selection(|page| page.filter.clear()),
             Key::Escape => {
-                if let Some(above) = self.above.pop() {
-                    self.page = above;
+                if let Some(parent_page) = self.parent_pages.pop() {
+                    self.page = parent_page;
                     self.rebuild_rows();
                 }
             }
             Key::Tab | Key::Right => self.cycle_tab(1),
-            Key::BackTab | Key::Left => self.cycle_tab(self.place.tab_views().len().saturating_sub(1)),
+            Key::BackTab | Key::Left => self.cycle_tab(self.scope.tab_views().len().saturating_sub(1)),
             Key::Char(digit @ '1'..='9') => {
                 let index = digit.to_digit(10).and_then(|number| usize::try_from(number).ok()).unwrap_or_default();
                 self.show_tab(index.saturating_sub(1));
@@ -274,40 +274,40 @@ impl Model {
             Key::Char('l') => self.open_text_view(TextViewKind::Logs),
             Key::Char('s') if self.page.view.has_processes() && !self.allows_changes => self.show_read_only_notice(),
             Key::Char('s') if self.page.view.has_processes() => return self.page.selected_object().map(Action::Shell),
-            Key::Char(letter) => self.ask_for_change(letter),
+            Key::Char(letter) => self.request_change(letter),
             _ => {}
         }
         None
     }
 
-    /// Moves `by` tabs forward, wrapping around.
-    fn cycle_tab(&mut self, by: usize) {
-        let views = self.place.tab_views();
-        let top = self.above.first().map_or(self.page.view, |page| page.view);
+    /// Moves `offset` tabs forward, wrapping around.
+    fn cycle_tab(&mut self, offset: usize) {
+        let views = self.scope.tab_views();
+        let top = self.parent_pages.first().map_or(self.page.view, |page| page.view);
         let at = views.iter().position(|view| *view == top).unwrap_or_default();
-        self.show_tab((at + by) % views.len().max(1));
+        self.show_tab((at + offset) % views.len().max(1));
     }
 
     fn show_tab(&mut self, index: usize) {
-        if let Some(view) = self.place.tab_views().get(index) {
-            self.above.clear();
+        if let Some(view) = self.scope.tab_views().get(index) {
+            self.parent_pages.clear();
             self.page = Page::new(*view, None);
             self.rebuild_rows();
         }
     }
 
     fn open_selected_row(&mut self) {
-        let (below, object) = (self.page.view.child_view(), self.page.selected_object());
-        // Of the networks only the swarm's have services.
-        let of_network = self.page.view == View::Networks && self.place == Scope::Swarm;
-        match (below.or(of_network.then_some(View::Services)), object) {
+        let (child, object) = (self.page.view.child_view(), self.page.selected_object());
+        // Only swarm networks have services to list.
+        let of_network = self.page.view == View::Networks && self.scope == Scope::Swarm;
+        match (child.or(of_network.then_some(View::Services)), object) {
             (Some(view), Some(object)) => {
-                let above = std::mem::replace(&mut self.page, Page::new(view, Some(object)));
-                self.above.push(above);
+                let parent_page = std::mem::replace(&mut self.page, Page::new(view, Some(object)));
+                self.parent_pages.push(parent_page);
                 self.rebuild_rows();
             }
             (None, Some(object)) if object.view == View::Problems => {
-                self.notice = self.seen.problems.explain(&object.id).map(|text| (Tone::Usual, text));
+                self.notice = self.snapshot.problems.explain(&object.id).map(|text| (Tone::Usual, text));
             }
             _ => self.open_text_view(TextViewKind::Inspect),
         }
@@ -330,23 +330,23 @@ impl Model {
         ));
     }
 
-    fn ask_for_change(&mut self, letter: char) {
-        let meant = change::operation_key_bindings(self.page.view).iter().find(|(key, _)| *key == letter);
-        let (Some((_, deed)), Some(object)) = (meant, self.page.selected_object()) else { return };
-        self.asked = match deed {
+    fn request_change(&mut self, letter: char) {
+        let binding = change::operation_key_bindings(self.page.view).iter().find(|(key, _)| *key == letter);
+        let (Some((_, operation)), Some(object)) = (binding, self.page.selected_object()) else { return };
+        self.prompt = match operation {
             _ if !self.allows_changes => {
                 self.show_read_only_notice();
                 Prompt::Nothing
             }
             Operation::Scale(_) => Prompt::Count(object, String::new()),
-            deed => Prompt::Sure(Change { deed: *deed, object }),
+            operation => Prompt::Sure(Change { operation: *operation, object }),
         };
     }
 
     fn handle_count_key(&mut self, object: Object, mut typed: String, key: Key) {
-        self.asked = match (key, typed.parse::<u64>()) {
+        self.prompt = match (key, typed.parse::<u64>()) {
             (Key::Escape, _) => Prompt::Nothing,
-            (Key::Enter, Ok(replicas)) => Prompt::Sure(Change { deed: Operation::Scale(replicas), object }),
+            (Key::Enter, Ok(replicas)) => Prompt::Sure(Change { operation: Operation::Scale(replicas), object }),
             (Key::Char(digit @ '0'..='9'), _) => {
                 typed.push(digit);
                 Prompt::Count(object, typed)
@@ -361,7 +361,7 @@ impl Model {
 
     fn handle_filter_key(&mut self, key: Key) {
         if key != Key::Enter && key != Key::Escape {
-            self.asked = Prompt::Filter;
+            self.prompt = Prompt::Filter;
         }
         let type_into = |filter: &mut String| match key {
             Key::Char(character) => filter.push(character),
@@ -389,10 +389,10 @@ impl Model {
         match key {
             Key::Escape if !text.filter.is_empty() => text.filter.clear(),
             Key::Escape | Key::Char('q') => self.text = None,
-            Key::Char('/') => self.asked = Prompt::Filter,
-            Key::Char('?') => self.asked = Prompt::Help,
-            Key::Right => text.left += SCROLL_STEP,
-            Key::Left => text.left = text.left.saturating_sub(SCROLL_STEP),
+            Key::Char('/') => self.prompt = Prompt::Filter,
+            Key::Char('?') => self.prompt = Prompt::Help,
+            Key::Right => text.scroll_x += SCROLL_STEP,
+            Key::Left => text.scroll_x = text.scroll_x.saturating_sub(SCROLL_STEP),
             _ => {}
         }
     }
@@ -452,27 +452,27 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn who_has_chosen_a_row_stays_with_it() {
+    fn ui_selection_follows_its_row_when_other_rows_are_removed() {
         let mut model = swarm(false);
         press(&mut model, "j");
         assert_eq!(chosen(&model), "db");
-        let gone = vec!["id-api".to_owned()];
-        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        let removed = vec!["id-api".to_owned()];
+        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone: removed, ..Overview::default() })]);
         assert_eq!((chosen(&model).as_str(), model.page.chosen), ("db", 0));
         press(&mut model, "G");
-        let gone = vec!["id-web".to_owned()];
-        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        let removed = vec!["id-web".to_owned()];
+        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone: removed, ..Overview::default() })]);
         assert_eq!(chosen(&model), "db", "the last one that is left");
     }
 
     #[test]
-    fn keys_lead_in_and_back() {
+    fn ui_enter_opens_child_view_and_escape_returns() {
         let mut model = swarm(false);
         press(&mut model, "G\n");
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Tasks, "web.1"));
         press(&mut model, "l");
-        let wanted = model.subscription().text.unwrap();
-        assert_eq!((wanted.0, wanted.1.id.as_str()), (TextViewKind::Logs, "t1"));
+        let subscribed = model.subscription().text.unwrap();
+        assert_eq!((subscribed.0, subscribed.1.id.as_str()), (TextViewKind::Logs, "t1"));
         press(&mut model, "\u{1b}\u{1b}");
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Services, "web"));
         press(&mut model, "3");
@@ -487,7 +487,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_filter_is_typed_and_cleared() {
+    fn ui_filter_narrows_rows_and_escape_clears_it() {
         let mut model = swarm(false);
         press(&mut model, "/wEb\n");
         assert_eq!((model.page.visible_rows().len(), chosen(&model).as_str()), (1, "web"));
@@ -496,10 +496,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nothing_changes_unless_it_is_allowed_and_confirmed() {
+    fn ui_changes_require_allow_changes_and_confirmation() {
         let mut model = swarm(false);
         assert_eq!(press(&mut model, "x"), None);
-        assert_eq!(model.asked, Prompt::Nothing);
+        assert_eq!(model.prompt, Prompt::Nothing);
         assert!(model.notice.as_ref().unwrap().1.contains("--allow-changes"));
         let mut model = swarm(true);
         assert_eq!(press(&mut model, "xn"), None);
@@ -508,12 +508,12 @@ pub(super) mod tests {
         );
         assert_eq!(press(&mut model, "c12x\n"), None, "it is asked for");
         let Some(Action::Change(change)) = press(&mut model, "y") else { panic!("{model:?}") };
-        assert_eq!((change.deed, change.describe().as_str()), (Operation::Scale(12), "scale service api to 12"));
+        assert_eq!((change.operation, change.describe().as_str()), (Operation::Scale(12), "scale service api to 12"));
         assert_eq!(press(&mut model, "c\ny\u{1b}"), None, "no number is none");
     }
 
     #[test]
-    fn lines_of_a_text_that_was_left_are_not_shown() {
+    fn ui_discards_late_lines_of_a_closed_log_view() {
         let mut model = swarm(false);
         press(&mut model, "l");
         let before = model.subscription();

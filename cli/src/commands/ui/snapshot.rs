@@ -30,7 +30,7 @@ pub(super) struct Usage {
     memory: String,
 }
 
-/// By id.
+/// Resource usage by object ID.
 pub(super) type Usages = BTreeMap<String, Usage>;
 
 /// The latest known state.
@@ -47,18 +47,18 @@ pub(super) struct Snapshot {
     usages: Usages,
     events: VecDeque<Row>,
     /// The number of events received so far.
-    told: u64,
+    event_count: u64,
 }
 
 /// Task counts of a service or a stack.
 #[derive(Debug, Clone, Copy, Default)]
 struct TaskCounts {
     running: u64,
-    wanted: u64,
+    desired: u64,
 }
 
 impl Usage {
-    /// From a row of `top` or of `stats`.
+    /// Reads the usage from a row of `top` or `stats`.
     pub(super) fn from_row(row: &Value) -> Self {
         let text = |field: &str| row.get(field).and_then(Value::as_str).unwrap_or(UNKNOWN).to_owned();
         Self { cpu: text("CPUPerc"), memory: text("MemUsage") }
@@ -67,15 +67,15 @@ impl Usage {
 
 impl Snapshot {
     /// Applies a full or incremental overview of the swarm.
-    pub(super) fn apply_overview(&mut self, told: Overview) {
-        let Overview { changes, nodes, services, tasks, networks, gone } = told;
+    pub(super) fn apply_overview(&mut self, overview: Overview) {
+        let Overview { changes, nodes, services, tasks, networks, gone: removed } = overview;
         if !changes {
             self.nodes.clear();
             self.services.clear();
             self.tasks.clear();
             self.networks.clear();
         }
-        for id in &gone {
+        for id in &removed {
             self.nodes.remove(id);
             self.services.remove(id);
             self.tasks.remove(id);
@@ -115,17 +115,17 @@ impl Snapshot {
 
     pub(super) fn add_events(&mut self, events: &[Message]) {
         for event in events {
-            self.told += 1;
-            self.events.push_front(event_row(self.told, event));
+            self.event_count += 1;
+            self.events.push_front(event_row(self.event_count, event));
         }
         self.events.truncate(EVENTS_MAX);
     }
 
-    /// The rows of a view, restricted to the children of `within` if given.
-    pub(super) fn rows_for_view(&self, view: View, within: Option<&Object>) -> Vec<Row> {
+    /// The rows of a view, restricted to the children of `parent` if given.
+    pub(super) fn rows_for_view(&self, view: View, parent: Option<&Object>) -> Vec<Row> {
         match view {
-            View::Services => self.service_rows(within),
-            View::Tasks => self.task_rows(within),
+            View::Services => self.service_rows(parent),
+            View::Tasks => self.task_rows(parent),
             View::Nodes => self.node_rows(),
             View::Stacks => self.stack_rows(),
             View::Networks => self.network_rows(),
@@ -142,27 +142,27 @@ impl Snapshot {
         (format!("{:>7}", usage.map_or(UNKNOWN, |usage| &usage.cpu)), usage.map_or(UNKNOWN, |usage| &usage.memory))
     }
 
-    /// The tasks of each service, by its id.
+    /// Counts the tasks of each service, keyed by service ID.
     fn task_counts_by_service(&self) -> BTreeMap<&str, TaskCounts> {
         let mut counts: BTreeMap<&str, TaskCounts> = BTreeMap::new();
         for task in self.tasks.values() {
             let count = counts.entry(&task.service).or_default();
-            let is_wanted = task.desired == "running" && task.state != "complete";
-            count.wanted += u64::from(is_wanted);
-            count.running += u64::from(is_wanted && task.state == "running");
+            let is_desired = task.desired == "running" && task.state != "complete";
+            count.desired += u64::from(is_desired);
+            count.running += u64::from(is_desired && task.state == "running");
         }
         counts
     }
 
-    fn service_rows(&self, within: Option<&Object>) -> Vec<Row> {
-        let is_meant = |service: &&ServiceLine| match within {
+    fn service_rows(&self, parent: Option<&Object>) -> Vec<Row> {
+        let belongs_to_parent = |service: &&ServiceLine| match parent {
             Some(Object { view: View::Networks, id, .. }) => service.networks.contains(id),
             Some(stack) => service.stack == stack.id,
             None => true,
         };
         let counts = self.task_counts_by_service();
         let mut rows: Vec<Row> =
-            self.services.values().filter(is_meant).map(|one| self.build_service_row(one, &counts)).collect();
+            self.services.values().filter(belongs_to_parent).map(|one| self.build_service_row(one, &counts)).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
@@ -170,7 +170,7 @@ impl Snapshot {
     fn build_service_row(&self, service: &ServiceLine, counts: &BTreeMap<&str, TaskCounts>) -> Row {
         let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
         let is_job = service.mode.contains("job") || service.mode == "cron";
-        let tasks = format!("{}/{}", count.running, service.replicas.filter(|_| !is_job).unwrap_or(count.wanted));
+        let tasks = format!("{}/{}", count.running, service.replicas.filter(|_| !is_job).unwrap_or(count.desired));
         let (tone, state) = self.problems.service_state(&service.id);
         let (cpu, memory) = self.cpu_and_memory_cells(&service.id);
         // Drop the limit, which is only the nodes' total memory.
@@ -194,20 +194,28 @@ impl Snapshot {
         }
     }
 
-    fn task_rows(&self, within: Option<&Object>) -> Vec<Row> {
-        let is_meant = |task: &&TaskLine| match within {
+    fn task_rows(&self, parent: Option<&Object>) -> Vec<Row> {
+        let belongs_to_parent = |task: &&TaskLine| match parent {
             Some(Object { view: View::Nodes, id, .. }) => task.node == *id,
             Some(service) => task.service == service.id,
             None => true,
         };
         let name = |id: &str| self.services.get(id).map_or("", |service| &service.name);
-        let place =
+        let global_task_node =
             |task: &TaskLine| if task.slot == 0 { self.node_name(&task.node).to_owned() } else { String::new() };
-        let mut tasks: Vec<&TaskLine> = self.tasks.values().filter(is_meant).collect();
+        let mut tasks: Vec<&TaskLine> = self.tasks.values().filter(belongs_to_parent).collect();
         tasks.sort_by_cached_key(|&task| {
             // Within a slot: the current task first, then earlier ones.
             let was = task.desired != "running";
-            (name(&task.service), task.service.as_str(), task.slot, place(task), was, -task.since, task.id.as_str())
+            (
+                name(&task.service),
+                task.service.as_str(),
+                task.slot,
+                global_task_node(task),
+                was,
+                -task.since,
+                task.id.as_str(),
+            )
         });
         tasks.into_iter().map(|task| self.build_task_row(task)).collect()
     }
@@ -246,8 +254,8 @@ impl Snapshot {
             let role = if node.leads { "leader" } else { node.role };
             let tasks = running.get(node.id.as_str()).copied().unwrap_or_default().to_string();
             let (cpu, memory) = self.cpu_and_memory_cells(&node.id);
-            let words = [node.state, node.availability, role, &tasks, &cpu, memory, error];
-            let cells = std::iter::once(node.name.as_str()).chain(words).map(str::to_owned).collect();
+            let columns = [node.state, node.availability, role, &tasks, &cpu, memory, error];
+            let cells = std::iter::once(node.name.as_str()).chain(columns).map(str::to_owned).collect();
             Row { id: node.id.clone(), name: node.name.clone(), tone, cells }
         };
         let mut rows: Vec<Row> = self.nodes.values().map(row).collect();
@@ -263,11 +271,11 @@ impl Snapshot {
             let (services, all) = stacks.entry(&service.stack).or_default();
             *services += 1;
             all.running += count.running;
-            all.wanted += count.wanted;
+            all.desired += count.desired;
         }
         let row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
             let tone = if self.problems.affects_stack(name) { Tone::Bad } else { Tone::Usual };
-            let tasks = format!("{}/{}", count.running, count.wanted);
+            let tasks = format!("{}/{}", count.running, count.desired);
             let cells = vec![name.to_owned(), services.to_string(), tasks];
             Row { id: name.to_owned(), name: name.to_owned(), tone, cells }
         };
@@ -287,14 +295,14 @@ impl Snapshot {
     }
 
     fn build_container_row(&self, container: &Summary) -> Row {
-        let shown = containers::container_table_row(container, Timestamp::UNIX_EPOCH, false);
-        let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let table_row = containers::container_table_row(container, Timestamp::UNIX_EPOCH, false);
+        let text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
         // The exit code or health, without the age, which would go stale.
-        let more = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
-        let more = more.filter(|more| !more.eq_ignore_ascii_case(&container.state));
-        let state = more.map_or(container.state.clone(), |more| format!("{} ({more})", container.state));
+        let detail = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
+        let detail = detail.filter(|detail| !detail.eq_ignore_ascii_case(&container.state));
+        let state = detail.map_or(container.state.clone(), |detail| format!("{} ({detail})", container.state));
         let tone = match container.state.as_str() {
-            "running" if more == Some("unhealthy") => Tone::Bad,
+            "running" if detail == Some("unhealthy") => Tone::Bad,
             "running" => Tone::Usual,
             "exited" => Tone::Over,
             "dead" => Tone::Bad,
@@ -307,8 +315,8 @@ impl Snapshot {
 }
 
 fn build_image_row(image: &Image) -> Option<Row> {
-    let shown = images::row_for_first_name(image, false, Timestamp::UNIX_EPOCH)?;
-    let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let table_row = images::row_for_first_name(image, false, Timestamp::UNIX_EPOCH)?;
+    let text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
     let name = format!("{}:{}", text("Repository"), text("Tag"));
     let created = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
     let cells = vec![name.clone(), text("ID"), text("Size"), created];
@@ -321,13 +329,13 @@ fn build_volume_row(volume: &Volume) -> Row {
 }
 
 fn event_row(number: u64, event: &Message) -> Row {
-    let named = event.actor.attributes.get("name");
-    let name = named.unwrap_or(&event.actor.id).clone();
-    let is_told = |key: &str| matches!(key, "name" | "image" | "task" | "service");
-    let more = event.actor.attributes.iter().filter(|(key, _)| !is_told(key));
-    let more: Vec<String> = more.map(|(key, value)| format!("{key}={value}")).collect();
+    let name_attribute = event.actor.attributes.get("name");
+    let name = name_attribute.unwrap_or(&event.actor.id).clone();
+    let is_omitted = |key: &str| matches!(key, "name" | "image" | "task" | "service");
+    let details = event.actor.attributes.iter().filter(|(key, _)| !is_omitted(key));
+    let details: Vec<String> = details.map(|(key, value)| format!("{key}={value}")).collect();
     let time = Timestamp::from_nanosecond(event.time_nano.into()).map(format_time).unwrap_or_default();
-    let cells = vec![time, event.kind.clone(), event.action.clone(), name.clone(), more.join(" ")];
+    let cells = vec![time, event.kind.clone(), event.action.clone(), name.clone(), details.join(" ")];
     let is_bad = matches!(event.action.as_str(), "failed" | "rejected" | "oom" | "health_status: unhealthy");
     Row { id: number.to_string(), name, tone: if is_bad { Tone::Bad } else { Tone::Usual }, cells }
 }
@@ -360,8 +368,8 @@ mod tests {
     }
 
     fn swarm() -> Snapshot {
-        let mut seen = Snapshot::default();
-        seen.apply_overview(Overview {
+        let mut snapshot = Snapshot::default();
+        snapshot.apply_overview(Overview {
             nodes: vec![node()],
             services: vec![service("s1", "web", Some(2)), service("s0", "zoo", Some(0))],
             tasks: vec![
@@ -371,7 +379,7 @@ mod tests {
             ],
             ..Overview::default()
         });
-        seen
+        snapshot
     }
 
     fn cells(rows: &[Row], count: usize) -> Vec<String> {
@@ -379,44 +387,46 @@ mod tests {
     }
 
     #[test]
-    fn a_change_leaves_what_it_does_not_name() {
-        let mut seen = swarm();
-        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 2), ["web 1/2", "zoo 0/0"]);
-        let tasks = seen.rows_for_view(View::Tasks, None);
+    fn ui_incremental_overview_keeps_unchanged_objects() {
+        let mut snapshot = swarm();
+        assert_eq!(cells(&snapshot.rows_for_view(View::Services, None), 2), ["web 1/2", "zoo 0/0"]);
+        let tasks = snapshot.rows_for_view(View::Tasks, None);
         assert_eq!(
             cells(&tasks, 4),
             ["web.1 node1 running running", "web.1 node1 shutdown shutdown", "web.2 node1 preparing running"]
         );
         assert_eq!(tasks.iter().map(|row| row.tone).collect::<Vec<_>>(), [Tone::Usual, Tone::Over, Tone::Busy]);
-        let (gone, tasks) = (vec!["t0".to_owned(), "s0".to_owned()], vec![task("t2", 2, "running", "running")]);
-        seen.apply_overview(Overview { changes: true, gone, tasks, ..Overview::default() });
-        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 2), ["web 2/2"]);
-        assert_eq!(cells(&seen.rows_for_view(View::Stacks, None), 3), ["shop 1 2/2"]);
-        assert_eq!(cells(&seen.rows_for_view(View::Nodes, None), 5), ["node1 ready active worker 2"]);
-        // Another leader tells all of it again.
-        seen.apply_overview(Overview { nodes: vec![node()], ..Overview::default() });
+        let (removed, tasks) = (vec!["t0".to_owned(), "s0".to_owned()], vec![task("t2", 2, "running", "running")]);
+        snapshot.apply_overview(Overview { changes: true, gone: removed, tasks, ..Overview::default() });
+        assert_eq!(cells(&snapshot.rows_for_view(View::Services, None), 2), ["web 2/2"]);
+        assert_eq!(cells(&snapshot.rows_for_view(View::Stacks, None), 3), ["shop 1 2/2"]);
+        assert_eq!(cells(&snapshot.rows_for_view(View::Nodes, None), 5), ["node1 ready active worker 2"]);
+        // A new leader sends a full overview, which replaces the snapshot.
+        snapshot.apply_overview(Overview { nodes: vec![node()], ..Overview::default() });
         assert!(
-            seen.rows_for_view(View::Services, None).is_empty() && seen.rows_for_view(View::Nodes, None).len() == 1
+            snapshot.rows_for_view(View::Services, None).is_empty()
+                && snapshot.rows_for_view(View::Nodes, None).len() == 1
         );
     }
 
     #[test]
-    fn what_belongs_to_an_object_is_shown_alone() {
-        let seen = swarm();
-        let within = |view, id: &str| Some(Object { view, id: id.to_owned(), name: String::new() });
-        let count = |view, object: Option<Object>| seen.rows_for_view(view, object.as_ref()).len();
-        assert_eq!(count(View::Tasks, within(View::Services, "s1")), 3);
-        assert_eq!(count(View::Tasks, within(View::Services, "s0")), 0);
-        assert_eq!(count(View::Tasks, within(View::Nodes, "n1")), 3);
-        assert_eq!(count(View::Services, within(View::Stacks, "shop")), 2);
-        assert_eq!(count(View::Services, within(View::Networks, "shop")), 0);
+    fn ui_child_view_lists_only_rows_of_its_parent() {
+        let snapshot = swarm();
+        let parent = |view, id: &str| Some(Object { view, id: id.to_owned(), name: String::new() });
+        let count = |view, object: Option<Object>| snapshot.rows_for_view(view, object.as_ref()).len();
+        assert_eq!(count(View::Tasks, parent(View::Services, "s1")), 3);
+        assert_eq!(count(View::Tasks, parent(View::Services, "s0")), 0);
+        assert_eq!(count(View::Tasks, parent(View::Nodes, "n1")), 3);
+        assert_eq!(count(View::Services, parent(View::Stacks, "shop")), 2);
+        assert_eq!(count(View::Services, parent(View::Networks, "shop")), 0);
     }
 
     #[test]
-    fn only_the_leader_decides_what_is_a_problem() {
-        let mut seen = swarm();
-        let tones = |seen: &Snapshot| [View::Services, View::Stacks].map(|view| seen.rows_for_view(view, None)[0].tone);
-        assert_eq!(tones(&seen), [Tone::Usual; 2]);
+    fn ui_highlights_only_problems_reported_by_the_leader() {
+        let mut snapshot = swarm();
+        let tones =
+            |snapshot: &Snapshot| [View::Services, View::Stacks].map(|view| snapshot.rows_for_view(view, None)[0].tone);
+        assert_eq!(tones(&snapshot), [Tone::Usual; 2]);
         let problem = Problem {
             kind: "update-failed".into(),
             cause: "update paused".into(),
@@ -424,37 +434,37 @@ mod tests {
             stack: "shop".into(),
             ..Problem::default()
         };
-        seen.problems =
+        snapshot.problems =
             Problems::new(Ok(GetStatusResponse { problems: vec![problem], ..GetStatusResponse::default() }));
-        assert_eq!(tones(&seen), [Tone::Bad; 2]);
-        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 3)[0], "web 1/2 update-failed");
-        assert_eq!(seen.problems.describe_service("s1"), "update-failed: update paused");
-        seen.problems = Problems::new(Err("the agent does not answer".into()));
-        assert_eq!(cells(&seen.rows_for_view(View::Problems, None), 3), ["not checked  the agent does not answer"]);
+        assert_eq!(tones(&snapshot), [Tone::Bad; 2]);
+        assert_eq!(cells(&snapshot.rows_for_view(View::Services, None), 3)[0], "web 1/2 update-failed");
+        assert_eq!(snapshot.problems.describe_service("s1"), "update-failed: update paused");
+        snapshot.problems = Problems::new(Err("the agent does not answer".into()));
+        assert_eq!(cells(&snapshot.rows_for_view(View::Problems, None), 3), ["not checked  the agent does not answer"]);
     }
 
     #[test]
-    fn what_is_used_is_shown_where_it_is_known() {
-        let mut seen = swarm();
+    fn ui_shows_resource_usage_or_dashes_when_unknown() {
+        let mut snapshot = swarm();
         let usage = Usage::from_row(&json!({"CPUPerc": "1.50%", "MemUsage": "64MiB / 1GiB"}));
-        seen.set_usages([("s1".to_owned(), usage)].into());
-        let rows = seen.rows_for_view(View::Services, None);
+        snapshot.set_usages([("s1".to_owned(), usage)].into());
+        let rows = snapshot.rows_for_view(View::Services, None);
         let used: Vec<&[String]> = rows.iter().map(|row| &row.cells[3..5]).collect();
         assert_eq!(used, [["  1.50%", "   64MiB"], ["     --", "      --"]]);
     }
 
     #[test]
-    fn containers_say_how_they_ended_and_events_what_happened() {
-        let mut seen = Snapshot::default();
+    fn ui_rows_show_container_exit_codes_and_event_details() {
+        let mut snapshot = Snapshot::default();
         let (names, state) = (vec!["/web".to_owned()], "exited".to_owned());
         let status = "Exited (7) 5 seconds ago".to_owned();
-        seen.set_containers(vec![Summary { names, state, status, ..Summary::default() }]);
-        assert_eq!(cells(&seen.rows_for_view(View::Containers, None), 2), ["web exited (7)"]);
+        snapshot.set_containers(vec![Summary { names, state, status, ..Summary::default() }]);
+        assert_eq!(cells(&snapshot.rows_for_view(View::Containers, None), 2), ["web exited (7)"]);
         let mut event = Message { kind: "container".to_owned(), action: "die".to_owned(), ..Message::default() };
         event.actor.attributes =
             [("exitCode", "1"), ("name", "web.1")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
-        seen.add_events(&vec![event; EVENTS_MAX + 1]);
-        let rows = seen.rows_for_view(View::Events, None);
+        snapshot.add_events(&vec![event; EVENTS_MAX + 1]);
+        let rows = snapshot.rows_for_view(View::Events, None);
         assert_eq!(
             (rows.len(), &rows[0].cells[1..]),
             (EVENTS_MAX, &["container", "die", "web.1", "exitCode=1"].map(str::to_owned)[..])

@@ -7,7 +7,7 @@ const LINES_MAX: usize = 10_000;
 /// Maximum bytes retained, as a line can be arbitrarily long.
 const BYTES_MAX: usize = 16 << 20;
 
-/// A list.
+/// The kind of object that a list shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum View {
     Services,
@@ -109,11 +109,11 @@ pub(super) enum Tone {
     /// In progress.
     Busy,
     Bad,
-    /// It has ended.
+    /// The row's object has ended.
     Over,
 }
 
-/// A line of a list.
+/// One row of a list view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Row {
     pub id: String,
@@ -137,17 +137,17 @@ pub(super) enum TextViewKind {
     Inspect,
 }
 
-/// A text that fills the screen.
+/// A full-screen text view, for logs or inspect output.
 #[derive(Debug)]
 pub(super) struct Text {
     pub topic: TextViewKind,
     pub object: Object,
-    /// Only lines with this in them are shown.
+    /// Only lines that contain this text are shown.
     pub filter: String,
     /// The first line shown; `None` follows the end.
     top: Option<usize>,
     /// The horizontal scroll offset, in characters.
-    pub left: usize,
+    pub scroll_x: usize,
     lines: VecDeque<String>,
     bytes: usize,
 }
@@ -155,7 +155,7 @@ pub(super) struct Text {
 impl Text {
     pub(super) fn new(topic: TextViewKind, object: Object) -> Self {
         let top = (topic == TextViewKind::Inspect).then_some(0);
-        Self { topic, object, filter: String::new(), top, left: 0, lines: VecDeque::new(), bytes: 0 }
+        Self { topic, object, filter: String::new(), top, scroll_x: 0, lines: VecDeque::new(), bytes: 0 }
     }
 
     /// Appends lines, dropping the oldest beyond the limits.
@@ -163,9 +163,9 @@ impl Text {
         self.bytes += lines.iter().map(String::len).sum::<usize>();
         self.lines.extend(lines);
         while self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX {
-            let Some(gone) = self.lines.pop_front() else { break };
-            self.bytes -= gone.len();
-            let was_shown = usize::from(contains_ignoring_case(&gone, &self.filter));
+            let Some(dropped) = self.lines.pop_front() else { break };
+            self.bytes -= dropped.len();
+            let was_shown = usize::from(contains_ignoring_case(&dropped, &self.filter));
             self.top = self.top.map(|top| top.saturating_sub(was_shown));
         }
     }
@@ -196,20 +196,20 @@ pub(super) fn contains_ignoring_case(text: &str, part: &str) -> bool {
 /// Strips escape sequences and control characters from process output.
 pub(super) fn strip_control_sequences(printed: &[u8]) -> String {
     let text = String::from_utf8_lossy(printed);
-    let mut shown = String::with_capacity(text.len());
+    let mut stripped = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
-            // Colours and the like, up to the letter that ends them.
+            // Skip a CSI sequence, such as a colour, up to its final byte.
             '\u{1b}' if characters.next_if_eq(&'[').is_some() => {
                 characters.by_ref().find(|last| ('@'..='~').contains(last));
             }
-            '\t' => shown.push_str("    "),
+            '\t' => stripped.push_str("    "),
             character if character.is_control() => {}
-            character => shown.push(character),
+            character => stripped.push(character),
         }
     }
-    shown
+    stripped
 }
 
 #[cfg(test)]
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_follows_its_end_until_somebody_looks_back() {
+    fn ui_log_view_follows_new_lines_until_scrolled_up() {
         let mut text = Text::new(TextViewKind::Logs, object());
         text.append_lines(lines(0..100));
         assert_eq!(text.first_visible_line(100, 10), 90);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_inspected_begins_at_its_beginning() {
+    fn ui_inspect_view_starts_at_the_first_line() {
         let mut text = Text::new(TextViewKind::Inspect, object());
         text.append_lines(lines(0..100));
         assert_eq!(text.first_visible_line(100, 10), 0);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_printed_acts_on_the_terminal() {
+    fn ui_strips_terminal_control_sequences_from_output() {
         assert_eq!(strip_control_sequences(b"\x1b[1;31mred\x1b[0m\tand \x07bell\r\n"), "red    and bell");
         assert_eq!(strip_control_sequences(b"\x1b]0;title\x1b[2J\xff"), "]0;title\u{fffd}");
     }

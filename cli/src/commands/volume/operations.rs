@@ -134,7 +134,7 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
             ("SIZE", "Size"),
             ("MESSAGE", "Message"),
         ],
-        more: &[("SNAPSHOT", "Snapshot")],
+        extra_columns: &[("SNAPSHOT", "Snapshot")],
         rows: operations.iter().map(row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;

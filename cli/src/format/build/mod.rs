@@ -15,12 +15,12 @@ use self::plain::PlainRenderer;
 use self::screen::Screen;
 use self::steps::Steps;
 
-/// Shows one build on the standard error.
+/// Displays the progress of one build on stderr.
 pub(crate) struct BuildDisplay(Mutex<ProgressState>);
 
 struct ProgressState {
     steps: Steps,
-    way: Renderer,
+    renderer: Renderer,
 }
 
 enum Renderer {
@@ -37,24 +37,24 @@ impl BuildDisplay {
     ///
     /// # Errors
     /// There is no terminal for `tty`.
-    pub(crate) fn new(way: &str) -> Result<Self> {
-        let way = match (way, std::io::stderr().is_terminal()) {
+    pub(crate) fn new(renderer: &str) -> Result<Self> {
+        let renderer = match (renderer, std::io::stderr().is_terminal()) {
             ("quiet", _) => Renderer::Quiet,
             ("rawjson", _) => Renderer::Raw,
             ("auto" | "tty", true) => Renderer::Screen(Screen::new()),
             ("tty", false) => bail!("--progress tty needs a terminal on the standard error"),
             _ => Renderer::Plain(PlainRenderer::default()),
         };
-        Ok(Self(Mutex::new(ProgressState { steps: Steps::default(), way })))
+        Ok(Self(Mutex::new(ProgressState { steps: Steps::default(), renderer })))
     }
 
     /// Records an update, to be shown at the next refresh.
-    pub(crate) fn record_update(&self, news: BuildProgress) {
-        let mut shown = self.lock_state();
-        if !matches!(shown.way, Renderer::Raw) {
-            shown.steps.apply_update(news, Timestamp::now());
-        } else if news.place.is_none() {
-            eprintln!("{}", super::printable::json(&news.to_json().to_string()));
+    pub(crate) fn record_update(&self, update: BuildProgress) {
+        let mut state = self.lock_state();
+        if !matches!(state.renderer, Renderer::Raw) {
+            state.steps.apply_update(update, Timestamp::now());
+        } else if update.place.is_none() {
+            eprintln!("{}", super::printable::json(&update.to_json().to_string()));
         }
     }
 
@@ -65,13 +65,13 @@ impl BuildDisplay {
 
     /// Shows the final state, and the output of failed steps.
     pub(crate) fn finish(&self) {
-        let mut shown = self.lock_state();
-        shown.render_progress();
-        if let Renderer::Screen(screen) = &shown.way {
-            screen.print_final_state(&shown.steps);
+        let mut state = self.lock_state();
+        state.render_progress();
+        if let Renderer::Screen(screen) = &state.renderer {
+            screen.print_final_state(&state.steps);
         }
         // The output of build steps is container output, and keeps its colours.
-        std::eprint!("{}", shown.steps.format_failed_steps());
+        std::eprint!("{}", state.steps.format_failed_steps());
     }
 
     fn lock_state(&self) -> MutexGuard<'_, ProgressState> {
@@ -81,7 +81,7 @@ impl BuildDisplay {
 
 impl ProgressState {
     fn render_progress(&mut self) {
-        match &mut self.way {
+        match &mut self.renderer {
             Renderer::Plain(plain) => std::eprint!("{}", plain.render_new_lines(&self.steps, Timestamp::now())),
             Renderer::Screen(screen) => screen.draw_steps(&self.steps),
             Renderer::Quiet | Renderer::Raw => {}

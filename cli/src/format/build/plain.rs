@@ -16,7 +16,7 @@ const COUNTER_INTERVAL_SECONDS: f64 = 5.0;
 #[derive(Debug, Default)]
 pub(super) struct PlainRenderer {
     /// One entry per step.
-    told: Vec<PrintedStep>,
+    printed: Vec<PrintedStep>,
     /// The last step number assigned.
     number: usize,
     /// The step being printed, and when it last printed.
@@ -34,31 +34,31 @@ struct PrintedStep {
 
 impl PrintedStep {
     fn counters_to_print<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
-        let last = |count: &StepCount| self.counts.iter().find(|told| told.name == count.name);
+        let last = |count: &StepCount| self.counts.iter().find(|printed| printed.name == count.name);
         step.counts.iter().filter(|count| should_print_counter(count, last(count))).collect()
     }
 
     fn has_unprinted_output(&self, step: &Step) -> bool {
-        let is_news = self.number == 0
+        let has_update = self.number == 0
             || step.outcome().is_some()
             || step.complete_output_lines().len() > self.lines
             || !self.counters_to_print(step).is_empty();
-        step.has_started() && !self.is_over && is_news
+        step.has_started() && !self.is_over && has_update
     }
 }
 
 fn should_print_counter(count: &StepCount, last: Option<&StepCount>) -> bool {
     let Some(last) = last else { return true };
-    let more = count.current.saturating_sub(last.current) as f64;
+    let increase = count.current.saturating_sub(last.current) as f64;
     let after = last.at.zip(count.at).map(|(last, now)| seconds(last, now)).unwrap_or_default();
-    let is_worth_it = more >= COUNTER_STEP_FRACTION * count.total as f64 || after >= COUNTER_INTERVAL_SECONDS;
-    last.completed.is_none() && (count.completed.is_some() || (more > 0.0 && is_worth_it))
+    let is_worth_it = increase >= COUNTER_STEP_FRACTION * count.total as f64 || after >= COUNTER_INTERVAL_SECONDS;
+    last.completed.is_none() && (count.completed.is_some() || (increase > 0.0 && is_worth_it))
 }
 
 impl PlainRenderer {
     /// The new lines to print.
     pub(super) fn render_new_lines(&mut self, steps: &Steps, now: Timestamp) -> String {
-        self.told.resize_with(steps.all.len(), PrintedStep::default);
+        self.printed.resize_with(steps.all.len(), PrintedStep::default);
         let mut text = String::new();
         while let Some(next) = self.next_step_to_print(steps, now) {
             self.write_step(next, &steps.all[next], now, &mut text);
@@ -68,57 +68,57 @@ impl PlainRenderer {
 
     /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
     fn next_step_to_print(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
-        let has_more = |at: &usize| self.told[*at].has_unprinted_output(&steps.all[*at]);
+        let has_more = |at: &usize| self.printed[*at].has_unprinted_output(&steps.all[*at]);
         let current = self.current.map(|(at, _)| at).filter(has_more);
         let ended = (0..steps.all.len()).filter(|at| steps.all[*at].outcome().is_some() && has_more(at));
-        let ended = ended.min_by_key(|at| steps.all[*at].told.completed);
+        let ended = ended.min_by_key(|at| steps.all[*at].status.completed);
         let is_free = self.current.is_none_or(|(_, last)| seconds(last, now) > SILENCE_SECONDS_MAX);
         current.or(ended).or_else(|| (0..steps.all.len()).find(has_more).filter(|_| is_free))
     }
 
     fn write_step(&mut self, at: usize, step: &Step, now: Timestamp, text: &mut String) {
         if self.current.is_none_or(|(current, _)| current != at) {
-            if let Some((left, _)) = self.current {
-                text.push_str(&format!("#{} ...\n", self.told[left].number));
+            if let Some((previous, _)) = self.current {
+                text.push_str(&format!("#{} ...\n", self.printed[previous].number));
             }
             if self.number > 0 {
                 text.push('\n');
             }
-            if self.told[at].number == 0 {
+            if self.printed[at].number == 0 {
                 self.number += 1;
-                self.told[at].number = self.number;
+                self.printed[at].number = self.number;
             }
-            text.push_str(&format!("#{} {}\n", self.told[at].number, step.told.name));
+            text.push_str(&format!("#{} {}\n", self.printed[at].number, step.status.name));
         }
         self.current = Some((at, now));
-        let told = &mut self.told[at];
-        let number = told.number;
-        let counts: Vec<StepCount> = told.counters_to_print(step).into_iter().cloned().collect();
+        let printed = &mut self.printed[at];
+        let number = printed.number;
+        let counts: Vec<StepCount> = printed.counters_to_print(step).into_iter().cloned().collect();
         for count in counts {
             text.push_str(&format!("#{number} {}\n", format_counter(&count)));
-            told.counts.retain(|known| known.name != count.name);
-            told.counts.push(count);
+            printed.counts.retain(|existing| existing.name != count.name);
+            printed.counts.push(count);
         }
-        step.complete_output_lines()[told.lines..]
+        step.complete_output_lines()[printed.lines..]
             .iter()
             .for_each(|line| text.push_str(&format!("#{number} {line}\n")));
-        told.lines = step.complete_output_lines().len();
+        printed.lines = step.complete_output_lines().len();
         if let Some(end) = step.outcome() {
-            let words = match end {
+            let status = match end {
                 StepOutcome::Done => format!("DONE {:.1}s", step.seconds(now)),
                 StepOutcome::Cached => "CACHED".to_owned(),
                 StepOutcome::Canceled => "CANCELED".to_owned(),
-                StepOutcome::Failed => format!("ERROR: {}", step.told.error),
+                StepOutcome::Failed => format!("ERROR: {}", step.status.error),
             };
-            text.push_str(&format!("#{number} {words}\n"));
-            told.is_over = true;
+            text.push_str(&format!("#{number} {status}\n"));
+            printed.is_over = true;
             self.current = None;
         }
     }
 }
 
 fn format_counter(count: &StepCount) -> String {
-    let time = count.started.zip(count.completed.or(count.at)).map(|(began, end)| seconds(began, end));
+    let time = count.started.zip(count.completed.or(count.at)).map(|(start, end)| seconds(start, end));
     let time = time.filter(|time| *time > 0.01).map(|time| format!(" {time:.1}s")).unwrap_or_default();
     let done = if count.completed.is_some() { " done" } else { "" };
     format!("{}{}{time}{done}", count.name, format_byte_progress(count))
@@ -128,32 +128,32 @@ fn format_counter(count: &StepCount) -> String {
 mod tests {
     use skep_engine::images::BuildProgress;
 
-    use super::super::steps::tests::{at, said, step, steps};
+    use super::super::steps::tests::{at, step, step_output, steps};
     use super::*;
 
     #[test]
-    fn steps_that_go_on_together_are_told_one_after_the_other() {
+    fn plain_build_progress_groups_output_of_concurrent_steps() {
         let (mut all, mut plain) = (Steps::default(), PlainRenderer::default());
-        let mut hear = |news: BuildProgress, tenths: i64| {
-            all.apply_update(news, at(tenths));
+        let mut render = |update: BuildProgress, tenths: i64| {
+            all.apply_update(update, at(tenths));
             plain.render_new_lines(&all, at(tenths))
         };
-        assert_eq!(hear(steps(vec![step("a", 0, None), step("b", 0, None)]), 0), "#1 step a\n");
-        assert_eq!(hear(said("b", 1, "later\n"), 1), "");
-        assert_eq!(hear(said("a", 2, "one\ntwo\nthr"), 2), "#1 0.200 one\n#1 0.200 two\n");
+        assert_eq!(render(steps(vec![step("a", 0, None), step("b", 0, None)]), 0), "#1 step a\n");
+        assert_eq!(render(step_output("b", 1, "later\n"), 1), "");
+        assert_eq!(render(step_output("a", 2, "one\ntwo\nthr"), 2), "#1 0.200 one\n#1 0.200 two\n");
         let cached = skep_engine::images::BuildStep { is_cached: true, ..step("c", 3, Some(3)) };
-        assert_eq!(hear(steps(vec![cached]), 3), "#1 ...\n\n#2 step c\n#2 CACHED\n\n#3 step b\n#3 0.100 later\n");
+        assert_eq!(render(steps(vec![cached]), 3), "#1 ...\n\n#2 step c\n#2 CACHED\n\n#3 step b\n#3 0.100 later\n");
         assert_eq!(
-            hear(steps(vec![step("b", 0, Some(12)), step("a", 0, Some(13))]), 13),
+            render(steps(vec![step("b", 0, Some(12)), step("a", 0, Some(13))]), 13),
             "#3 DONE 1.2s\n\n#1 step a\n#1 0.200 thr\n#1 DONE 1.3s\n"
         );
     }
 
     #[test]
-    fn what_is_counted_is_told_when_it_is_worth_it() {
+    fn plain_build_progress_throttles_byte_counters() {
         let (mut all, mut plain) = (Steps::default(), PlainRenderer::default());
         all.apply_update(steps(vec![step("a", 0, None)]), at(0));
-        let mut hear = |current: u64, tenths: i64, is_done: bool| {
+        let mut render = |current: u64, tenths: i64, is_done: bool| {
             let count = StepCount {
                 step: "a".to_owned(),
                 name: "layer".to_owned(),
@@ -166,10 +166,10 @@ mod tests {
             all.apply_update(BuildProgress { counts: vec![count], ..BuildProgress::default() }, at(tenths));
             plain.render_new_lines(&all, at(tenths))
         };
-        assert_eq!(hear(10, 1, false), "#1 step a\n#1 layer 10B / 1kB 0.1s\n");
-        assert_eq!(hear(20, 2, false), "");
-        assert_eq!(hear(100, 3, false), "#1 layer 100B / 1kB 0.3s\n");
-        assert_eq!(hear(1000, 4, true), "#1 layer 1kB / 1kB 0.4s done\n");
-        assert_eq!(hear(1000, 60, true), "");
+        assert_eq!(render(10, 1, false), "#1 step a\n#1 layer 10B / 1kB 0.1s\n");
+        assert_eq!(render(20, 2, false), "");
+        assert_eq!(render(100, 3, false), "#1 layer 100B / 1kB 0.3s\n");
+        assert_eq!(render(1000, 4, true), "#1 layer 1kB / 1kB 0.4s done\n");
+        assert_eq!(render(1000, 60, true), "");
     }
 }

@@ -29,8 +29,8 @@ impl Screen {
         let (rows, columns) = usable_terminal_size();
         let mut lines = render_progress_lines(steps, steps.server_time(Timestamp::now()), columns);
         // Keep the heading and the last lines.
-        let more = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
-        lines.drain(1..=more);
+        let excess = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
+        lines.drain(1..=excess);
         self.0.set_message(lines.join("\n"));
     }
 
@@ -46,20 +46,20 @@ impl Screen {
 
 fn usable_terminal_size() -> (usize, usize) {
     let (rows, columns) = terminal::terminal_size().unwrap_or(DEFAULT_SIZE);
-    // A line that is full may take a second one.
+    // Leave the last column empty, because a full line may wrap.
     (rows.into(), usize::from(columns).saturating_sub(1))
 }
 
 fn render_progress_lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
-    let began = steps.all.iter().filter_map(|step| step.told.started).min().unwrap_or(now);
+    let start = steps.all.iter().filter_map(|step| step.status.started).min().unwrap_or(now);
     let ended = steps.all.iter().filter(|step| step.outcome().is_some()).count();
-    let known = steps.all.len();
-    let is_over = ended == known && known > 0;
+    let total = steps.all.len();
+    let is_over = ended == total && total > 0;
     let finished = if is_over { " FINISHED" } else { "" };
-    let mut lines = vec![format!("[+] Building {:.1}s ({ended}/{known}){finished}", seconds(began, now).max(0.0))];
-    let mut begun: Vec<&Step> = steps.all.iter().filter(|step| step.has_started()).collect();
-    begun.sort_by_key(|step| step.told.started);
-    begun.into_iter().for_each(|step| push_step_lines(step, now, columns, &mut lines));
+    let mut lines = vec![format!("[+] Building {:.1}s ({ended}/{total}){finished}", seconds(start, now).max(0.0))];
+    let mut started_steps: Vec<&Step> = steps.all.iter().filter(|step| step.has_started()).collect();
+    started_steps.sort_by_key(|step| step.status.started);
+    started_steps.into_iter().for_each(|step| push_step_lines(step, now, columns, &mut lines));
     lines
 }
 
@@ -70,9 +70,9 @@ fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<
         Some(StepOutcome::Failed) => "ERROR ",
         Some(StepOutcome::Done) | None => "",
     };
-    lines.push(format_row_with_time(&format!(" => {state}{}", step.told.name), step.seconds(now), columns));
+    lines.push(format_row_with_time(&format!(" => {state}{}", step.status.name), step.seconds(now), columns));
     for count in &step.counts {
-        let time = count.started.map(|began| seconds(began, count.completed.unwrap_or(now)).max(0.0));
+        let time = count.started.map(|start| seconds(start, count.completed.unwrap_or(now)).max(0.0));
         lines.push(format_row_with_time(
             &format!(" => => {}{}", count.name, format_byte_progress(count)),
             time.unwrap_or_default(),
@@ -80,7 +80,7 @@ fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<
         ));
     }
     if step.outcome().is_none() {
-        let last = &step.said[step.said.len().saturating_sub(LAST_LINES)..];
+        let last = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
         lines.extend(last.iter().map(|line| sanitize_line(&format!(" => => # {line}"), columns)));
     }
 }
@@ -88,8 +88,8 @@ fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<
 /// A row padded to the terminal width, with the time at its end.
 fn format_row_with_time(text: &str, seconds: f64, columns: usize) -> String {
     let time = format!(" {seconds:.1}s");
-    let room = columns.saturating_sub(time.len());
-    format!("{:<room$}{time}", sanitize_line(text, room))
+    let text_width = columns.saturating_sub(time.len());
+    format!("{:<text_width$}{time}", sanitize_line(text, text_width))
 }
 
 /// Strips control characters, which could move the cursor, and truncates to the line width.
@@ -99,15 +99,15 @@ fn sanitize_line(text: &str, columns: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::steps::tests::{at, said, step, steps};
+    use super::super::steps::tests::{at, step, step_output, steps};
     use super::*;
 
     #[test]
-    fn what_goes_on_shows_what_it_says() {
+    fn tty_build_progress_shows_output_of_running_steps() {
         let mut all = Steps::default();
         all.apply_update(steps(vec![step("a", 0, Some(12)), step("b", 10, None)]), at(0));
-        all.apply_update(said("b", 11, "\u{1b}a word that is too long\n"), at(0));
-        let shown = render_progress_lines(&all, at(15), 24);
+        all.apply_update(step_output("b", 11, "\u{1b}a word that is too long\n"), at(0));
+        let lines = render_progress_lines(&all, at(15), 24);
         let row = |text: &str, time: &str| format!("{text:<19} {time}");
         let expected = [
             "[+] Building 1.5s (1/2)".to_owned(),
@@ -115,7 +115,7 @@ mod tests {
             row(" => step b", "0.5s"),
             " => => # 0.100 a word th".to_owned(),
         ];
-        assert_eq!(shown, expected);
+        assert_eq!(lines, expected);
         all.apply_update(steps(vec![step("b", 10, Some(15))]), at(0));
         assert!(render_progress_lines(&all, at(15), 24)[0].ends_with("(2/2) FINISHED"));
     }

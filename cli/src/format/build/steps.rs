@@ -18,21 +18,21 @@ const CANCELED: &str = "context canceled";
 pub(super) struct Steps {
     pub all: Vec<Step>,
     /// The index of each step, by ID.
-    places: HashMap<String, usize>,
+    index_by_id: HashMap<String, usize>,
     /// How many seconds the local clock is ahead of the server's.
-    ahead: Option<f64>,
-    place: Option<String>,
+    clock_skew: Option<f64>,
+    error_location: Option<String>,
 }
 
 /// One build step.
 #[derive(Debug, Default)]
 pub(super) struct Step {
-    pub told: BuildStep,
+    pub status: BuildStep,
     /// The start and end time of each run of the step.
     spans: BTreeMap<Timestamp, Option<Timestamp>>,
     pub counts: Vec<StepCount>,
     /// Its output lines, each with its elapsed seconds; the last may be incomplete.
-    pub said: Vec<String>,
+    pub output_lines: Vec<String>,
     is_open: bool,
 }
 
@@ -47,88 +47,88 @@ pub(super) enum StepOutcome {
 
 impl Steps {
     /// Applies an update; `now` is local time.
-    pub(super) fn apply_update(&mut self, news: BuildProgress, now: Timestamp) {
-        for told in news.steps {
-            if let Some(started) = told.started {
-                self.ahead.get_or_insert_with(|| seconds(started, now));
+    pub(super) fn apply_update(&mut self, update: BuildProgress, now: Timestamp) {
+        for status in update.steps {
+            if let Some(started) = status.started {
+                self.clock_skew.get_or_insert_with(|| seconds(started, now));
             }
-            match self.find_step_mut(&told.id) {
-                Some(step) => step.apply_step_status(told),
+            match self.find_step_mut(&status.id) {
+                Some(step) => step.apply_step_status(status),
                 None => {
-                    self.places.insert(told.id.clone(), self.all.len());
+                    self.index_by_id.insert(status.id.clone(), self.all.len());
                     let mut step = Step::default();
-                    step.apply_step_status(told);
+                    step.apply_step_status(status);
                     self.all.push(step);
                 }
             }
         }
-        for count in news.counts {
+        for count in update.counts {
             if let Some(step) = self.find_step_mut(&count.step) {
-                match step.counts.iter_mut().find(|known| known.name == count.name) {
-                    Some(known) => *known = count,
+                match step.counts.iter_mut().find(|existing| existing.name == count.name) {
+                    Some(existing) => *existing = count,
                     None => step.counts.push(count),
                 }
             }
         }
-        for output in news.output {
+        for output in update.output {
             if let Some(step) = self.find_step_mut(&output.step) {
                 step.append_output(&output);
             }
         }
-        for (step, warning) in news.warnings {
+        for (step, warning) in update.warnings {
             if let Some(step) = self.find_step_mut(&step) {
                 step.is_open = false;
-                step.said.push(format!("WARN: {warning}"));
+                step.output_lines.push(format!("WARN: {warning}"));
             }
         }
-        self.place = news.place.or(self.place.take());
+        self.error_location = update.place.or(self.error_location.take());
     }
 
     fn find_step_mut(&mut self, id: &str) -> Option<&mut Step> {
-        self.all.get_mut(*self.places.get(id)?)
+        self.all.get_mut(*self.index_by_id.get(id)?)
     }
 
     /// Converts local time to the server's clock.
     pub(super) fn server_time(&self, now: Timestamp) -> Timestamp {
-        let ahead = jiff::SignedDuration::try_from_secs_f64(self.ahead.unwrap_or_default()).unwrap_or_default();
-        now.checked_sub(ahead).unwrap_or(now)
+        let skew = jiff::SignedDuration::try_from_secs_f64(self.clock_skew.unwrap_or_default()).unwrap_or_default();
+        now.checked_sub(skew).unwrap_or(now)
     }
 
     /// The last output of the failed steps, and the location in the Dockerfile.
     pub(super) fn format_failed_steps(&self) -> String {
         let mut text = String::new();
         for step in self.all.iter().filter(|step| step.outcome() == Some(StepOutcome::Failed)) {
-            text.push_str(&format!("------\n > {}:\n", step.told.name));
-            let last = &step.said[step.said.len().saturating_sub(LAST_LINES)..];
+            text.push_str(&format!("------\n > {}:\n", step.status.name));
+            let last = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
             last.iter().for_each(|line| text.push_str(&format!("{line}\n")));
             text.push_str("------\n");
         }
-        text + self.place.as_deref().unwrap_or_default()
+        text + self.error_location.as_deref().unwrap_or_default()
     }
 }
 
 impl Step {
-    fn apply_step_status(&mut self, told: BuildStep) {
-        if let Some(started) = told.started {
-            self.spans.insert(started, told.completed);
+    fn apply_step_status(&mut self, status: BuildStep) {
+        if let Some(started) = status.started {
+            self.spans.insert(started, status.completed);
         }
         // Ignore an update without a start time for a step that has already started.
-        if self.told.started.is_none() || told.started.is_some() {
-            self.told = told;
+        if self.status.started.is_none() || status.started.is_some() {
+            self.status = status;
         }
     }
 
     fn append_output(&mut self, output: &StepOutput) {
         let text = String::from_utf8_lossy(&output.text);
         for line in text.split_inclusive('\n') {
-            let words = line.trim_end_matches(['\n', '\r']);
-            match self.said.last_mut().filter(|_| self.is_open) {
-                Some(last) => last.push_str(words),
+            let content = line.trim_end_matches(['\n', '\r']);
+            match self.output_lines.last_mut().filter(|_| self.is_open) {
+                Some(last) => last.push_str(content),
                 None => {
-                    let began = self.spans.keys().next_back().copied();
-                    let after = began.zip(output.at).map(|(began, at)| seconds(began, at).max(0.0)).unwrap_or_default();
+                    let start = self.spans.keys().next_back().copied();
+                    let after = start.zip(output.at).map(|(start, at)| seconds(start, at).max(0.0)).unwrap_or_default();
                     let digits = if after < 10.0 { 3 } else { 2 };
-                    self.said.push(format!("{after:.digits$} {words}"));
+                    self.output_lines.push(format!("{after:.digits$} {content}"));
                 }
             }
             self.is_open = !line.ends_with('\n');
@@ -136,27 +136,27 @@ impl Step {
     }
 
     pub(super) fn has_started(&self) -> bool {
-        self.told.started.is_some()
+        self.status.started.is_some()
     }
 
     /// Its complete output lines.
     pub(super) fn complete_output_lines(&self) -> &[String] {
-        &self.said[..self.said.len() - usize::from(self.is_open && self.outcome().is_none())]
+        &self.output_lines[..self.output_lines.len() - usize::from(self.is_open && self.outcome().is_none())]
     }
 
     pub(super) fn outcome(&self) -> Option<StepOutcome> {
-        self.told.completed?;
-        Some(match &self.told {
-            told if told.error.ends_with(CANCELED) => StepOutcome::Canceled,
-            told if !told.error.is_empty() => StepOutcome::Failed,
-            told if told.is_cached => StepOutcome::Cached,
+        self.status.completed?;
+        Some(match &self.status {
+            status if status.error.ends_with(CANCELED) => StepOutcome::Canceled,
+            status if !status.error.is_empty() => StepOutcome::Failed,
+            status if status.is_cached => StepOutcome::Cached,
             _ => StepOutcome::Done,
         })
     }
 
     /// The step's running time, in seconds.
     pub(super) fn seconds(&self, now: Timestamp) -> f64 {
-        self.spans.iter().map(|(began, ended)| seconds(*began, ended.unwrap_or(now)).max(0.0)).sum()
+        self.spans.iter().map(|(start, ended)| seconds(*start, ended.unwrap_or(now)).max(0.0)).sum()
     }
 }
 
@@ -165,7 +165,7 @@ pub(super) fn seconds(from: Timestamp, to: Timestamp) -> f64 {
     to.duration_since(from).as_secs_f64()
 }
 
-/// ` 1.2MB / 3MB`, as far as it is known.
+/// Formats byte progress such as ` 1.2MB / 3MB`, omitting unknown parts.
 pub(super) fn format_byte_progress(count: &StepCount) -> String {
     let size = |bytes: u64| human::size(bytes as f64, DIGITS);
     match (count.current, count.total) {
@@ -194,7 +194,7 @@ pub(super) mod tests {
         }
     }
 
-    pub(in super::super) fn said(id: &str, tenths: i64, text: &str) -> BuildProgress {
+    pub(in super::super) fn step_output(id: &str, tenths: i64, text: &str) -> BuildProgress {
         let output =
             StepOutput { step: id.to_owned(), at: Some(at(tenths)), stream: 1, text: text.as_bytes().to_vec() };
         BuildProgress { output: vec![output], ..BuildProgress::default() }
@@ -205,24 +205,27 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_failed_step_tells_its_last_words() {
+    fn failed_build_step_reports_its_last_output_lines() {
         let mut all = Steps::default();
         all.apply_update(steps(vec![step("a", 0, None)]), at(0));
-        (0..12).for_each(|line| all.apply_update(said("a", line, &format!("{line}\n")), at(0)));
-        all.apply_update(said("a", 20, "half a "), at(0));
+        (0..12).for_each(|line| all.apply_update(step_output("a", line, &format!("{line}\n")), at(0)));
+        all.apply_update(step_output("a", 20, "half a "), at(0));
         assert_eq!(all.all[0].complete_output_lines().len(), 12);
-        all.apply_update(said("a", 20, "line"), at(0));
+        all.apply_update(step_output("a", 20, "line"), at(0));
         let failed = BuildStep { error: "exit code: 1".to_owned(), ..step("a", 0, Some(21)) };
         let canceled = BuildStep { error: "x: context canceled".to_owned(), ..step("b", 0, Some(21)) };
         all.apply_update(steps(vec![failed, canceled]), at(0));
         all.apply_update(BuildProgress { place: Some("Dockerfile:3\n".to_owned()), ..BuildProgress::default() }, at(0));
-        let told = all.format_failed_steps();
-        assert!(told.starts_with("------\n > step a:\n0.300 3\n"), "{told}");
-        assert!(told.ends_with("2.000 half a line\n------\nDockerfile:3\n") && !told.contains("step b"), "{told}");
+        let report = all.format_failed_steps();
+        assert!(report.starts_with("------\n > step a:\n0.300 3\n"), "{report}");
+        assert!(
+            report.ends_with("2.000 half a line\n------\nDockerfile:3\n") && !report.contains("step b"),
+            "{report}"
+        );
     }
 
     #[test]
-    fn the_server_s_clock_need_not_be_ours() {
+    fn build_step_times_tolerate_server_clock_skew() {
         let mut all = Steps::default();
         all.apply_update(steps(vec![step("a", 0, None)]), at(1000));
         assert_eq!(all.server_time(at(1015)), at(15));

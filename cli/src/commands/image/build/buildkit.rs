@@ -78,12 +78,12 @@ pub(super) fn build_with_buildkit(
 
 /// The BuildKit exporter and its destination. An image to be both loaded and pushed is loaded first.
 fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
-    let usual = if args.push && !args.load { "type=registry" } else { "type=docker" };
+    let default_output = if args.push && !args.load { "type=registry" } else { "type=docker" };
     let (mut output, destination) =
-        parse::parse_output_flag(args.output.as_deref().unwrap_or(usual)).map_err(|error| anyhow!(error))?;
-    let is_kept = output.kind == "docker" && destination.is_none();
+        parse::parse_output_flag(args.output.as_deref().unwrap_or(default_output)).map_err(|error| anyhow!(error))?;
+    let is_loaded = output.kind == "docker" && destination.is_none();
     let goes_to_registry = output.kind == "image";
-    for (flag, is_done) in [("load", !args.load || is_kept), ("push", !args.push || is_kept || goes_to_registry)] {
+    for (flag, is_done) in [("load", !args.load || is_loaded), ("push", !args.push || is_loaded || goes_to_registry)] {
         if !is_done {
             bail!("--{flag} needs an image, but --output exports something else: leave out one of them");
         }
@@ -105,12 +105,12 @@ fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -
         }
     }
     let caches = |texts: &[String]| -> Result<Vec<BuildPlace>> {
-        let places = texts
+        let locations = texts
             .iter()
             .map(|text| parse::parse_cache_locations(text))
             .collect::<Result<Vec<_>, _>>()
             .map_err(wrong)?;
-        Ok(places.into_iter().flatten().collect())
+        Ok(locations.into_iter().flatten().collect())
     };
     Ok(BuildSession {
         input: Box::new(std::io::stdin()),
@@ -134,8 +134,8 @@ fn run_with_progress(
 ) -> Result<BuildResult> {
     let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
     let built = context::block_on(async {
-        let hear = |news| progress.record_update(news);
-        let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &hear));
+        let on_update = |update| progress.record_update(update);
+        let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &on_update));
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         loop {
             // Cancel safe: the first two futures are pinned and resume, and dropping the build cancels it.
@@ -161,11 +161,11 @@ mod tests {
     use super::*;
     use crate::args::{Command, usage};
 
-    /// The kind of what leaves BuildKit, and whether that pushes it.
-    fn asked(flags: &str) -> Result<(String, bool)> {
-        let words = format!("skep build {flags} .");
-        let words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
-        let Some(Command::Build(args)) = usage::parse_command_line(&words).unwrap().command else {
+    /// The exporter type for these flags, and whether it pushes.
+    fn request_for(flags: &str) -> Result<(String, bool)> {
+        let argv = format!("skep build {flags} .");
+        let argv: Vec<OsString> = argv.split_whitespace().map(OsString::from).collect();
+        let Some(Command::Build(args)) = usage::parse_command_line(&argv).unwrap().command else {
             bail!("not a build")
         };
         let (output, _) = resolve_exporter(&args)?;
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn push_and_load_are_short_for_an_output() {
+    fn build_push_and_load_flags_are_shorthand_for_output() {
         for (flags, kind, is_pushed) in [
             ("", "docker", false),
             ("--load", "docker", false),
@@ -182,11 +182,11 @@ mod tests {
             ("--push --output type=image,compression=zstd", "image", true),
             ("--output out", "local", false),
         ] {
-            assert_eq!(asked(flags).unwrap(), (kind.to_owned(), is_pushed), "{flags}");
+            assert_eq!(request_for(flags).unwrap(), (kind.to_owned(), is_pushed), "{flags}");
         }
         for flags in ["--load --output type=image", "--push --output out", "--load --output type=docker,dest=a.tar"] {
             assert!(
-                asked(flags).unwrap_err().to_string().contains(" needs an image, but --output exports "),
+                request_for(flags).unwrap_err().to_string().contains(" needs an image, but --output exports "),
                 "{flags}"
             );
         }
