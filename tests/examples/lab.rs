@@ -19,11 +19,11 @@ fn main() -> Result<()> {
             .filter_map(|(name, value)| Some((name, value?)))
             .map(|(name, value)| format!("{}='{}'", name.display(), value.display()))
             .collect();
-        let words: Vec<String> = std::iter::once(command.get_program())
+        let argv: Vec<String> = std::iter::once(command.get_program())
             .chain(command.get_args())
-            .map(|word| word.display().to_string())
+            .map(|arg| arg.display().to_string())
             .collect();
-        functions.push_str(&format!("{}() {{ env {} {} \"$@\"; }}\n", node.name, variables.join(" "), words.join(" ")));
+        functions.push_str(&format!("{}() {{ env {} {} \"$@\"; }}\n", node.name, variables.join(" "), argv.join(" ")));
     }
     std::fs::write(&file, functions)?;
     println!("source {}", file.display());

@@ -1,4 +1,4 @@
-//! `skep api` on a node, and the programs that take it for a docker daemon.
+//! `skep api` on a node, and the Docker clients that use it as their daemon.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use crate::wait::try_until;
 
 /// The client of Debian's docker.io.
 const DEBIANS: &str = "/usr/bin/docker";
-/// Where a node's clients find their programs, and `skep api` its `buildah`.
+/// The `PATH` of a node's clients, in which `skep api` also finds `buildah`.
 const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Docker's Engine API on a node, served until this is dropped.
@@ -42,17 +42,17 @@ impl Api {
         Self::serve_with(node, name, &[], &[])
     }
 
-    /// The same, with more arguments for the server, and more in its environment.
+    /// Like `serve`, with extra arguments and environment variables for the server.
     ///
     /// # Errors
     /// As of [`Self::serve`].
-    pub fn serve_with(node: &Node, name: &str, words: &[&str], environment: &[(&str, &str)]) -> Result<Self> {
+    pub fn serve_with(node: &Node, name: &str, argv: &[&str], environment: &[(&str, &str)]) -> Result<Self> {
         let socket = node.run_root.join(format!("{name}.sock"));
         let home = node.home.join(name);
         fs::create_dir_all(&home)?;
         let log = File::create(node.run_root.join(format!("{name}.log")))?;
         let listen = format!("unix://{}", socket.display());
-        let mut command = node.command(&[&["api", "--listen", &listen], words].concat());
+        let mut command = node.command(&[&["api", "--listen", &listen], argv].concat());
         command.env("PATH", PATH).envs(environment.iter().copied()).stdout(log.try_clone()?).stderr(log);
         let server = command.spawn().context("cannot start skep api")?;
         let api = Self { socket, home, client: PathBuf::from(DEBIANS), node: node.clone(), server };
@@ -61,7 +61,7 @@ impl Api {
         Ok(api)
     }
 
-    /// `program` on the node, ready to be started, with nothing in its environment but where docker's daemon is.
+    /// A command that runs `program` on the node, with an environment that only points to the Docker daemon.
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.node.namespace.command();
@@ -95,7 +95,7 @@ impl Api {
         Ok(docker)
     }
 
-    /// Runs docker's client with `arguments` to its end.
+    /// Runs Docker's client with `arguments` to completion.
     ///
     /// # Panics
     /// When it cannot be started or does not end.
@@ -104,7 +104,7 @@ impl Api {
         finish(self.command(&self.client).args(arguments))
     }
 
-    /// The process that serves.
+    /// The server's PID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.server.id()
@@ -117,7 +117,7 @@ impl Drop for Api {
         pid.map(|pid| kill(pid, Signal::SIGTERM)).ok();
         let ended = try_until(Duration::from_secs(20), &mut || match self.server.try_wait() {
             Ok(Some(_)) => Ok(()),
-            still => Err(format!("{still:?}")),
+            remaining => Err(format!("{remaining:?}")),
         });
         if ended.is_err() {
             self.server.kill().ok();
@@ -127,7 +127,7 @@ impl Drop for Api {
     }
 }
 
-/// Runs a client to its end, at most two minutes.
+/// Runs a client to completion, for at most two minutes.
 ///
 /// # Panics
 /// When it cannot be started or takes longer.
@@ -139,7 +139,7 @@ pub fn finish(command: &mut Command) -> Finished {
     }
 }
 
-/// What `make deps` has put below the target directory.
+/// The path of a client that `make deps` installed below the target directory.
 ///
 /// # Errors
 /// It is not there.
@@ -148,7 +148,7 @@ pub fn client(path: &str) -> Result<PathBuf> {
     if !found.exists() {
         bail!("{} is missing: `make test-all` installs it", found.display());
     }
-    // Not the file that it may be a link to: a virtual environment is found by its own name.
+    // Do not resolve symlinks: a Python virtual environment is located by the path used to invoke it.
     Ok(std::path::absolute(found)?)
 }
 

@@ -1,4 +1,4 @@
-//! DNS as the tests speak it: a name server on the lab's switch, and a client that looks at what it is answered.
+//! DNS for tests: a name server on the lab's switch, and a client that parses its responses.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,16 +13,16 @@ use crate::namespace::Namespace;
 use crate::wait::slow;
 
 const HEADER: usize = 12;
-/// What a UDP answer may hold for a client that says nothing about its buffer.
+/// The maximum size of a UDP response for a client that advertises no buffer size.
 const UDP_MAX: usize = 512;
 const TRUNCATED: u8 = 0x02;
 const NO_SUCH_NAME: u8 = 3;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// An answer to a question for addresses.
+/// A response to an address query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Whether there is more than fits.
+    /// Whether the response was truncated.
     pub is_truncated: bool,
     /// The response code.
     pub code: u8,
@@ -30,7 +30,7 @@ pub struct Answer {
     pub addresses: Vec<Ipv4Addr>,
 }
 
-/// Asks `server` for the addresses of `name` over UDP.
+/// Queries `server` for the addresses of `name` over UDP.
 ///
 /// # Errors
 /// When no answer comes within ten seconds (stretched on slow machines).
@@ -43,7 +43,7 @@ pub fn ask_udp(server: SocketAddr, name: &str) -> Result<Answer> {
     parse(buffer.get(..length).unwrap_or_default())
 }
 
-/// The same over TCP.
+/// Queries `server` for the addresses of `name` over TCP.
 ///
 /// # Errors
 /// As [`ask_udp`].
@@ -55,39 +55,39 @@ pub fn ask_tcp(server: SocketAddr, name: &str) -> Result<Answer> {
     parse(&read_message(&mut stream)?)
 }
 
-/// Asks `server` over UDP for the addresses of `name` so often, evenly over a time, and returns how many questions have no answer,
-/// and how long it took to ask them.
+/// Sends `count` UDP queries for `name` to `server`, spread evenly over `period`. Returns the number of unanswered queries and the time
+/// that sending took.
 ///
 /// # Errors
 /// When there is no socket, or it cannot be sent from.
-pub fn lost_of(server: SocketAddr, name: &str, count: u32, within: Duration) -> Result<(u32, Duration)> {
+pub fn lost_of(server: SocketAddr, name: &str, count: u32, period: Duration) -> Result<(u32, Duration)> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(server)?;
     socket.set_nonblocking(true)?;
-    let (question, mut buffer, mut answers) = (question(name), [0; 4096], 0);
-    let begun = Instant::now();
-    for asked in 0..count {
+    let (question, mut buffer, mut responses) = (question(name), [0; 4096], 0);
+    let start = Instant::now();
+    for sent in 0..count {
         socket.send(&question)?;
-        let due = within * (asked + 1) / count;
+        let due = period * (sent + 1) / count;
         loop {
             while socket.recv(&mut buffer).is_ok() {
-                answers += 1;
+                responses += 1;
             }
-            if begun.elapsed() >= due {
+            if start.elapsed() >= due {
                 break;
             }
         }
     }
-    let took = begun.elapsed();
+    let took = start.elapsed();
     socket.set_nonblocking(false)?;
     socket.set_read_timeout(Some(Duration::from_millis(500)))?;
-    while answers < count && socket.recv(&mut buffer).is_ok() {
-        answers += 1;
+    while responses < count && socket.recv(&mut buffer).is_ok() {
+        responses += 1;
     }
-    Ok((count - answers, took))
+    Ok((count - responses, took))
 }
 
-/// A question for the addresses of `name`.
+/// Encodes a query for the addresses of `name`.
 fn question(name: &str) -> Vec<u8> {
     let mut message = vec![0x12, 0x34, 0x01, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -98,7 +98,7 @@ fn question(name: &str) -> Vec<u8> {
     message
 }
 
-/// A name at `at`, and where it ends. One that is a pointer is only skipped.
+/// Parses the name at offset `at`, and returns it with its end offset. A compression pointer is only skipped.
 fn name_at(message: &[u8], mut at: usize) -> Result<(String, usize)> {
     let mut labels = Vec::new();
     loop {
@@ -155,23 +155,23 @@ fn write_message(stream: &mut TcpStream, message: &[u8]) -> Result<()> {
     Ok(stream.write_all(&framed)?)
 }
 
-/// A name server that knows one name and remembers what it was asked. It ends when it is dropped.
+/// A name server that serves one name and records its queries. It stops when dropped.
 pub struct NameServer {
-    asked: Arc<Mutex<Vec<String>>>,
+    queried: Arc<Mutex<Vec<String>>>,
     is_over: Arc<AtomicBool>,
     threads: Vec<thread::JoinHandle<()>>,
 }
 
-/// What a name server knows.
+/// A name server's records.
 #[derive(Clone)]
 struct Known {
     name: String,
     addresses: Vec<Ipv4Addr>,
-    asked: Arc<Mutex<Vec<String>>>,
+    queried: Arc<Mutex<Vec<String>>>,
 }
 
 impl NameServer {
-    /// Starts one on `address` in `namespace` that knows `name`.
+    /// Starts a server for `name` on `address` in `namespace`.
     ///
     /// # Errors
     /// When it cannot listen there.
@@ -181,32 +181,32 @@ impl NameServer {
             .with_context(|| format!("cannot serve names at {address}"))?;
         udp.set_read_timeout(Some(PAUSE))?;
         tcp.set_nonblocking(true)?;
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let known = Known { name: name.to_lowercase(), addresses: addresses.to_vec(), asked: Arc::clone(&asked) };
+        let queried = Arc::new(Mutex::new(Vec::new()));
+        let zone = Known { name: name.to_lowercase(), addresses: addresses.to_vec(), queried: Arc::clone(&queried) };
         let is_over = Arc::new(AtomicBool::new(false));
-        let (over_udp, over_tcp, known_udp) = (Arc::clone(&is_over), Arc::clone(&is_over), known.clone());
+        let (over_udp, over_tcp, udp_zone) = (Arc::clone(&is_over), Arc::clone(&is_over), zone.clone());
         let threads = vec![
             thread::spawn(move || {
                 while !over_udp.load(Ordering::Relaxed) {
-                    known_udp.serve_udp(&udp);
+                    udp_zone.serve_udp(&udp);
                 }
             }),
             thread::spawn(move || {
                 while !over_tcp.load(Ordering::Relaxed) {
                     match tcp.accept() {
-                        Ok((stream, _)) => drop(known.serve_tcp(stream)),
+                        Ok((stream, _)) => drop(zone.serve_tcp(stream)),
                         Err(_) => thread::sleep(PAUSE),
                     }
                 }
             }),
         ];
-        Ok(Self { asked, is_over, threads })
+        Ok(Self { queried, is_over, threads })
     }
 
-    /// The names it was asked for, in order.
+    /// The queried names, in order.
     #[must_use]
     pub fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.queried.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -223,37 +223,37 @@ impl Known {
     fn serve_udp(&self, socket: &UdpSocket) {
         let mut buffer = [0; 4096];
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { return };
-        let Ok(mut answer) = self.answer(buffer.get(..length).unwrap_or_default()) else { return };
-        if answer.len() > UDP_MAX {
-            // The question alone, as servers do it.
-            answer.truncate(length);
-            for (at, bits) in [(2, answer[2] | TRUNCATED), (6, 0), (7, 0)] {
-                answer[at] = bits;
+        let Ok(mut response) = self.answer(buffer.get(..length).unwrap_or_default()) else { return };
+        if response.len() > UDP_MAX {
+            // Like real servers, keep only the question section in a truncated response.
+            response.truncate(length);
+            for (at, bits) in [(2, response[2] | TRUNCATED), (6, 0), (7, 0)] {
+                response[at] = bits;
             }
         }
-        socket.send_to(&answer, from).ok();
+        socket.send_to(&response, from).ok();
     }
 
     fn serve_tcp(&self, mut stream: TcpStream) -> Result<()> {
         stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(slow(Duration::from_secs(5))))?;
-        let question = read_message(&mut stream)?;
-        write_message(&mut stream, &self.answer(&question)?)
+        let query = read_message(&mut stream)?;
+        write_message(&mut stream, &self.answer(&query)?)
     }
 
-    fn answer(&self, question: &[u8]) -> Result<Vec<u8>> {
-        let (name, end) = name_at(question, HEADER)?;
+    fn answer(&self, query: &[u8]) -> Result<Vec<u8>> {
+        let (name, end) = name_at(query, HEADER)?;
         let is_known = name == self.name;
-        let addresses = if is_known && number_at(question, end)? == 1 { self.addresses.as_slice() } else { &[] };
-        let mut answer = question.get(..end + 4).context("a question without a class")?.to_vec();
+        let addresses = if is_known && number_at(query, end)? == 1 { self.addresses.as_slice() } else { &[] };
+        let mut response = query.get(..end + 4).context("a question without a class")?.to_vec();
         let count = u16::try_from(addresses.len())?.to_be_bytes();
         let header = [0x81, if is_known { 0x80 } else { 0x80 | NO_SUCH_NAME }, 0, 1, count[0], count[1], 0, 0, 0, 0];
-        answer.get_mut(2..HEADER).context("a question without a header")?.copy_from_slice(&header);
+        response.get_mut(2..HEADER).context("a question without a header")?.copy_from_slice(&header);
         for address in addresses {
-            answer.extend_from_slice(&[0xc0, 0x0c, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
-            answer.extend_from_slice(&address.octets());
+            response.extend_from_slice(&[0xc0, 0x0c, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
+            response.extend_from_slice(&address.octets());
         }
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(name);
-        Ok(answer)
+        self.queried.lock().unwrap_or_else(PoisonError::into_inner).push(name);
+        Ok(response)
     }
 }

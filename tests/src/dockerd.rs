@@ -1,4 +1,4 @@
-//! A docker daemon of its own on a node of a lab: Debian's.
+//! A dedicated Docker daemon (Debian's) on a lab node.
 
 use std::fs::{self, File};
 use std::os::unix::net::UnixStream;
@@ -13,7 +13,7 @@ use crate::api::finish;
 use crate::lab::{Lab, Node, memory_at};
 use crate::wait::try_until;
 
-/// A daemon that runs until this is dropped. What it has started ends with the lab.
+/// A daemon that runs until this is dropped. The processes that it started end with the lab.
 pub struct Dockerd {
     /// The socket that clients connect to.
     pub socket: PathBuf,
@@ -22,7 +22,7 @@ pub struct Dockerd {
 }
 
 impl Dockerd {
-    /// Starts it on `node`, with more `options` of dockerd. It takes docker.io's images from the lab's registry.
+    /// Starts dockerd on `node` with extra `options`. It pulls docker.io images from the lab's registry.
     ///
     /// # Errors
     /// It cannot be started, or answers nobody.
@@ -43,21 +43,21 @@ impl Dockerd {
         daemon.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let daemon = daemon.spawn().context("cannot start dockerd: run `make deps`")?;
         let started = Self { socket, node: node.clone(), daemon };
-        let mut answers = || UnixStream::connect(&started.socket).map(drop).map_err(|error| error.to_string());
-        try_until(Duration::from_secs(90), &mut answers).map_err(|reason| {
+        let mut try_connect = || UnixStream::connect(&started.socket).map(drop).map_err(|error| error.to_string());
+        try_until(Duration::from_secs(90), &mut try_connect).map_err(|reason| {
             let log = fs::read_to_string(directory.join("log")).unwrap_or_default();
             anyhow!("dockerd does not answer: {reason}\n{log}")
         })?;
         Ok(started)
     }
 
-    /// As `DOCKER_HOST` has it.
+    /// The daemon's address in `DOCKER_HOST` format.
     #[must_use]
     pub fn address(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
 
-    /// Runs docker's client with `arguments` to its end.
+    /// Runs Docker's client with `arguments` to completion.
     ///
     /// # Panics
     /// When it cannot be started or does not end.

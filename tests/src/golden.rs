@@ -1,7 +1,7 @@
-//! What a person sees of `skep`, word for word, kept in files: commands with their exit codes, output and errors.
+//! Golden files of `skep`'s exact user-visible behavior: commands with their exit codes, output and errors.
 //!
-//! What differs from run to run (ids, times, addresses of the lab, sizes of Debian's programs) is put in words that are
-//! the same each time, and as long as what they stand for where a table depends on it.
+//! Values that vary between runs (ids, times, lab addresses, sizes of Debian's programs) are replaced by fixed placeholders, of the same
+//! length where a table's layout depends on it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use crate::lab::{Lab, Node};
 use crate::program::Finished;
 
-/// Set to `write`, this variable has the files written anew.
+/// Set this variable to `write` to regenerate the golden files.
 pub const MODE: &str = "SKEP_GOLDEN";
 
-/// A page: what was typed on a node, and what came.
+/// A transcript of commands on a node and their output.
 pub struct Page<'a> {
     node: &'a Node,
     text: String,
@@ -25,16 +25,16 @@ impl<'a> Page<'a> {
     /// An empty page about `node` of `lab`.
     #[must_use]
     pub fn new(lab: &Lab, node: &'a Node) -> Self {
-        let places = [
+        let replacements = [
             (lab.directory().display().to_string(), "/LAB".to_owned()),
             (node.cgroup_parent.clone(), "/CGROUP".to_owned()),
-            // Where the kernel has AppArmor.
+            // The profile is set only on kernels with AppArmor.
             (r#""AppArmorProfile": "docker-default""#.to_owned(), r#""AppArmorProfile": """#.to_owned()),
         ];
-        Self { node, text: String::new(), stable: Stable { places: places.to_vec(), ids: BTreeMap::new() } }
+        Self { node, text: String::new(), stable: Stable { replacements: replacements.to_vec(), ids: BTreeMap::new() } }
     }
 
-    /// Types `skep` with `arguments` and notes what comes.
+    /// Runs `skep` with `arguments` and records the result.
     #[track_caller]
     pub fn run(&mut self, arguments: &[&str]) -> Finished {
         let finished = self.node.skep(arguments);
@@ -42,7 +42,7 @@ impl<'a> Page<'a> {
         finished
     }
 
-    /// Notes a command that has ended.
+    /// Records a finished command.
     pub fn note(&mut self, finished: &Finished) {
         let typed = finished.command.split_once("# ").map_or(finished.command.as_str(), |(_, typed)| typed);
         let mut entry = format!("$ {typed}\n{}", finished.stdout);
@@ -55,12 +55,12 @@ impl<'a> Page<'a> {
         if !entry.ends_with('\n') {
             entry.push_str("(no end of line)\n");
         }
-        let stable = self.stable.words(&entry);
+        let stable = self.stable.normalize_text(&entry);
         self.text.push_str(&stable);
         self.text.push('\n');
     }
 
-    /// Compares the page with the file of its name.
+    /// Compares the transcript with the golden file `name`.
     ///
     /// # Panics
     /// Where they differ: with the first lines that do.
@@ -73,46 +73,47 @@ impl<'a> Page<'a> {
             }
             return;
         }
-        let wanted = match fs::read_to_string(&path) {
-            Ok(wanted) => wanted,
+        let expected = match fs::read_to_string(&path) {
+            Ok(expected) => expected,
             Err(error) => panic!("cannot read {}: {error}", path.display()),
         };
-        if let Some(difference) = difference(&wanted, &self.text) {
+        if let Some(difference) = difference(&expected, &self.text) {
             panic!("{} does not say what came ({MODE}=write has it written anew):\n{difference}", path.display());
         }
     }
 }
 
 /// The first lines in which two texts differ, under the command that they belong to.
-fn difference(wanted: &str, found: &str) -> Option<String> {
-    let (wanted, found): (Vec<&str>, Vec<&str>) = (wanted.lines().collect(), found.lines().collect());
-    let first = (0..wanted.len().max(found.len())).find(|line| wanted.get(*line) != found.get(*line))?;
-    let command = wanted.iter().take(first + 1).rev().find(|line| line.starts_with("$ ")).copied().unwrap_or_default();
+fn difference(expected: &str, found: &str) -> Option<String> {
+    let (expected, found): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), found.lines().collect());
+    let first = (0..expected.len().max(found.len())).find(|line| expected.get(*line) != found.get(*line))?;
+    let command =
+        expected.iter().take(first + 1).rev().find(|line| line.starts_with("$ ")).copied().unwrap_or_default();
     let part = |lines: &[&str], sign: char| {
         lines.iter().skip(first).take(5).fold(String::new(), |text, line| format!("{text}{sign} {line}\n"))
     };
-    Some(format!("line {}, {command}\n{}{}", first + 1, part(&wanted, '-'), part(&found, '+')))
+    Some(format!("line {}, {command}\n{}{}", first + 1, part(&expected, '-'), part(&found, '+')))
 }
 
-/// Puts what differs from run to run in words that are the same each time.
+/// Replaces values that vary between runs with fixed placeholders.
 struct Stable {
-    /// Paths, and what is said in their place.
-    places: Vec<(String, String)>,
-    /// Ids, and what is said in their place, as long as they are.
+    /// Paths and their placeholders.
+    replacements: Vec<(String, String)>,
+    /// IDs and their placeholders, which are cut to the ID's length.
     ids: BTreeMap<String, String>,
 }
 
 impl Stable {
-    fn words(&mut self, text: &str) -> String {
+    fn normalize_text(&mut self, text: &str) -> String {
         let mut text = text.to_owned();
-        for (place, word) in &self.places {
-            text = text.replace(place, word);
+        for (path, placeholder) in &self.replacements {
+            text = text.replace(path, placeholder);
         }
         let mut stable = String::with_capacity(text.len());
         for line in text.split_inclusive('\n') {
             stable.push_str(&self.line(line));
         }
-        // A column of ages is as wide as its widest: the spaces between columns say nothing then.
+        // An age column is as wide as its widest value, so the spacing between columns is not stable.
         if stable.contains(AGE) {
             stable = stable.lines().map(|line| format!("{}\n", narrow(line))).collect();
         }
@@ -122,53 +123,53 @@ impl Stable {
     fn line(&mut self, line: &str) -> String {
         let line = times(&ages(line));
         let mut stable = String::with_capacity(line.len());
-        let mut word = String::new();
+        let mut token = String::new();
         for character in line.chars() {
             if character.is_ascii_alphanumeric() {
-                word.push(character);
+                token.push(character);
                 continue;
             }
-            stable.push_str(&self.word(&word));
-            word.clear();
+            stable.push_str(&self.word(&token));
+            token.clear();
             stable.push(character);
         }
-        stable.push_str(&self.word(&word));
+        stable.push_str(&self.word(&token));
         numbers(&stable)
     }
 
     /// Ids of containers, images, networks (64 or the first 12 hexadecimal digits) and of the swarm's objects (25 or
     /// 50 digits and letters; the first 12 of one that was seen whole before).
-    fn word(&mut self, word: &str) -> String {
-        let hexadecimal = word.len() >= 12 && word.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let digits = word.bytes().filter(u8::is_ascii_digit).count();
-        let letters = word.bytes().filter(u8::is_ascii_lowercase).count();
-        // Now and then one has no digit at all; no word of a page is as long.
-        let random = digits + letters == word.len();
-        let whole = matches!(word.len(), 64) && hexadecimal || matches!(word.len(), 25 | 50) && random;
-        if let Some((_, said)) = self.ids.iter().find(|(id, _)| id.starts_with(word) && word.len() >= 12) {
-            return said[..word.len()].to_owned();
+    fn word(&mut self, token: &str) -> String {
+        let hexadecimal = token.len() >= 12 && token.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let digits = token.bytes().filter(u8::is_ascii_digit).count();
+        let letters = token.bytes().filter(u8::is_ascii_lowercase).count();
+        // A random ID occasionally has no digit; no ordinary word in a transcript is as long.
+        let random = digits + letters == token.len();
+        let is_full_id = matches!(token.len(), 64) && hexadecimal || matches!(token.len(), 25 | 50) && random;
+        if let Some((_, placeholder)) = self.ids.iter().find(|(id, _)| id.starts_with(token) && token.len() >= 12) {
+            return placeholder[..token.len()].to_owned();
         }
-        if whole || (word.len() == 12 && hexadecimal && digits > 0) {
+        if is_full_id || (token.len() == 12 && hexadecimal && digits > 0) {
             let number = self.ids.len() + 1;
-            // As long as any id may be, and known by its beginning.
-            let said = format!("ID{number:02}{}", "x".repeat(46 + 14));
-            self.ids.insert(word.to_owned(), said.clone());
-            return said[..word.len()].to_owned();
+            // The placeholder is as long as the longest ID, and is identified by its prefix.
+            let placeholder = format!("ID{number:02}{}", "x".repeat(46 + 14));
+            self.ids.insert(token.to_owned(), placeholder.clone());
+            return placeholder[..token.len()].to_owned();
         }
-        word.to_owned()
+        token.to_owned()
     }
 }
 
 const AGE: &str = "<AGE>";
 
-/// `3 seconds ago`, `About a minute`, `Up 2 hours`: what docker says of a time.
+/// Replaces Docker's relative times: `3 seconds ago`, `About a minute`, `Up 2 hours`.
 fn ages(line: &str) -> String {
     let words: Vec<&str> = line.split_inclusive(' ').collect();
-    let mut said = String::with_capacity(line.len());
+    let mut output = String::with_capacity(line.len());
     let mut at = 0;
     while at < words.len() {
         let word = |offset: usize| words.get(at + offset).map_or("", |word| word.trim());
-        // In JSON the first word comes behind a quotation mark, and more may follow the last.
+        // In JSON, a quotation mark precedes the first word, and more text may follow the last.
         let first = word(0).rsplit(['"', '(']).next().unwrap_or_default();
         let unit = |text: &str| {
             let text = &text[..text.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(text.len())];
@@ -181,23 +182,23 @@ fn ages(line: &str) -> String {
             _ => 0,
         };
         if length == 0 {
-            said.push_str(words[at]);
+            output.push_str(words[at]);
             at += 1;
             continue;
         }
         let last = words[at + length - 1];
-        said.push_str(&word(0)[..word(0).len() - first.len()]);
-        said.push_str(AGE);
-        said.push_str(last.trim_start_matches(|c: char| c.is_ascii_alphabetic()));
+        output.push_str(&word(0)[..word(0).len() - first.len()]);
+        output.push_str(AGE);
+        output.push_str(last.trim_start_matches(|c: char| c.is_ascii_alphabetic()));
         at += length;
     }
-    said
+    output
 }
 
-/// `2026-01-02T03:04:05.678Z` and `2026-01-02 03:04:05 +0000 UTC`.
+/// Replaces timestamps such as `2026-01-02T03:04:05.678Z` and `2026-01-02 03:04:05 +0000 UTC`.
 fn times(line: &str) -> String {
     let bytes = line.as_bytes();
-    let mut said = String::with_capacity(line.len());
+    let mut output = String::with_capacity(line.len());
     let mut at = 0;
     while let Some(rest) = line.get(at..) {
         let digits = |range: std::ops::Range<usize>| {
@@ -216,19 +217,19 @@ fn times(line: &str) -> String {
                 .skip(11)
                 .find(|(_, c)| !(c.is_ascii_digit() || matches!(c, ':' | '.' | 'Z' | '+')))
                 .map_or(rest.len(), |(index, _)| index);
-            said.push_str("<TIME>");
+            output.push_str("<TIME>");
             at += length;
             continue;
         }
         let Some(character) = rest.chars().next() else { break };
-        said.push(character);
+        output.push(character);
         at += character.len_utf8();
     }
     debug_assert!(at <= bytes.len());
-    said
+    output
 }
 
-/// Numbers that mean something else in each run, known by the words before them; and the lab's own addresses.
+/// Replaces numbers that vary between runs, recognized by the preceding text, and the lab's addresses.
 fn numbers(line: &str) -> String {
     let mut line = line.to_owned();
     for key in ["\"Pid\": ", "\"PID\": ", "\"Index\": ", "\"Size\": ", "\"VirtualSize\": "] {
@@ -239,23 +240,23 @@ fn numbers(line: &str) -> String {
             }
         }
     }
-    let mut said = String::with_capacity(line.len());
+    let mut output = String::with_capacity(line.len());
     let mut rest = line.as_str();
     while let Some((before, after)) = rest.split_once("10.99.") {
         let after = after.trim_start_matches(|c: char| c.is_ascii_digit());
-        said.push_str(before);
-        said.push_str("10.99.LAB");
+        output.push_str(before);
+        output.push_str("10.99.LAB");
         rest = after;
     }
-    said.push_str(rest);
-    said
+    output.push_str(rest);
+    output
 }
 
 /// Runs of spaces become two.
 fn narrow(line: &str) -> String {
     let indent = line.len() - line.trim_start().len();
-    let words: Vec<&str> = line.trim().split("  ").map(str::trim).filter(|word| !word.is_empty()).collect();
-    format!("{}{}", " ".repeat(indent), words.join("  "))
+    let columns: Vec<&str> = line.trim().split("  ").map(str::trim).filter(|column| !column.is_empty()).collect();
+    format!("{}{}", " ".repeat(indent), columns.join("  "))
 }
 
 #[cfg(test)]
@@ -263,30 +264,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_differs_is_said_alike() {
-        let mut stable = Stable { places: vec![("/tmp/lab7".to_owned(), "/LAB".to_owned())], ids: BTreeMap::new() };
+    fn golden_output_replaces_varying_values_with_placeholders() {
+        let mut stable =
+            Stable { replacements: vec![("/tmp/lab7".to_owned(), "/LAB".to_owned())], ids: BTreeMap::new() };
         let id = "3b".repeat(32);
-        let said = stable.words(&format!("{id}\n{}   /tmp/lab7/x\n", &id[..12]));
-        assert_eq!(said, format!("ID01{}\nID01xxxxxxxx   /LAB/x\n", "x".repeat(60)));
+        let normalized = stable.normalize_text(&format!("{id}\n{}   /tmp/lab7/x\n", &id[..12]));
+        assert_eq!(normalized, format!("ID01{}\nID01xxxxxxxx   /LAB/x\n", "x".repeat(60)));
         assert_eq!(
-            stable.words(
+            stable.normalize_text(
                 "NAME   CREATED                  STATUS\nweb    Less than a second ago   Up 3 hours (healthy)\n"
             ),
             "NAME  CREATED  STATUS\nweb  <AGE> ago  Up <AGE> (healthy)\n"
         );
         assert_eq!(
-            stable.words("{\"For\":\"Less than a second ago\",\"Status\":\"Up 3 seconds\",\"x\":1}\n"),
+            stable.normalize_text("{\"For\":\"Less than a second ago\",\"Status\":\"Up 3 seconds\",\"x\":1}\n"),
             "{\"For\":\"<AGE> ago\",\"Status\":\"Up <AGE>\",\"x\":1}\n"
         );
-        assert_eq!(stable.words("at 2026-11-27T19:19:24.857Z, 10.99.12.3\n"), "at <TIME>, 10.99.LAB.3\n");
-        assert_eq!(stable.words("    \"Pid\": 4711,\n"), "    \"Pid\": <NUMBER>,\n");
-        assert_eq!(stable.words("a plain sentence with nothing in it\n"), "a plain sentence with nothing in it\n");
+        assert_eq!(stable.normalize_text("at 2026-11-27T19:19:24.857Z, 10.99.12.3\n"), "at <TIME>, 10.99.LAB.3\n");
+        assert_eq!(stable.normalize_text("    \"Pid\": 4711,\n"), "    \"Pid\": <NUMBER>,\n");
+        assert_eq!(
+            stable.normalize_text("a plain sentence with nothing in it\n"),
+            "a plain sentence with nothing in it\n"
+        );
     }
 
     #[test]
-    fn the_first_difference_is_shown_under_its_command() {
+    fn golden_diff_shows_first_difference_under_its_command() {
         assert_eq!(difference("$ a\nb\n", "$ a\nb\n"), None);
-        let shown = difference("$ a\nb\n", "$ a\nc\n");
-        assert!(shown.is_some_and(|shown| shown.starts_with("line 2, $ a\n- b\n+ c\n")));
+        let report = difference("$ a\nb\n", "$ a\nc\n");
+        assert!(report.is_some_and(|report| report.starts_with("line 2, $ a\n- b\n+ c\n")));
     }
 }

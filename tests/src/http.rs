@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::wait::slow;
 
-/// An answer: status, headers (names in lower case) and body.
+/// A response: status, headers (names in lower case) and body.
 #[derive(Debug, Clone)]
 pub struct Answer {
     /// The status code.
@@ -54,9 +54,9 @@ pub fn request(server: SocketAddr, method: &str, path: &str, headers: &[(&str, &
     head.push_str("\r\n");
     stream.write_all(head.as_bytes())?;
     stream.write_all(body)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    parse(&answer, method == "HEAD").with_context(|| format!("{method} {path} at {server}"))
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    parse(&response, method == "HEAD").with_context(|| format!("{method} {path} at {server}"))
 }
 
 /// GET `path`.
@@ -67,7 +67,7 @@ pub fn get(server: SocketAddr, path: &str) -> Result<Answer> {
     request(server, "GET", path, &[], &[])
 }
 
-/// A connection for one request after the other.
+/// A keep-alive connection for sequential requests.
 pub struct Connection<S = UnixStream>(BufReader<S>);
 
 impl Connection<TcpStream> {
@@ -96,17 +96,17 @@ impl Connection<UnixStream> {
 }
 
 impl<S: Read + Write> Connection<S> {
-    /// Asks, with JSON as the body, and reads the answer.
+    /// Sends a request with a JSON body and reads the response.
     ///
     /// # Errors
     /// When no well-formed answer comes within a minute (stretched on slow machines).
     pub fn ask(&mut self, method: &str, path: &str, body: &str) -> Result<Answer> {
-        let mut answer = self.begin(method, path, body)?;
-        if answer.header("transfer-encoding") != Some("chunked") {
-            let length = answer.header("content-length").map_or(Ok(0), str::parse)?;
-            answer.body = vec![0; length];
-            self.0.read_exact(&mut answer.body)?;
-            return Ok(answer);
+        let mut response = self.begin(method, path, body)?;
+        if response.header("transfer-encoding") != Some("chunked") {
+            let length = response.header("content-length").map_or(Ok(0), str::parse)?;
+            response.body = vec![0; length];
+            self.0.read_exact(&mut response.body)?;
+            return Ok(response);
         }
         loop {
             let mut size = String::new();
@@ -114,14 +114,14 @@ impl<S: Read + Write> Connection<S> {
             let size = usize::from_str_radix(size.trim(), 16)?;
             let mut chunk = vec![0; size + 2];
             self.0.read_exact(&mut chunk)?;
-            answer.body.extend_from_slice(&chunk[..size]);
+            response.body.extend_from_slice(&chunk[..size]);
             if size == 0 {
-                return Ok(answer);
+                return Ok(response);
             }
         }
     }
 
-    /// As [`Self::ask`], but leaves the body unread, which may have no end.
+    /// Like [`Self::ask`], but leaves the possibly endless response body unread.
     ///
     /// # Errors
     /// As [`Self::ask`].
@@ -151,12 +151,13 @@ fn parse(bytes: &[u8], head_only: bool) -> Result<Answer> {
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_lowercase(), value.trim().to_owned()))
         .collect();
-    let mut answer = Answer { status, headers, body: Vec::new() };
+    let mut response = Answer { status, headers, body: Vec::new() };
     if head_only {
-        return Ok(answer);
+        return Ok(response);
     }
-    answer.body = if answer.header("transfer-encoding") == Some("chunked") { unchunk(body)? } else { body.to_vec() };
-    Ok(answer)
+    response.body =
+        if response.header("transfer-encoding") == Some("chunked") { unchunk(body)? } else { body.to_vec() };
+    Ok(response)
 }
 
 fn unchunk(mut rest: &[u8]) -> Result<Vec<u8>> {

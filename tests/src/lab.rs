@@ -1,7 +1,7 @@
 //! The lab: a switch with a registry, and nodes joined to it, all on one machine.
 //!
-//! A node is a network and a UTS namespace; the mount namespace is the machine's, so that `nsenter --net --uts` is
-//! all it takes to be on a node. Its directories, its cgroups and its home are its own.
+//! A node is a network and a UTS namespace. It shares the host's mount namespace, so `nsenter --net --uts` is enough to enter it. Each node
+//! has its own directories, cgroups and home.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,18 +30,18 @@ use crate::sweep::{self, Claim};
 
 const NSENTER: &str = "/usr/bin/nsenter";
 const REGISTRY_PORT: u16 = 5000;
-/// Names a directory with the data of a registry that holds the tutorial's images, where making them takes long.
+/// Names a directory of prebuilt registry data with the tutorial's images, for hosts where building them is slow.
 pub const PREPARED: &str = "SKEP_LAB_IMAGES";
-/// Set, every other node balances by nftables, also where the kernel has IPVS.
+/// If set, every second node load-balances with nftables, even if the kernel has IPVS.
 pub const MIXED: &str = "SKEP_LAB_MIXED";
 
-/// By how much the nodes stretch the swarm's time limits, as they call it themselves.
+/// The variable from which skep reads the factor that scales the swarm's timeouts.
 pub const TIME_SCALE: &str = "SKEP_TIME_SCALE";
 
-/// Makes `directory` a file system in memory, as /run is.
+/// Mounts a tmpfs on `directory`, like /run.
 ///
 /// # Errors
-/// It cannot be made, or not be mounted on.
+/// The directory cannot be created, or the mount fails.
 pub fn memory_at(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
     mount(Some("tmpfs"), directory, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
@@ -52,11 +52,11 @@ pub fn memory_at(directory: &Path) -> Result<()> {
 pub struct Lab {
     /// The nodes, `node1` first.
     pub nodes: Vec<Node>,
-    /// The registry that stands for docker.io.
+    /// The registry that stands in for docker.io.
     pub registry: Registry,
-    /// The switch; the registry's address is its own.
+    /// The switch; the registry listens on its address.
     pub switch: Namespace,
-    // Last, so that it is dropped last: it removes what all others made.
+    // Declared last so that it is dropped last: it removes everything that the other fields created.
     claim: Claim,
 }
 
@@ -79,7 +79,7 @@ pub struct Node {
     pub home: PathBuf,
     /// The registries.conf that its commands read.
     pub registries: PathBuf,
-    /// What else is in the environment of its commands.
+    /// Additional environment variables for its commands.
     pub environment: Vec<(String, String)>,
     /// The mount namespace of its commands, if it is not the tests'.
     pub mounts: Option<PathBuf>,
@@ -101,11 +101,11 @@ impl Lab {
         Ok(lab)
     }
 
-    /// The same, but its nodes wait four times as long for each other: for tests in which nothing may move or be lost although a
-    /// busy machine has any program stand still for some seconds.
+    /// Multiplies the nodes' timeouts by four, for tests in which nothing may be rescheduled or lost even if a busy host stalls a process
+    /// for a few seconds.
     #[must_use]
     pub fn patient(mut self) -> Self {
-        // Whoever says how slow the machine is has said it.
+        // A time scale set in the environment takes precedence.
         if std::env::var_os(TIME_SCALE).is_none() {
             let scale = (TIME_SCALE.to_owned(), "4".to_owned());
             self.nodes.iter_mut().for_each(|node| node.environment.push(scale.clone()));
@@ -116,11 +116,11 @@ impl Lab {
     /// A lab of `count` nodes shared by the tests of this process that run at the same time.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// When the lab cannot be created.
     #[must_use]
     #[track_caller]
     pub fn shared(count: u8) -> Arc<Self> {
-        // Weak, for a static is never dropped, and a lab has to be.
+        // Weak references, because a static is never dropped and a lab has to be.
         static SHARED: Mutex<BTreeMap<u8, Weak<Lab>>> = Mutex::new(BTreeMap::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lab) = shared.get(&count).and_then(Weak::upgrade) {
@@ -199,13 +199,13 @@ impl Lab {
     /// Gives the node called `node<number>` another address, as a DHCP server may.
     ///
     /// # Errors
-    /// When the lab has fewer nodes, or the node keeps its address.
+    /// When the lab has fewer nodes, or the address cannot be changed.
     pub fn readdress(&mut self, number: u8) -> Result<()> {
         let address = address(self.claim.number, number + 100);
         let index = usize::from(number).wrapping_sub(1);
         let node = self.nodes.get(index).context("the lab has fewer nodes")?;
         node.namespace.tool(&["ip", "address", "del", &format!("{}/24", node.address), "dev", "eth0"])?;
-        self.place(&node.namespace, address)?;
+        self.configure_address(&node.namespace, address)?;
         self.nodes[index].address = address;
         Ok(())
     }
@@ -213,10 +213,10 @@ impl Lab {
     fn connect(&self, namespace: &Namespace, name: &str, address: Ipv4Addr) -> Result<()> {
         let cable = format!("link add {name} type veth peer name eth0 netns {}", namespace.net.display());
         self.switch.ip(&[&cable, &format!("link set {name} master br0 up")])?;
-        self.place(namespace, address)
+        self.configure_address(namespace, address)
     }
 
-    fn place(&self, namespace: &Namespace, address: Ipv4Addr) -> Result<()> {
+    fn configure_address(&self, namespace: &Namespace, address: Ipv4Addr) -> Result<()> {
         let route = format!("route add default via {}", self.gateway());
         namespace.ip(&["link set lo up", &format!("address add {address}/24 dev eth0"), "link set eth0 up", &route])
     }
@@ -274,7 +274,7 @@ impl Lab {
         self.capture(number, &["udp", "port", "4789"])
     }
 
-    /// Starts capturing, on the switch, what node `number` sends and receives that fits `filter`.
+    /// Starts capturing, on the switch, the traffic of node `number` that matches `filter`.
     ///
     /// # Errors
     /// When tcpdump cannot be started.
@@ -293,10 +293,10 @@ impl Lab {
         let process = command.spawn().context("cannot start tcpdump: run `make deps`")?;
         let capture = Capture { process, file };
         crate::wait::try_until(Duration::from_secs(10), &mut || {
-            let said = fs::read_to_string(&log).unwrap_or_default();
-            said.contains("listening on").then_some(()).ok_or(said)
+            let output = fs::read_to_string(&log).unwrap_or_default();
+            output.contains("listening on").then_some(()).ok_or(output)
         })
-        .map_err(|said| anyhow!("tcpdump does not listen: {said}"))?;
+        .map_err(|output| anyhow!("tcpdump does not listen: {output}"))?;
         Ok(capture)
     }
 }
@@ -324,7 +324,7 @@ impl Capture {
     /// When the capture cannot be read.
     pub fn finish(mut self) -> Result<String> {
         let pid = i32::try_from(self.process.id())?;
-        // It sleeps once all that has gone over the wire is in the file.
+        // tcpdump sleeps once it has written all captured packets to the file.
         crate::wait::try_until(Duration::from_secs(30), &mut || {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(|error| error.to_string())?;
             status.contains("\nState:\tS").then_some(()).ok_or(status)
@@ -350,8 +350,7 @@ impl Node {
 
     /// `skep` with `arguments`, inside the node, ready to be started.
     ///
-    /// Its environment is empty but for what places the node and says how slow it is, and `PATH` is empty: `skep` calls no other
-    /// program.
+    /// The environment contains only the node's locations and time scale. `PATH` is empty, because `skep` calls no other program.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         sweep::stop_if_interrupted();
@@ -387,7 +386,7 @@ impl Node {
         program
     }
 
-    /// Runs `skep` with `arguments` to its end.
+    /// Runs `skep` with `arguments` until it exits.
     ///
     /// # Panics
     /// When it cannot be started or takes longer than a minute (stretched on slow machines).
@@ -399,7 +398,7 @@ impl Node {
         }
     }
 
-    /// Runs `skep` with `arguments` to its end, at most two minutes.
+    /// Runs `skep` with `arguments` until it exits, for at most two minutes.
     ///
     /// # Errors
     /// When it cannot be started or takes longer.
@@ -417,10 +416,10 @@ impl Node {
         program::start(&mut self.command(arguments))
     }
 
-    /// GET from `address`, seen from this node.
+    /// Sends a GET request from this node to `address`.
     ///
     /// # Errors
-    /// When nobody answers properly.
+    /// When there is no valid HTTP response.
     pub fn get(&self, address: SocketAddr, path: &str) -> Result<Answer> {
         let path = path.to_owned();
         self.namespace.inside(move || http::get(address, &path))
@@ -434,7 +433,7 @@ impl Node {
             .filter(|pid| {
                 let line = words(*pid, "cmdline");
                 let ours =
-                    line.first().is_some_and(|word| word.contains("skep")) && line.iter().any(|word| word == "agent");
+                    line.first().is_some_and(|arg| arg.contains("skep")) && line.iter().any(|arg| arg == "agent");
                 ours && leaks::belongs(*pid, &self.run_root)
             })
             .collect()
@@ -443,23 +442,23 @@ impl Node {
     /// The process IDs of this node's HTTP proxies. An upgrade leaves more than one for a while.
     #[must_use]
     pub fn proxies(&self) -> Vec<i32> {
-        let is_proxy = |pid: &i32| words(*pid, "cmdline").get(1).is_some_and(|word| word == "__proxy");
+        let is_proxy = |pid: &i32| words(*pid, "cmdline").get(1).is_some_and(|arg| arg == "__proxy");
         sweep::pids().into_iter().filter(is_proxy).filter(|pid| leaks::belongs(*pid, &self.run_root)).collect()
     }
 
     /// `kill -9` of the agent.
     ///
     /// # Panics
-    /// When there is none.
+    /// When no agent is running.
     #[track_caller]
     pub fn kill_agent(&self) {
         self.end_agent(Signal::SIGKILL);
     }
 
-    /// Ends the agent as an init system does that is about to start another.
+    /// Stops the agent as an init system does during a restart.
     ///
     /// # Panics
-    /// When there is none.
+    /// When no agent is running.
     #[track_caller]
     pub fn stop_agent(&self) {
         self.end_agent(Signal::SIGTERM);
@@ -469,19 +468,19 @@ impl Node {
     fn end_agent(&self, signal: Signal) {
         let agents = self.agents();
         assert!(!agents.is_empty(), "{} has no agent to end", self.name);
-        // Its command line is gone before its sockets are closed: only the process itself tells of its end.
+        // Wait on pidfds: the agent's command line disappears before its sockets are closed.
         let processes = agents.iter().filter_map(|pid| rustix::process::Pid::from_raw(*pid));
         let processes: Vec<OwnedFd> = processes.filter_map(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()).collect();
         for pid in agents {
             kill(Pid::from_raw(pid), signal).ok();
         }
         crate::wait_until(Duration::from_secs(60), "the agent to be gone", || {
-            let left = processes.iter().filter(|process| !has_ended(process)).count();
-            (left == 0).then_some(()).ok_or(format!("{left} left"))
+            let remaining = processes.iter().filter(|process| !has_ended(process)).count();
+            (remaining == 0).then_some(()).ok_or(format!("{remaining} left"))
         });
     }
 
-    /// Starts the agent by hand, as the issue of a lost agent is solved: `skep agent`, in the background.
+    /// Runs `skep agent` in the background, as an operator would to replace a lost agent.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -490,7 +489,7 @@ impl Node {
         let mut command = self.command(&["agent"]);
         command.stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().context("cannot start the agent")?;
-        // Its end is learnt from the process table, never from this handle.
+        // Only reap the child here: tests detect its exit from the process table.
         std::thread::spawn(move || {
             let mut child = child;
             child.wait().ok();
@@ -498,17 +497,16 @@ impl Node {
         Ok(())
     }
 
-    /// Loses power and has it again: nothing runs, of RUN_ROOT nothing is left, and it is another boot. Nobody has started
-    /// the agent yet.
+    /// Simulates a power cycle: all processes are killed, RUN_ROOT is emptied, and the boot ID differs. The agent is not started.
     ///
     /// # Errors
-    /// When a container's state is none.
+    /// When a container's state file is invalid.
     pub fn reboot(&self) -> Result<()> {
         let ours = || sweep::pids().into_iter().filter(|pid| leaks::belongs(*pid, &self.run_root)).collect::<Vec<_>>();
         crate::wait_until(Duration::from_secs(60), "all programs to be gone", || {
-            let left = ours();
-            left.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGKILL));
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            let remaining = ours();
+            remaining.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGKILL));
+            remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
         });
         for mount in sweep::mounts_below(&self.run_root).iter().rev() {
             umount2(mount, MntFlags::MNT_DETACH).ok();
@@ -530,13 +528,14 @@ impl Node {
     /// As [`Self::reboot`].
     pub fn crash(&self) -> Result<()> {
         self.reboot()?;
-        let below = format!("{}/", self.cgroup_parent);
+        let cgroup_prefix = format!("{}/", self.cgroup_parent);
         crate::wait_until(Duration::from_secs(60), "all containers to be gone", || {
-            let is_alive_here =
-                |pid: &i32| words(*pid, "cgroup").concat().contains(&below) && !words(*pid, "cmdline").is_empty();
-            let left: Vec<i32> = sweep::pids().into_iter().filter(is_alive_here).collect();
-            left.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGKILL));
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            let is_alive_here = |pid: &i32| {
+                words(*pid, "cgroup").concat().contains(&cgroup_prefix) && !words(*pid, "cmdline").is_empty()
+            };
+            let remaining: Vec<i32> = sweep::pids().into_iter().filter(is_alive_here).collect();
+            remaining.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGKILL));
+            remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
         });
         Ok(())
     }
@@ -554,7 +553,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends what [`Self::partition`] began.
+    /// Undoes [`Self::partition`].
     ///
     /// # Errors
     /// When the switch does not know the node.
@@ -569,13 +568,13 @@ impl Node {
         SocketAddr::new(IpAddr::V4(self.address), port)
     }
 
-    /// What is left of containers on this node: see [`leaks::of`].
+    /// Resources leaked by containers on this node: see [`leaks::of`].
     #[must_use]
     pub fn leftovers(&self) -> Vec<String> {
         leaks::of(self)
     }
 
-    /// State, agent log and links: what a person would look at first.
+    /// State, agent log and links, for diagnosing a failure.
     #[must_use]
     pub fn diagnosis(&self) -> String {
         let mut text = format!("===== {} =====\n", self.name);
@@ -610,19 +609,19 @@ fn logs_in(directory: &Path) -> Vec<PathBuf> {
     logs
 }
 
-/// Whether the process of a descriptor (`pidfd_open(2)`) has ended, with all that it held.
+/// Whether the process behind a pidfd (`pidfd_open(2)`) has exited and released its resources.
 fn has_ended(process: &OwnedFd) -> bool {
     let mut ready = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
     matches!(poll(&mut ready, PollTimeout::ZERO), Ok(1..))
 }
 
-/// The words of `/proc/PID/cmdline` or `/proc/PID/environ`.
+/// The NUL-separated entries of `/proc/PID/cmdline` or `/proc/PID/environ`.
 #[must_use]
 pub fn words(pid: i32, file: &str) -> Vec<String> {
     fs::read(format!("/proc/{pid}/{file}"))
         .unwrap_or_default()
         .split(|byte| *byte == 0)
-        .filter(|word| !word.is_empty())
-        .map(|word| String::from_utf8_lossy(word).into_owned())
+        .filter(|entry| !entry.is_empty())
+        .map(|entry| String::from_utf8_lossy(entry).into_owned())
         .collect()
 }

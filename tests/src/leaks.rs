@@ -1,4 +1,4 @@
-//! What containers that are gone may have left behind on a node.
+//! Finds resources that removed containers have leaked on a node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,9 +8,9 @@ use std::time::Duration;
 use crate::lab::{Lab, Node, words};
 use crate::{swarm, sweep, wait_until};
 
-/// What the name of a container's link outside of the container begins with.
+/// The name prefix of the host end of a container's veth pair.
 const LINK_PREFIX: &str = "skv";
-/// Where a node keeps what it knows of its containers' networks, below its run root.
+/// The directories under a node's run root that record its containers' networks.
 const RECORDS: [&str; 2] = ["net/sandboxes", "netns"];
 
 /// Whether process `pid` works for the node whose run root is `run_root`.
@@ -18,22 +18,22 @@ const RECORDS: [&str; 2] = ["net/sandboxes", "netns"];
 pub fn belongs(pid: i32, run_root: &Path) -> bool {
     let run_root = run_root.display().to_string();
     words(pid, "environ").contains(&format!("SKEP_RUN_ROOT={run_root}"))
-        || words(pid, "cmdline").iter().any(|word| word.contains(&run_root))
+        || words(pid, "cmdline").iter().any(|arg| arg.contains(&run_root))
 }
 
 /// Mounts, processes, cgroups, links, records and rules that only a container or a swarm can have made; the node's
 /// bridges are not among them. For a node that is in no swarm and has no running container.
 #[must_use]
 pub fn of(node: &Node) -> Vec<String> {
-    let mut left = Vec::new();
+    let mut leaked = Vec::new();
     for directory in [&node.root, &node.run_root] {
         for mount in sweep::mounts_below(directory).into_iter().filter(|mount| *mount != node.run_root) {
-            left.push(format!("mount {}", mount.display()));
+            leaked.push(format!("mount {}", mount.display()));
         }
     }
     for pid in sweep::pids() {
         if belongs(pid, &node.run_root) {
-            left.push(format!("process {pid} {}", words(pid, "cmdline").join(" ")));
+            leaked.push(format!("process {pid} {}", words(pid, "cmdline").join(" ")));
         }
     }
     let parent = node.cgroup_parent.trim_start_matches('/');
@@ -41,28 +41,28 @@ pub fn of(node: &Node) -> Vec<String> {
         let parent: PathBuf = hierarchy.join(parent);
         for cgroup in sweep::cgroups_below(&parent) {
             if cgroup != parent && cgroup != parent.join("shims") {
-                left.push(format!("cgroup {}", cgroup.display()));
+                leaked.push(format!("cgroup {}", cgroup.display()));
             }
         }
     }
     for link in links(node) {
         if link.starts_with(LINK_PREFIX) {
-            left.push(format!("link {link}"));
+            leaked.push(format!("link {link}"));
         }
     }
     for directory in RECORDS.map(|directory| node.run_root.join(directory)) {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            left.push(format!("file {}", entry.path().display()));
+            leaked.push(format!("file {}", entry.path().display()));
         }
     }
     let tables = node.namespace.tool(&["nft", "list", "tables"]);
     let tables = tables.unwrap_or_default();
-    left.extend(tables.lines().map(str::trim).filter(|table| table.ends_with(" skep")).map(str::to_owned));
-    left
+    leaked.extend(tables.lines().map(str::trim).filter(|table| table.ends_with(" skep")).map(str::to_owned));
+    leaked
 }
 
-/// Everything that the kernel has been told for a node's networks, in each of its namespaces: links, addresses, routes,
-/// neighbours, ways to other nodes, rules and virtual servers. What it learns and forgets by itself is not among it.
+/// The kernel's network configuration in each of a node's namespaces: links, addresses, routes, neighbours, forwarding entries for other
+/// nodes, rules and virtual servers. Dynamically learned entries are excluded.
 #[must_use]
 pub fn told(node: &Node) -> BTreeSet<String> {
     const QUESTIONS: [&[&str]; 8] = [
@@ -75,36 +75,36 @@ pub fn told(node: &Node) -> BTreeSet<String> {
         &["nft", "list", "ruleset"],
         &["ipvsadm", "-S", "-n"],
     ];
-    let own = node.namespace.net.clone();
+    let node_netns = node.namespace.net.clone();
     let others = fs::read_dir(node.run_root.join("netns")).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut told = BTreeSet::new();
-    for file in std::iter::once(own).chain(others) {
+    let mut state = BTreeSet::new();
+    for file in std::iter::once(node_netns).chain(others) {
         let net = format!("--net={}", file.display());
-        let place = file.file_name().unwrap_or_default().display().to_string();
-        for question in QUESTIONS {
+        let netns_name = file.file_name().unwrap_or_default().display().to_string();
+        for query in QUESTIONS {
             // Not every kernel has IPVS.
-            let answer = crate::program::tool(&[&["nsenter", &net], question].concat()).unwrap_or_default();
-            let lines = answer.lines().filter(|line| question[0] != "bridge" || line.contains("permanent"));
-            told.extend(lines.map(|line| format!("{place}: {}: {}", question.join(" "), line.trim())));
+            let output = crate::program::tool(&[&["nsenter", &net], query].concat()).unwrap_or_default();
+            let lines = output.lines().filter(|line| query[0] != "bridge" || line.contains("permanent"));
+            state.extend(lines.map(|line| format!("{netns_name}: {}: {}", query.join(" "), line.trim())));
         }
     }
-    told
+    state
 }
 
-/// Forms a swarm of a lab of three nodes, makes so many published services of three tasks each, and removes them.
+/// Forms a swarm in a three-node lab, creates `count` published services of three tasks each, and removes them.
 ///
 /// # Panics
-/// When a command fails, or the kernel is not [`told`] the same in the end as before them.
+/// When a command fails, or the kernel's network state ([`told`]) differs from that before the services.
 pub fn none_of_services(lab: &Lab, count: usize) {
     let one = lab.node(1);
     swarm::form(lab, 1);
     one.skep(&["network", "create", "-d", "overlay", "--ipv6", "--subnet", "10.40.0.0/16", "app"]).ok();
-    // Holds the network on every node.
+    // This global service keeps the network on every node.
     let create = ["service", "create", "-d", "--network", "app", "--name"];
     one.skep(&[&create[..], &["stays", "--mode", "global", "busybox", "sleep", "100000"]].concat()).ok();
     swarm::wait_running(one, "stays", 3);
     for node in &lab.nodes {
-        // What is found by name is in the kernel already.
+        // Once a task resolves in DNS, its kernel state is already programmed.
         let container = swarm::container_of(node, "stays");
         wait_until(Duration::from_secs(30), &format!("{} to know all tasks", node.name), || {
             let tasks = swarm::lookup(node, &container, "tasks.stays");
@@ -114,8 +114,8 @@ pub fn none_of_services(lab: &Lab, count: usize) {
     let told = || lab.nodes.iter().map(told).collect::<Vec<BTreeSet<String>>>();
     let mut before = told();
     wait_until(Duration::from_secs(30), "the nodes to know each other", || {
-        let known = std::mem::replace(&mut before, told());
-        (known == before).then_some(()).ok_or("it changes still".to_owned())
+        let previous = std::mem::replace(&mut before, told());
+        (previous == before).then_some(()).ok_or("it changes still".to_owned())
     });
     let names: Vec<String> = (0..count).map(|number| format!("s{number}")).collect();
     for (name, port) in names.iter().zip(8001..) {
@@ -126,15 +126,15 @@ pub fn none_of_services(lab: &Lab, count: usize) {
         swarm::wait_running(one, name, 3);
     }
     assert!(told().iter().zip(&before).all(|(now, before)| now.difference(before).count() > count));
-    one.skep(&names.iter().fold(vec!["service", "rm"], |mut words, name| {
-        words.push(name);
-        words
+    one.skep(&names.iter().fold(vec!["service", "rm"], |mut args, name| {
+        args.push(name);
+        args
     }))
     .ok();
-    // Asking in each namespace would keep the processors from removing them.
+    // Only count the containers: querying every namespace would take CPU time from their removal.
     wait_until(Duration::from_secs(60 + count as u64), "the tasks to be gone", || {
-        let left: Vec<usize> = lab.nodes.iter().map(connected).collect();
-        left.iter().all(|left| *left == 1).then_some(()).ok_or(format!("{left:?}"))
+        let counts: Vec<usize> = lab.nodes.iter().map(connected).collect();
+        counts.iter().all(|counts| *counts == 1).then_some(()).ok_or(format!("{counts:?}"))
     });
     wait_until(Duration::from_secs(60), "everything to be gone", || {
         let differences: Vec<String> = told()
@@ -146,7 +146,7 @@ pub fn none_of_services(lab: &Lab, count: usize) {
     });
 }
 
-/// How many containers of the node have their networks.
+/// The number of the node's containers that are connected to their networks.
 #[must_use]
 pub fn connected(node: &Node) -> usize {
     let records = fs::read_dir(node.run_root.join(RECORDS[0])).into_iter().flatten().flatten();

@@ -1,11 +1,11 @@
-//! What the end-to-end tests, the demo and the benchmark stand on: a lab of nodes on one machine.
+//! The shared harness of the end-to-end tests, the demo and the benchmark: a lab of nodes on one host.
 //!
 //! Nothing here links against the product: it drives the `skep` binary as a person at a shell would, and looks at
 //! the results with Debian's own tools. A [`Lab`] is a switch, a registry and any number of nodes, each node a pair
 //! of network and UTS namespaces with directories and cgroups of its own.
 //!
-//! **Invariant:** whatever a lab made is gone when it is dropped, when the process is interrupted, or (after
-//! `kill -9`) when the next lab starts.
+//! **Invariant:** everything that a lab created is removed when it is dropped, when the process is interrupted, or (after `kill -9`) when
+//! the next lab starts.
 #![allow(clippy::panic, reason = "an expectation that does not hold is a failed test, and says so where it was made")]
 
 pub mod api;

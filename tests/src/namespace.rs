@@ -19,7 +19,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes both namespaces, with `hostname`, and holds them by the files `net` and `uts` in `directory`.
+    /// Creates both namespaces, sets `hostname`, and bind-mounts them on the files `net` and `uts` in `directory`.
     ///
     /// # Errors
     /// When the kernel refuses, for example without root.
@@ -27,14 +27,14 @@ impl Namespace {
         let namespace = Self { net: directory.join("net"), uts: directory.join("uts") };
         File::create(&namespace.net)?;
         File::create(&namespace.uts)?;
-        let (held, hostname) = (namespace.clone(), hostname.to_owned());
+        let (targets, hostname) = (namespace.clone(), hostname.to_owned());
         on_a_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS)
                 .context("cannot make namespaces: this needs root")?;
             nix::unistd::sethostname(&hostname)?;
-            let own = PathBuf::from(format!("/proc/self/task/{}/ns", nix::unistd::gettid()));
-            hold(&own.join("net"), &held.net)?;
-            hold(&own.join("uts"), &held.uts)
+            let ns_dir = PathBuf::from(format!("/proc/self/task/{}/ns", nix::unistd::gettid()));
+            hold(&ns_dir.join("net"), &targets.net)?;
+            hold(&ns_dir.join("uts"), &targets.uts)
         })?;
         Ok(namespace)
     }
@@ -47,15 +47,15 @@ impl Namespace {
         command
     }
 
-    /// Runs the program `words[0]` inside; it has to succeed.
+    /// Runs the program `argv[0]` in the namespaces; it has to succeed.
     ///
     /// # Errors
-    /// When it does not, with everything it said.
-    pub fn tool(&self, words: &[&str]) -> Result<String> {
-        crate::program::run(self.command().args(words))?.success()
+    /// When it fails; the error includes its output.
+    pub fn tool(&self, argv: &[&str]) -> Result<String> {
+        crate::program::run(self.command().args(argv))?.success()
     }
 
-    /// Has one `ip` inside do all of these commands: a start of it takes longer than they do.
+    /// Runs all commands in one `ip` process in the namespace: starting `ip` takes longer than the commands do.
     ///
     /// # Errors
     /// One of them fails.
@@ -65,7 +65,7 @@ impl Namespace {
         self.tool(&["ip", "-batch", &script.to_string_lossy()]).map(drop)
     }
 
-    /// Runs `work` on a thread of its own inside the network namespace; sockets it makes belong there for good.
+    /// Runs `work` on a new thread in the network namespace; sockets that it creates stay in that namespace.
     ///
     /// # Errors
     /// When the namespace cannot be entered, or whatever `work` returns.

@@ -1,4 +1,4 @@
-//! Programs run with a time limit, their output kept. Everything that starts a process goes through here.
+//! Runs programs with a timeout and captures their output. Everything that starts a process goes through here.
 
 use std::fmt;
 use std::fs;
@@ -17,7 +17,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::wait::{slow, try_until};
 
-/// Makes a program that a shell runs.
+/// Writes an executable shell script.
 ///
 /// # Errors
 /// When it cannot be written.
@@ -27,8 +27,8 @@ pub fn script(path: &Path, text: &str) -> Result<()> {
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
-/// Copies a program that is to be executed. `cp` does it: what we have open for writing, a child that another thread has just
-/// forked has open, too, for as long as it takes to become another program, and until then nobody may execute the file.
+/// Copies an executable by running `cp`. If this process opened it for writing, a child forked by another thread would inherit the
+/// descriptor until its exec, and executing the file would fail meanwhile.
 ///
 /// # Errors
 /// When it cannot be read or written.
@@ -36,12 +36,12 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
     run(Command::new("cp").arg("-p").arg(from).arg(to))?.success().map(drop)
 }
 
-/// A program that has ended: what was run, what it said, how it ended.
+/// A process that has exited: its command line, output and exit code.
 #[derive(Debug, Clone)]
 pub struct Finished {
     /// The command line, as a person would type it.
     pub command: String,
-    /// The exit code; 128 + n for an end by signal n.
+    /// The exit code; 128 + n if killed by signal n.
     pub code: i32,
     /// Everything it wrote to its standard output.
     pub stdout: String,
@@ -63,7 +63,7 @@ impl Finished {
     /// The standard output, without the final newline, of a command that has to succeed.
     ///
     /// # Panics
-    /// When it did not.
+    /// When the command failed.
     #[track_caller]
     pub fn ok(self) -> String {
         assert!(self.code == 0, "expected success:\n{self}");
@@ -73,23 +73,23 @@ impl Finished {
     /// The standard error of a command that has to end with `code`.
     ///
     /// # Panics
-    /// When it ended otherwise.
+    /// When the exit code differs.
     #[track_caller]
     pub fn fails(self, code: i32) -> String {
         assert!(self.code == code, "expected exit code {code}:\n{self}");
         self.stderr.trim_end().to_owned()
     }
 
-    /// The command has to end with `code` and its standard error has to hold each of `words` (in any case).
+    /// Asserts that the command exited with `code` and that its standard error contains each of `fragments`, ignoring case.
     ///
     /// # Panics
     /// When it does not.
     #[track_caller]
-    pub fn fails_saying(self, code: i32, words: &[&str]) -> String {
+    pub fn fails_saying(self, code: i32, fragments: &[&str]) -> String {
         assert!(self.code == code, "expected exit code {code}:\n{self}");
         let low = self.stderr.to_lowercase();
-        for word in words {
-            assert!(low.contains(&word.to_lowercase()), "expected the error to say {word:?}:\n{self}");
+        for fragment in fragments {
+            assert!(low.contains(&fragment.to_lowercase()), "expected the error to say {fragment:?}:\n{self}");
         }
         assert!(!low.contains("panicked at"), "the command panicked:\n{self}");
         self.stderr.trim_end().to_owned()
@@ -114,25 +114,25 @@ pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-/// The words of `command` joined by spaces, those with blanks quoted.
+/// The arguments of `command` joined by spaces; those containing blanks are quoted.
 #[must_use]
 pub fn shown(command: &Command) -> String {
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|word| word.to_string_lossy().into_owned()));
-    shown_words(&words)
+    let mut argv = vec![command.get_program().to_string_lossy().into_owned()];
+    argv.extend(command.get_args().map(|arg| arg.to_string_lossy().into_owned()));
+    shown_words(&argv)
 }
 
-/// `words` joined by spaces, those with blanks quoted.
+/// `args` joined by spaces; those containing blanks are quoted.
 #[must_use]
-pub fn shown_words<S: AsRef<str>>(words: &[S]) -> String {
-    let quoted: Vec<String> = words
+pub fn shown_words<S: AsRef<str>>(args: &[S]) -> String {
+    let quoted: Vec<String> = args
         .iter()
-        .map(|word| {
-            let word = word.as_ref();
-            if word.is_empty() || word.contains(|c: char| c.is_whitespace() || "\"{}$;|&*".contains(c)) {
-                format!("'{word}'")
+        .map(|arg| {
+            let arg = arg.as_ref();
+            if arg.is_empty() || arg.contains(|c: char| c.is_whitespace() || "\"{}$;|&*".contains(c)) {
+                format!("'{arg}'")
             } else {
-                word.to_owned()
+                arg.to_owned()
             }
         })
         .collect();
@@ -152,12 +152,12 @@ pub struct Running {
 /// # Errors
 /// When the program cannot be started.
 pub fn start(command: &mut Command) -> Result<Running> {
-    let shown = shown(command);
+    let command_line = shown(command);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start {shown}"))?;
+    let mut child = command.spawn().with_context(|| format!("cannot start {command_line}"))?;
     let stdout = drain(child.stdout.take());
     let stderr = drain(child.stderr.take());
-    Ok(Running { command: shown, child, stdout, stderr })
+    Ok(Running { command: command_line, child, stdout, stderr })
 }
 
 impl Running {
@@ -172,7 +172,7 @@ impl Running {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Waits for the end, at most `limit` (stretched on slow machines).
+    /// Waits for the process to exit, for at most `limit` (scaled on slow hosts).
     ///
     /// # Errors
     /// When it takes longer, or when something it left behind keeps its output open.
@@ -192,7 +192,7 @@ impl Running {
             }
             match &process {
                 Ok(process) => _ = poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], 200_u8),
-                // Before Linux 5.3.
+                // Kernels before Linux 5.3 have no pidfd.
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
         };
@@ -201,7 +201,7 @@ impl Running {
     }
 
     fn collect(self, code: i32) -> Finished {
-        // Longer than this process may stand still: it has to read on after that.
+        // Longer than any stall of this process, which still has to read the output afterwards.
         let grace = slow(Duration::from_secs(10));
         let missing = b"(output still held open by a process left behind)".to_vec();
         let text = |receiver: &Receiver<Vec<u8>>| {
@@ -224,7 +224,7 @@ fn drain(pipe: Option<impl Read + Send + 'static>) -> Receiver<Vec<u8>> {
     receiver
 }
 
-/// A program that goes on, and the lines it prints.
+/// A long-running process whose output is read line by line.
 pub struct Followed {
     command: String,
     child: Child,
@@ -237,54 +237,54 @@ impl Followed {
     /// # Errors
     /// When it cannot be started.
     pub fn start(command: &mut Command) -> Result<Self> {
-        let shown = shown(command);
+        let command_line = shown(command);
         let started = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = started.with_context(|| format!("cannot start {shown}"))?;
+        let mut child = started.with_context(|| format!("cannot start {command_line}"))?;
         let lines = BufReader::new(child.stdout.take().context("a child without a standard output")?);
-        Ok(Self { command: shown, child, lines })
+        Ok(Self { command: command_line, child, lines })
     }
 
-    /// The lines up to the one that holds `last`.
+    /// Reads lines up to the first that contains `last`.
     ///
     /// # Panics
-    /// When the program ends before.
+    /// When the process exits first.
     #[track_caller]
     pub fn until(&mut self, last: &str) -> Vec<String> {
-        self.read(|seen| seen.last().is_some_and(|line| line.contains(last)))
+        self.read(|lines| lines.last().is_some_and(|line| line.contains(last)))
     }
 
-    /// The next lines, so many of them.
+    /// Reads the next `count` lines.
     ///
     /// # Panics
-    /// When the program ends before.
+    /// When the process exits first.
     #[track_caller]
     pub fn next(&mut self, count: usize) -> Vec<String> {
-        self.read(|seen| seen.len() == count)
+        self.read(|lines| lines.len() == count)
     }
 
     #[track_caller]
     fn read(&mut self, is_all: impl Fn(&[String]) -> bool) -> Vec<String> {
-        let mut seen = Vec::new();
-        while !is_all(&seen) {
+        let mut received = Vec::new();
+        while !is_all(&received) {
             let mut line = String::new();
             let count = self.lines.read_line(&mut line).unwrap_or(0);
-            assert!(count > 0, "{} ended too soon: {seen:#?}", self.command);
-            seen.push(line.trim_end_matches('\n').to_owned());
+            assert!(count > 0, "{} ended too soon: {received:#?}", self.command);
+            received.push(line.trim_end_matches('\n').to_owned());
         }
-        seen
+        received
     }
 
-    /// Waits for its end, and returns the exit code.
+    /// Waits for the process to exit, and returns the exit code.
     ///
     /// # Errors
     /// When 20 seconds (stretched on slow machines) are not enough.
     pub fn finish(mut self) -> Result<i32> {
         let ended = try_until(Duration::from_secs(20), &mut || match self.child.try_wait() {
             Ok(Some(status)) => Ok(exit_code(status)),
-            still => Err(format!("{still:?}")),
+            pending => Err(format!("{pending:?}")),
         });
         self.child.kill().ok();
-        ended.map_err(|still| anyhow!("{} does not end: {still}", self.command))
+        ended.map_err(|pending| anyhow!("{} does not end: {pending}", self.command))
     }
 
     /// The process id.
@@ -293,16 +293,16 @@ impl Followed {
         self.child.id()
     }
 
-    /// Ends it, and returns what it said on the standard error.
+    /// Kills the process and returns its standard error.
     pub fn stop(mut self) -> String {
         self.child.kill().ok();
-        let said = self.child.wait_with_output().map(|output| output.stderr).unwrap_or_default();
-        String::from_utf8_lossy(&said).into_owned()
+        let stderr = self.child.wait_with_output().map(|output| output.stderr).unwrap_or_default();
+        String::from_utf8_lossy(&stderr).into_owned()
     }
 }
 
-/// `name`, ready to be given arguments, killed by the kernel when the thread that starts it ends in whatever way: who
-/// interrupts or kills us would leave it otherwise.
+/// A command for `name` that the kernel kills when the spawning thread ends for any reason. Otherwise, interrupting or killing the tests
+/// would leak the process.
 #[must_use]
 pub fn bound_to_us(name: &str) -> Command {
     let mut command = Command::new("setpriv");
@@ -310,7 +310,7 @@ pub fn bound_to_us(name: &str) -> Command {
     command
 }
 
-/// Runs `command` to its end, at most a minute.
+/// Runs `command` until it exits, for at most a minute.
 ///
 /// # Errors
 /// When it cannot be started or takes longer; a bad exit code is the caller's to judge.
@@ -319,20 +319,20 @@ pub fn run(command: &mut Command) -> Result<Finished> {
     start(command)?.finish(Duration::from_secs(60))
 }
 
-/// Runs the program `words[0]` with the arguments `words[1..]`; it has to succeed.
+/// Runs the program `argv[0]` with the arguments `argv[1..]`; it has to succeed.
 ///
 /// # Errors
-/// When it does not, with everything it said.
-pub fn tool(words: &[&str]) -> Result<String> {
-    let (program, arguments) = words.split_first().context("an empty command")?;
+/// When it fails; the error includes its output.
+pub fn tool(argv: &[&str]) -> Result<String> {
+    let (program, arguments) = argv.split_first().context("an empty command")?;
     run(Command::new(program).args(arguments))?.success()
 }
 
-/// Has a server refuse connections from now on. Closing it does not while a program that another test is starting has its socket,
-/// too, which is until that is executed.
+/// Makes a listener refuse connections from now on. Closing it is not enough: a child forked by another test shares the socket until its
+/// exec.
 ///
 /// # Errors
-/// It is no socket.
+/// The descriptor is not a socket.
 pub fn stop_listening(listener: impl AsRawFd) -> nix::Result<()> {
     nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both)
 }
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_program_ends_with_who_started_it() {
+    fn bound_process_is_killed_when_spawning_thread_exits() {
         let starter = thread::spawn(|| {
             let child = bound_to_us("sleep").arg("1000").spawn().unwrap();
             let name = format!("/proc/{}/comm", child.id());

@@ -18,25 +18,25 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use crate::program::{exit_code, shown};
 use crate::wait::slow;
 
-/// Whether the screen is being read.
+/// The terminal's output is being read.
 const READING: u8 = 0;
-/// It is not: what is printed stays in the terminal, until that is full.
+/// Reading is paused: output accumulates in the terminal until its buffer is full.
 const PAUSED: u8 = 1;
 /// The window is closed.
 const CLOSED: u8 = 2;
 
-/// A program whose terminal is in our hands.
+/// A process whose terminal the test controls.
 pub struct Terminal {
     /// `None` once the window is closed.
     master: Option<File>,
     mode: Arc<AtomicU8>,
     child: Child,
     reading: JoinHandle<()>,
-    /// How often there was nothing new to read.
+    /// The number of polls that found no new output.
     rests: Arc<AtomicU32>,
     screen: Arc<Mutex<Vec<u8>>>,
-    seen: usize,
-    shown: String,
+    consumed: usize,
+    command_line: String,
 }
 
 impl Terminal {
@@ -52,7 +52,7 @@ impl Terminal {
         let name = ptsname(&master, Vec::new())?;
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave: OwnedFd = rustix::fs::open(&name, flags, Mode::empty())?;
-        // Only a session leader without a terminal can be given one, which `setsid --ctty` sees to.
+        // Only a session leader without a controlling terminal can acquire one; `setsid --ctty` arranges that.
         let mut leader = Command::new("/usr/bin/setsid");
         leader.args(["--ctty", "--wait"]).arg(command.get_program()).args(command.get_args());
         leader.env_clear();
@@ -71,12 +71,12 @@ impl Terminal {
         let screen = Arc::new(Mutex::new(Vec::new()));
         let mode = Arc::new(AtomicU8::new(READING));
         let rests = Arc::new(AtomicU32::new(0));
-        let (mut reader, sink, wanted) = (master.try_clone()?, Arc::clone(&screen), Arc::clone(&mode));
+        let (mut reader, sink, reader_mode) = (master.try_clone()?, Arc::clone(&screen), Arc::clone(&mode));
         let resting = Arc::clone(&rests);
         let reading = thread::spawn(move || {
             let mut buffer = [0; 4096];
             loop {
-                match wanted.load(Ordering::SeqCst) {
+                match reader_mode.load(Ordering::SeqCst) {
                     CLOSED => break,
                     PAUSED => {
                         thread::sleep(Duration::from_millis(5));
@@ -98,7 +98,16 @@ impl Terminal {
                 screen.extend_from_slice(buffer.get(..count).unwrap_or_default());
             }
         });
-        Ok(Self { master: Some(master), mode, child, reading, rests, screen, seen: 0, shown: shown(command) })
+        Ok(Self {
+            master: Some(master),
+            mode,
+            child,
+            reading,
+            rests,
+            screen,
+            consumed: 0,
+            command_line: shown(command),
+        })
     }
 
     /// The process that leads the terminal's session.
@@ -107,12 +116,12 @@ impl Terminal {
         i32::try_from(self.child.id()).unwrap_or(i32::MAX)
     }
 
-    /// Stops reading the screen, as Ctrl-S and a slow line do, or goes on.
+    /// Pauses reading the output, as Ctrl-S or a slow line would, or resumes it.
     pub fn pause(&self, paused: bool) {
         self.mode.store(if paused { PAUSED } else { READING }, Ordering::SeqCst);
     }
 
-    /// Closes the window: its programs are hung up on.
+    /// Closes the terminal, which hangs up its processes.
     pub fn close(&mut self) {
         self.mode.store(CLOSED, Ordering::SeqCst);
         self.master = None;
@@ -140,7 +149,7 @@ impl Terminal {
         Ok(())
     }
 
-    /// Waits until `text` stands on the screen after what was expected before, and returns everything up to it.
+    /// Waits until `text` appears on the screen after the previous match, and returns everything up to it.
     ///
     /// # Errors
     /// When a minute (stretched on slow machines) passes without it.
@@ -148,14 +157,14 @@ impl Terminal {
         let deadline = Instant::now() + slow(Duration::from_secs(60));
         loop {
             let all = self.screen();
-            let new = all.get(self.seen..).unwrap_or_default();
+            let new = all.get(self.consumed..).unwrap_or_default();
             if let Some(at) = new.find(text) {
                 let found = new.get(..at + text.len()).unwrap_or_default().to_owned();
-                self.seen += at + text.len();
+                self.consumed += at + text.len();
                 return Ok(found);
             }
             if Instant::now() > deadline {
-                bail!("{}: no {text:?} on the screen, but:\n{all}", self.shown);
+                bail!("{}: no {text:?} on the screen, but:\n{all}", self.command_line);
             }
             thread::sleep(Duration::from_millis(10));
         }
@@ -168,7 +177,7 @@ impl Terminal {
         String::from_utf8_lossy(&screen).into_owned()
     }
 
-    /// Waits for the end and returns the exit code.
+    /// Waits for the process to exit and returns the exit code.
     ///
     /// # Errors
     /// When a minute (stretched on slow machines) is not enough.
@@ -176,21 +185,21 @@ impl Terminal {
         let deadline = Instant::now() + slow(Duration::from_secs(60));
         loop {
             if let Some(status) = self.child.try_wait()? {
-                self.read_last_words();
+                self.drain_output();
                 return Ok(exit_code(status));
             }
             if Instant::now() > deadline {
                 self.child.kill()?;
                 self.child.wait()?;
-                bail!("{} does not end; its screen:\n{}", self.shown, self.screen());
+                bail!("{} does not end; its screen:\n{}", self.command_line, self.screen());
             }
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Waits until all that was printed is on the screen. The terminal is at its end then, or, where somebody else holds it, has
-    /// nothing new twice: the first look may have begun before.
-    fn read_last_words(&self) {
+    /// Waits until all output is on the screen: the terminal has reached EOF or, if another process holds it open, two polls found nothing
+    /// new (the first may have started too early).
+    fn drain_output(&self) {
         let (before, deadline) = (self.rests.load(Ordering::SeqCst), Instant::now() + slow(Duration::from_secs(60)));
         let rests = || self.rests.load(Ordering::SeqCst).wrapping_sub(before) >= 2;
         let is_read = || self.mode.load(Ordering::SeqCst) == READING;

@@ -21,7 +21,7 @@ pub enum Reply {
     Status(u16),
     /// With 429, and a `Retry-After` of so many seconds.
     RetryAfter(u64),
-    /// Not at all.
+    /// Never respond.
     Hang,
 }
 
@@ -162,8 +162,8 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(120)))?;
     let mut reader = BufReader::new(stream);
     let head = Vec::from_iter(reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()));
-    let mut words = head.first().context("no request")?.split(' ');
-    let (method, target) = words.next().zip(words.next()).context("no path")?;
+    let mut request_line = head.first().context("no request")?.split(' ');
+    let (method, target) = request_line.next().zip(request_line.next()).context("no path")?;
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let headers = head.iter().skip(1).filter_map(|line| line.split_once(": "));
     let headers = BTreeMap::from_iter(headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())));

@@ -28,21 +28,21 @@ impl Registry {
     /// Starts a registry with its configuration and data in `directory`, listening on `address` in `namespace`.
     ///
     /// # Errors
-    /// When `docker-registry` is missing or does not answer.
+    /// When `docker-registry` is missing or does not respond.
     pub fn start(namespace: &Namespace, directory: &Path, address: SocketAddr) -> Result<Self> {
         let registry = Self::spawn(namespace, directory, address, "")?;
         registry.wait_for(move || http::get(address, "/v2/").map(drop))?;
         Ok(registry)
     }
 
-    /// Starts another one with the same images, which speaks TLS on `port` as people's registries do. Nobody vouches for it.
+    /// Starts a second registry with the same images, which serves TLS on `port` like a real registry. Its certificate is self-signed.
     ///
     /// # Errors
     /// When `openssl` is missing, or the registry does not listen.
     pub fn with_tls(&self, port: u16) -> Result<Self> {
         let [key, certificate] = ["key.pem", "certificate.pem"].map(|name| self.directory.join(name));
-        let mut make = Command::new("openssl");
-        make.args([
+        let mut openssl = Command::new("openssl");
+        openssl.args([
             "req",
             "-x509",
             "-newkey",
@@ -53,7 +53,7 @@ impl Registry {
             "-subj",
             "/CN=lab",
         ]);
-        run(make.arg("-keyout").arg(&key).arg("-out").arg(&certificate))?.success()?;
+        run(openssl.arg("-keyout").arg(&key).arg("-out").arg(&certificate))?.success()?;
         let tls = format!("  tls:\n    key: {}\n    certificate: {}\n", key.display(), certificate.display());
         let address = SocketAddr::new(self.address.ip(), port);
         let registry = Self::spawn(&self.namespace, &self.directory, address, &tls)?;
@@ -61,8 +61,8 @@ impl Registry {
         Ok(registry)
     }
 
-    /// `more` are lines below `http` of its configuration.
-    fn spawn(namespace: &Namespace, directory: &Path, address: SocketAddr, more: &str) -> Result<Self> {
+    /// `http_config` holds extra lines for the `http` section of the configuration.
+    fn spawn(namespace: &Namespace, directory: &Path, address: SocketAddr, http_config: &str) -> Result<Self> {
         fs::create_dir_all(directory)?;
         let config = directory.join("config.yml");
         fs::write(
@@ -70,7 +70,7 @@ impl Registry {
             format!(
                 "version: 0.1\nlog:\n  level: error\n  accesslog:\n    disabled: true\nstorage:\n  \
                  filesystem:\n    rootdirectory: {}\n  delete:\n    enabled: true\nhttp:\n  addr: {address}\n  \
-                 secret: lab\n{more}",
+                 secret: lab\n{http_config}",
                 directory.join("data").display()
             ),
         )?;
@@ -86,8 +86,8 @@ impl Registry {
         Ok(Self { address, namespace: namespace.clone(), directory: directory.to_owned(), process })
     }
 
-    fn wait_for(&self, answer: impl Fn() -> Result<()> + Copy + Send + 'static) -> Result<()> {
-        try_until(Duration::from_secs(20), &mut || self.namespace.inside(answer).map_err(|error| format!("{error:#}")))
+    fn wait_for(&self, probe: impl Fn() -> Result<()> + Copy + Send + 'static) -> Result<()> {
+        try_until(Duration::from_secs(20), &mut || self.namespace.inside(probe).map_err(|error| format!("{error:#}")))
             .map_err(|reason| anyhow::anyhow!("docker-registry does not answer: {reason}"))?;
         Ok(())
     }
@@ -101,8 +101,8 @@ impl Registry {
         self.namespace.inside(move || push(address, &image))
     }
 
-    /// Gives an empty one the images of the tutorial. Packing and pushing them takes longer than most tests do, so that all but the
-    /// first of a process get a copy of that one's files.
+    /// Fills an empty registry with the tutorial's images. Packing and pushing them takes longer than most tests, so later registries in
+    /// this process get a copy of the first one's files.
     pub(crate) fn stock(&self) -> Result<()> {
         static FILES: Mutex<Option<Vec<u8>>> = Mutex::new(None);
         let data = self.directory.join("data");
@@ -117,7 +117,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Stops it: clients now find nobody at its address.
+    /// Stops the registry, so that connections to it are refused.
     pub fn stop(&mut self) {
         self.process.kill().ok();
         self.process.wait().ok();
@@ -141,8 +141,8 @@ pub fn push(address: SocketAddr, image: &Image) -> Result<()> {
         if http::request(address, "HEAD", &at, &[], &[])?.status == 200 {
             continue;
         }
-        let begun = http::request(address, "POST", &format!("{base}/blobs/uploads/"), &[], &[])?;
-        let location = begun.header("location").context("an upload without a location")?;
+        let upload = http::request(address, "POST", &format!("{base}/blobs/uploads/"), &[], &[])?;
+        let location = upload.header("location").context("an upload without a location")?;
         let path = path_of(location);
         let joint = if path.contains('?') { '&' } else { '?' };
         let put = http::request(
@@ -173,7 +173,7 @@ pub fn push(address: SocketAddr, image: &Image) -> Result<()> {
     Ok(())
 }
 
-/// What an address has behind its host; all of what is no address.
+/// The part of a URL after its host, or the whole string if it is not a URL.
 pub(crate) fn path_of(location: &str) -> &str {
     location
         .strip_prefix("http://")
@@ -181,7 +181,7 @@ pub(crate) fn path_of(location: &str) -> &str {
         .unwrap_or(location)
 }
 
-/// Used by tests that look at what a registry holds: the digest behind `reference`.
+/// The digest that `reference` resolves to, for tests that check a registry's contents.
 ///
 /// # Errors
 /// When the registry does not know it.
@@ -191,8 +191,8 @@ pub fn digest_of(namespace: &Namespace, address: SocketAddr, repository: &str, r
         let accept = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
             application/vnd.docker.distribution.manifest.list.v2+json, \
             application/vnd.docker.distribution.manifest.v2+json";
-        let answer = http::request(address, "HEAD", &path, &[("Accept", accept)], &[])?;
-        let digest = answer.header("docker-content-digest").context("no digest")?;
+        let response = http::request(address, "HEAD", &path, &[("Accept", accept)], &[])?;
+        let digest = response.header("docker-content-digest").context("no digest")?;
         Ok(digest.to_owned())
     })
 }

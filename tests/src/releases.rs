@@ -92,8 +92,8 @@ impl Earlier {
         let flags = ["run", "-d", "--name", "box", "--network", "local", "-v", "data:/data", "--mount", &busybox];
         node.skep(&[&flags[..], &["-e", "COLOUR=blue", IMAGE, "/busybox", "sh", "-c", script]].concat()).ok();
         let flags = ["service", "create", "-d", "--name", "stored", "--network", "overlay", "--mount", &busybox];
-        let more = ["--constraint", "node.hostname==node1", "--stop-grace-period", "0s"];
-        node.skep(&[&flags[..], &more, &[IMAGE, "/busybox", "sleep", "100000"]].concat()).ok();
+        let extra_flags = ["--constraint", "node.hostname==node1", "--stop-grace-period", "0s"];
+        node.skep(&[&flags[..], &extra_flags, &[IMAGE, "/busybox", "sleep", "100000"]].concat()).ok();
         swarm::wait_running(node, "stored", 1);
         if self.has_stacks {
             let (secret, stack) = (node.home.join("password"), node.home.join("stack.yaml"));

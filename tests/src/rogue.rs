@@ -18,23 +18,23 @@ use crate::registry::path_of;
 /// What a [`RogueRegistry`] does wrong.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// Answers everything with this status.
+    /// Responds to every request with this status.
     Status(u16),
     /// Changes one byte of every blob.
     WrongDigest,
     /// Announces whole blobs and hangs up after half of each.
     Truncated,
-    /// Accepts connections and never says a word.
+    /// Accepts connections and never responds.
     Silent,
     /// Sends blobs in small pieces with pauses, about 300 kB in a second.
     Slow,
     /// Sends half of each layer, and the rest when [`RogueRegistry::go_on`] is called.
     Halting,
-    /// Wants HTTP basic authentication with this user and password.
+    /// Requires HTTP basic authentication with this user and password.
     Basic(String, String),
-    /// Wants a bearer token, given by its own `/token` for this user and password.
+    /// Requires a bearer token, which its `/token` endpoint issues for this user and password.
     Bearer(String, String),
 }
 
@@ -44,10 +44,10 @@ pub struct RogueRegistry {
     pub address: SocketAddr,
     requests: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
-    shelf: Arc<Shelf>,
+    store: Arc<RegistryState>,
 }
 
-struct Shelf {
+struct RegistryState {
     items: BTreeMap<String, (String, Vec<u8>)>,
     fault: Fault,
     address: SocketAddr,
@@ -55,7 +55,7 @@ struct Shelf {
 }
 
 const TOKEN: &str = "a-token-of-the-lab";
-/// What is smaller is a configuration.
+/// Smaller blobs are treated as image configs.
 const LAYER_MIN: usize = 64 * 1024;
 
 impl RogueRegistry {
@@ -66,8 +66,8 @@ impl RogueRegistry {
     pub fn start(namespace: &Namespace, address: SocketAddr, images: &[Image], fault: Fault) -> Result<Self> {
         let listener = namespace.inside(move || Ok(TcpListener::bind(address)?))?;
         listener.set_nonblocking(true)?;
-        let shelf = Arc::new(Shelf { items: shelve(images), fault, address, goes_on: AtomicBool::new(false) });
-        let registry = Self { address, requests: Arc::default(), stop: Arc::default(), shelf: Arc::clone(&shelf) };
+        let store = Arc::new(RegistryState { items: shelve(images), fault, address, goes_on: AtomicBool::new(false) });
+        let registry = Self { address, requests: Arc::default(), stop: Arc::default(), store: Arc::clone(&store) };
         let (requests, stop) = (Arc::clone(&registry.requests), Arc::clone(&registry.stop));
         thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
@@ -75,18 +75,18 @@ impl RogueRegistry {
                     thread::sleep(Duration::from_millis(5));
                     continue;
                 };
-                let (shelf, requests, stop) = (Arc::clone(&shelf), Arc::clone(&requests), Arc::clone(&stop));
+                let (store, requests, stop) = (Arc::clone(&store), Arc::clone(&requests), Arc::clone(&stop));
                 thread::spawn(move || {
-                    serve(&stream, &shelf, &requests, &stop).ok();
+                    serve(&stream, &store, &requests, &stop).ok();
                 });
             }
         });
         Ok(registry)
     }
 
-    /// Sends what [`Fault::Halting`] holds back, and holds back nothing any more.
+    /// Sends the data that [`Fault::Halting`] holds back, and stops holding data back.
     pub fn go_on(&self) {
-        self.shelf.goes_on.store(true, Ordering::Relaxed);
+        self.store.goes_on.store(true, Ordering::Relaxed);
     }
 
     /// Every request so far, as `METHOD path`.
@@ -119,7 +119,7 @@ fn shelve(images: &[Image]) -> BTreeMap<String, (String, Vec<u8>)> {
     items
 }
 
-fn serve(stream: &TcpStream, shelf: &Shelf, requests: &Mutex<Vec<String>>, stop: &AtomicBool) -> Result<()> {
+fn serve(stream: &TcpStream, store: &RegistryState, requests: &Mutex<Vec<String>>, stop: &AtomicBool) -> Result<()> {
     stream.set_nonblocking(false)?;
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
@@ -135,25 +135,25 @@ fn serve(stream: &TcpStream, shelf: &Shelf, requests: &Mutex<Vec<String>>, stop:
             value.trim().clone_into(&mut authorization);
         }
     }
-    let mut words = first.split(' ');
-    let method = words.next().unwrap_or_default();
-    let target = words.next().unwrap_or_default();
-    // Who asks a proxy names the whole address.
+    let mut request_line = first.split(' ');
+    let method = request_line.next().unwrap_or_default();
+    let target = request_line.next().unwrap_or_default();
+    // A request to a proxy carries an absolute URL.
     let path = path_of(target.split('?').next().unwrap_or_default());
     requests.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{method} {target}"));
-    if shelf.fault == Fault::Silent {
+    if store.fault == Fault::Silent {
         while !stop.load(Ordering::Relaxed) {
             thread::sleep(Duration::from_millis(20));
         }
         return Ok(());
     }
-    if let Some(refusal) = shelf.refusal(path, &authorization) {
+    if let Some(refusal) = store.refusal(path, &authorization) {
         return answer(stream, &refusal, method, &[], stop, false);
     }
-    shelf.deliver(stream, method, path, stop)
+    store.deliver(stream, method, path, stop)
 }
 
-impl Shelf {
+impl RegistryState {
     fn refusal(&self, path: &str, authorization: &str) -> Option<Head> {
         let basic = |user: &str, password: &str| {
             let pair = base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
@@ -193,11 +193,11 @@ impl Shelf {
             head.body = br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#.to_vec();
             return answer(stream, &head, method, &[], stop, false);
         };
-        let blob = path.contains("/blobs/");
+        let is_blob = path.contains("/blobs/");
         let mut bytes = bytes.clone();
         let mut head = Head::new(200).with("Content-Type", media_type);
         head.length = Some(bytes.len());
-        if !blob {
+        if !is_blob {
             head = head.with("Docker-Content-Digest", &crate::images::digest(&bytes));
         } else if self.fault == Fault::WrongDigest {
             if let Some(last) = bytes.last_mut() {
@@ -206,7 +206,7 @@ impl Shelf {
         } else if self.fault == Fault::Truncated {
             bytes.truncate(bytes.len() / 2);
         }
-        if self.fault == Fault::Halting && blob && bytes.len() >= LAYER_MIN && method != "HEAD" {
+        if self.fault == Fault::Halting && is_blob && bytes.len() >= LAYER_MIN && method != "HEAD" {
             let (first, rest) = bytes.split_at(bytes.len() / 2);
             answer(stream, &head, method, first, stop, false)?;
             while !self.goes_on.load(Ordering::Relaxed) && !stop.load(Ordering::Relaxed) {
@@ -214,7 +214,7 @@ impl Shelf {
             }
             return Ok(stream.write_all(rest)?);
         }
-        answer(stream, &head, method, &bytes, stop, blob && self.fault == Fault::Slow)
+        answer(stream, &head, method, &bytes, stop, is_blob && self.fault == Fault::Slow)
     }
 }
 

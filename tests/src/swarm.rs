@@ -1,4 +1,4 @@
-//! What the tests ask of a swarm again and again, in terms of `skep` commands.
+//! Common swarm operations for the tests, implemented with `skep` commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -21,15 +21,15 @@ use crate::wait_until;
 pub struct Task {
     /// `service.slot`.
     pub name: String,
-    /// The image as it was asked for, without its digest.
+    /// The image as specified, without its digest.
     pub image: String,
     /// The hostname of its node, empty before it has one.
     pub node: String,
-    /// What the manager wants of it.
+    /// The desired state.
     pub desired: String,
-    /// What it does, and since when.
+    /// The current state and its age.
     pub current: String,
-    /// Why it failed, or waits.
+    /// Why the task failed or is pending.
     pub error: String,
 }
 
@@ -66,9 +66,9 @@ pub fn init(node: &Node) -> String {
 #[track_caller]
 pub fn join(manager: &Node, node: &Node, role: &str) -> crate::Finished {
     let token = manager.skep(&["swarm", "join-token", "-q", role]).ok();
-    let there = format!("{}:2377", manager.address);
-    let own = node.address.to_string();
-    node.skep(&["swarm", "join", "--token", &token, "--advertise-addr", &own, &there])
+    let manager_addr = format!("{}:2377", manager.address);
+    let advertise_addr = node.address.to_string();
+    node.skep(&["swarm", "join", "--token", &token, "--advertise-addr", &advertise_addr, &manager_addr])
 }
 
 /// The leader, as `node1` sees it, once every node is ready and every manager reachable.
@@ -111,7 +111,7 @@ pub fn tasks(manager: &Node, service: &str) -> Vec<Task> {
         .collect()
 }
 
-/// The tasks of `service` that run and are meant to.
+/// The tasks of `service` whose current and desired states are both running.
 ///
 /// # Panics
 /// When the command fails.
@@ -130,8 +130,8 @@ pub fn running(manager: &Node, service: &str) -> Vec<Task> {
 /// When a minute and a half (stretched on slow machines) passes without it.
 #[track_caller]
 pub fn wait_running(manager: &Node, service: &str, count: usize) -> Vec<Task> {
-    let what = format!("{count} running tasks of {service}");
-    wait_until(Duration::from_secs(90), &what, || {
+    let description = format!("{count} running tasks of {service}");
+    wait_until(Duration::from_secs(90), &description, || {
         let tasks = tasks(manager, service);
         let running: Vec<Task> = tasks
             .iter()
@@ -145,14 +145,14 @@ pub fn wait_running(manager: &Node, service: &str, count: usize) -> Vec<Task> {
 /// Waits until `node ls` on `manager` shows `status` for the node called `name`.
 ///
 /// # Panics
-/// When two minutes (stretched on slow machines) pass without it: of many that are lost, one is given up after the other.
+/// After two minutes (scaled on slow hosts). The timeout is long because several lost nodes are marked down one after another.
 #[track_caller]
 pub fn wait_status(manager: &Node, name: &str, status: &str) {
-    let what = format!("{name} to be {status}");
-    let wanted = format!("{name} {status}");
-    wait_until(Duration::from_secs(120), &what, || {
+    let description = format!("{name} to be {status}");
+    let expected = format!("{name} {status}");
+    wait_until(Duration::from_secs(120), &description, || {
         let listed = manager.skep(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"]);
-        let found = listed.stdout.lines().any(|line| line == wanted);
+        let found = listed.stdout.lines().any(|line| line == expected);
         found.then_some(()).ok_or(listed.to_string())
     });
 }
@@ -183,58 +183,58 @@ pub fn container_of(node: &Node, service: &str) -> String {
     }
 }
 
-/// The answer of `path` at port `port` of `node`, asked from `client`.
+/// Fetches `path` from `port` of `node`, with `client` sending the request.
 ///
 /// # Errors
-/// Why there is no answer with status 200.
+/// The request fails, or the status is not 200.
 pub fn fetch(client: &Node, node: &Node, port: u16, path: &str) -> Result<String, String> {
     match client.get(node.at(port), path) {
-        Ok(answer) if answer.status == 200 => Ok(answer.text()),
-        Ok(answer) => Err(format!("status {}: {}", answer.status, answer.text())),
+        Ok(response) if response.status == 200 => Ok(response.text()),
+        Ok(response) => Err(format!("status {}: {}", response.status, response.text())),
         Err(error) => Err(format!("{error:#}")),
     }
 }
 
-/// Somebody who asks a node, and says why he has no answer.
+/// A client that sends one request to a node, and returns the reason if it fails.
 pub type Client<'a> = Box<dyn FnMut(&Node) -> Result<(), String> + Send + 'a>;
 
-/// Asks for the page on `port`, over a new connection each time.
+/// A client that requests the page on `port` over a new connection each time.
 #[must_use]
 pub fn passer_by(lab: &Lab, port: u16) -> Client<'_> {
     Box::new(move |node| fetch(lab.node(1), node, port, "/").map(drop))
 }
 
-/// Asks a server of the lab's nginx on `port` over one connection for each node, as long as the server keeps it.
+/// A client that sends requests to the lab's nginx on `port` over one connection per node, for as long as the server keeps it open.
 #[must_use]
 pub fn regular(lab: &Lab, port: u16) -> Client<'_> {
     let mut open: BTreeMap<String, Connection<TcpStream>> = BTreeMap::new();
     Box::new(move |node| {
-        let ask = |connection: &mut Connection<TcpStream>| connection.ask("GET", "/lasting", "");
+        let request = |connection: &mut Connection<TcpStream>| connection.ask("GET", "/lasting", "");
         let hangs = |error: &anyhow::Error| {
             let kind = error.downcast_ref().map(io::Error::kind);
             matches!(kind, Some(ErrorKind::WouldBlock | ErrorKind::TimedOut))
         };
-        match open.get_mut(&node.name).map(ask) {
-            Some(Ok(answer)) if answer.status == 200 => return Ok(()),
-            Some(Ok(answer)) => return Err(format!("status {}", answer.status)),
+        match open.get_mut(&node.name).map(request) {
+            Some(Ok(response)) if response.status == 200 => return Ok(()),
+            Some(Ok(response)) => return Err(format!("status {}", response.status)),
             Some(Err(error)) if hangs(&error) => return Err(format!("a known connection: {error:#}")),
-            // The server may end it between two requests; every client asks again then (RFC 9112, section 9.3.1).
+            // The server may close the connection between two requests; clients then retry (RFC 9112, section 9.3.1).
             Some(Err(_)) | None => {}
         }
         let address = node.at(port);
         let connected = lab.node(1).namespace.inside(move || Connection::to(address));
-        let answered = connected.and_then(|mut connection| {
-            let status = ask(&mut connection)?.status;
+        let result = connected.and_then(|mut connection| {
+            let status = request(&mut connection)?.status;
             ensure!(status == 200, "status {status}");
             Ok(connection)
         });
-        open.insert(node.name.clone(), answered.map_err(|error| format!("a new connection: {error:#}"))?);
+        open.insert(node.name.clone(), result.map_err(|error| format!("a new connection: {error:#}"))?);
         Ok(())
     })
 }
 
-/// Sends a datagram to `port`, from another port of his own each time, and waits for its echo. One may be lost: it is sent once
-/// more, as whoever speaks UDP does.
+/// A client that sends a datagram to `port`, from a new source port each time, and waits for the echo. Like other UDP clients, it retries a
+/// lost datagram once.
 #[must_use]
 pub fn caller(lab: &Lab, port: u16) -> Client<'_> {
     Box::new(move |node| {
@@ -244,9 +244,9 @@ pub fn caller(lab: &Lab, port: u16) -> Client<'_> {
             socket.set_read_timeout(Some(slow(Duration::from_secs(10))))?;
             socket.connect(address)?;
             socket.send(b"echo")?;
-            let mut answer = [0; 8];
-            let length = socket.recv(&mut answer)?;
-            ensure!(answer.starts_with(b"echo") && length == 4, "another answer");
+            let mut reply = [0; 8];
+            let length = socket.recv(&mut reply)?;
+            ensure!(reply.starts_with(b"echo") && length == 4, "another answer");
             Ok(())
         };
         let echoed = lab.node(1).namespace.inside(move || echo().or_else(|_| echo()));
@@ -254,10 +254,10 @@ pub fn caller(lab: &Lab, port: u16) -> Client<'_> {
     })
 }
 
-/// Does something while somebody asks every node in turn for its page on `port`, one connection after the other.
+/// Runs `work` while a client requests the page on `port` from each node in turn, one connection at a time.
 ///
 /// # Panics
-/// When one of them is not answered.
+/// When a request fails.
 #[track_caller]
 pub fn visited<T>(lab: &Lab, port: u16, work: impl FnOnce() -> T) -> T {
     let (done, failures) = under_load(&lab.nodes, vec![passer_by(lab, port)], work);
@@ -265,12 +265,12 @@ pub fn visited<T>(lab: &Lab, port: u16, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Does something while each of the clients asks one of the nodes after the other, and tells who was not answered.
+/// Runs `work` while each client sends requests to the nodes in turn, and also returns the failed requests.
 pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce() -> T) -> (T, Vec<String>) {
-    /// So often everybody has asked before the work begins.
+    /// The number of requests that each client sends before the work starts.
     const VISITS: usize = 10;
 
-    /// Ends the visits, also where the work has failed.
+    /// Stops the clients on drop, even if the work panics.
     struct Open<'a>(&'a AtomicBool);
 
     impl Drop for Open<'_> {
@@ -280,15 +280,15 @@ pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce
     }
 
     let is_open = AtomicBool::new(true);
-    // Closed when each of them has begun, or has panicked.
-    let (begins, all_begun) = channel::<()>();
-    let visit = |mut ask: Client<'_>, begins: Sender<()>| {
-        let (mut begins, mut failures) = (Some(begins), Vec::new());
+    // The channel closes once every client has started or panicked.
+    let (started, all_started) = channel::<()>();
+    let visit = |mut send_request: Client<'_>, started: Sender<()>| {
+        let (mut started, mut failures) = (Some(started), Vec::new());
         for (visit, node) in nodes.iter().cycle().enumerate().take_while(|_| is_open.load(Ordering::SeqCst)) {
             if visit == VISITS {
-                drop(begins.take());
+                drop(started.take());
             }
-            failures.extend(ask(node).err().map(|error| format!("visit {visit}, {}: {error}", node.name)));
+            failures.extend(send_request(node).err().map(|error| format!("visit {visit}, {}: {error}", node.name)));
             thread::sleep(slow(Duration::from_millis(10)));
         }
         failures
@@ -296,12 +296,12 @@ pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce
     thread::scope(|scope| {
         let visit = &visit;
         let start = |client| {
-            let begins = begins.clone();
-            scope.spawn(move || visit(client, begins))
+            let started = started.clone();
+            scope.spawn(move || visit(client, started))
         };
         let clients: Vec<_> = clients.into_iter().map(start).collect();
-        drop(begins);
-        all_begun.recv().ok();
+        drop(started);
+        all_started.recv().ok();
         let open = Open(&is_open);
         let done = work();
         drop(open);
@@ -311,22 +311,22 @@ pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce
     })
 }
 
-/// Waits until every node of `lab` answers on `port` with a page that holds `words`.
+/// Waits until every node of `lab` serves a page on `port` that contains `expected`.
 ///
 /// # Panics
 /// When a minute (stretched on slow machines) passes without it.
 #[track_caller]
-pub fn wait_mesh(lab: &Lab, port: u16, words: &str) {
+pub fn wait_mesh(lab: &Lab, port: u16, expected: &str) {
     for node in &lab.nodes {
-        let what = format!("{} to answer on port {port} with {words:?}", node.name);
-        wait_until(Duration::from_secs(60), &what, || {
+        let description = format!("{} to answer on port {port} with {expected:?}", node.name);
+        wait_until(Duration::from_secs(60), &description, || {
             let page = fetch(lab.node(1), node, port, "/")?;
-            page.contains(words).then_some(()).ok_or(page)
+            page.contains(expected).then_some(()).ok_or(page)
         });
     }
 }
 
-/// Waits until so many `tasks` of the lab's nginx have answered on `port` of every node: one that runs is not yet listening.
+/// Waits until `tasks` tasks of the lab's nginx have responded on `port` of every node: a running task may not be listening yet.
 ///
 /// # Panics
 /// When a minute (stretched on slow machines) passes without it.
@@ -344,13 +344,13 @@ pub fn wait_answers(lab: &Lab, port: u16, tasks: usize) {
 /// The addresses that busybox's nslookup in `container` on `node` finds for `name`.
 #[track_caller]
 pub fn lookup(node: &Node, container: &str, name: &str) -> Vec<Ipv4Addr> {
-    let answer = node.skep(&["exec", container, "nslookup", name]);
-    let mut addresses: Vec<Ipv4Addr> = answer
+    let output = node.skep(&["exec", container, "nslookup", name]);
+    let mut addresses: Vec<Ipv4Addr> = output
         .stdout
         .lines()
         .skip_while(|line| !line.starts_with("Name:"))
         .filter(|line| line.starts_with("Address"))
-        .filter_map(|line| line.split_whitespace().find_map(|word| word.parse().ok()))
+        .filter_map(|line| line.split_whitespace().find_map(|field| field.parse().ok()))
         .collect();
     addresses.sort();
     addresses.dedup();

@@ -1,5 +1,4 @@
-//! Removing everything a lab made, from its directory's name alone: so that it also works for a lab whose process
-//! was killed.
+//! Removes everything that a lab created, given only its directory name, so that it also works for a lab whose process was killed.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -36,12 +35,12 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Takes a free number, after removing what a killed process left under it.
+    /// Claims a free number, after removing any leftovers of a killed process that used it.
     ///
     /// # Errors
     /// When the directory cannot be made or all numbers are taken.
     pub fn take() -> anyhow::Result<Self> {
-        // One place for the whole machine, whatever TMPDIR says: the numbers also name cgroups.
+        // One directory for the whole host, regardless of TMPDIR, because the numbers also name cgroups.
         let base = PathBuf::from(BASE);
         fs::create_dir_all(&base)?;
         for number in 1..=200 {
@@ -49,7 +48,7 @@ impl Claim {
             let Ok(lock) = Flock::lock(File::create(&path)?, FlockArg::LockExclusiveNonblock) else {
                 continue;
             };
-            // Who had it removes the file before letting go: what was opened before that locks nobody out.
+            // The previous holder unlinks the file before unlocking it, and a lock on an unlinked file excludes no other process.
             if identity(&path) != identity(&PathBuf::from(format!("/proc/self/fd/{}", lock.as_raw_fd()))) {
                 continue;
             }
@@ -66,11 +65,11 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // Then the lab is swept already, and the exit code is the signal's.
+        // After an interrupt, the signal thread cleans up the lab and sets the exit code.
         stop_if_interrupted();
         sweep(self.number, &self.directory);
         live().retain(|(number, _)| *number != self.number);
-        // Fails while another lab is there.
+        // Removing the base directory fails while another lab exists.
         if let Some(base) = self.directory.parent() {
             fs::remove_file(base.join(format!("{}.lock", self.number))).ok();
             fs::remove_dir(base).ok();
@@ -82,7 +81,7 @@ fn live() -> std::sync::MutexGuard<'static, Vec<(u32, PathBuf)>> {
     LIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Blocks for good once the process was interrupted: nothing may be made while everything is being removed.
+/// Blocks forever once the process has been interrupted: nothing may be created during the cleanup.
 pub fn stop_if_interrupted() {
     while INTERRUPTED.load(Ordering::SeqCst) {
         thread::park();
@@ -97,7 +96,7 @@ fn watch_signals() {
         thread::spawn(move || {
             if let Some(signal) = signals.forever().next() {
                 INTERRUPTED.store(true, Ordering::SeqCst);
-                // Again where a thread was in the middle of making something.
+                // Repeat, in case a thread was in the middle of creating something.
                 for _ in 0..100 {
                     for (number, directory) in live().iter() {
                         sweep(*number, directory);
@@ -121,9 +120,9 @@ pub fn cgroup_name(number: u32) -> String {
 
 /// Ends all processes of the lab, then removes its mounts, cgroups and files.
 pub fn sweep(number: u32, directory: &Path) {
-    let held: HashSet<(u64, u64)> = held_namespaces(directory);
+    let namespaces: HashSet<(u64, u64)> = held_namespaces(directory);
     for _ in 0..50 {
-        let processes = processes_of(number, directory, &held);
+        let processes = processes_of(number, directory, &namespaces);
         if processes.is_empty() {
             break;
         }
@@ -157,15 +156,15 @@ pub fn held_namespaces(directory: &Path) -> HashSet<(u64, u64)> {
 
 /// Processes that run in a namespace or a cgroup of the lab, or name its directory in arguments or environment.
 #[must_use]
-pub fn processes_of(number: u32, directory: &Path, held: &HashSet<(u64, u64)>) -> Vec<i32> {
+pub fn processes_of(number: u32, directory: &Path, namespaces: &HashSet<(u64, u64)>) -> Vec<i32> {
     let name = cgroup_name(number);
     let inside = format!("/{name}/");
     let at = format!("/{name}");
-    let named = format!("{}/", directory.display());
-    let own = i32::try_from(std::process::id()).unwrap_or(0);
+    let dir_prefix = format!("{}/", directory.display());
+    let self_pid = i32::try_from(std::process::id()).unwrap_or(0);
     pids()
         .into_iter()
-        .filter(|pid| *pid != own)
+        .filter(|pid| *pid != self_pid)
         .filter(|pid| {
             let process = PathBuf::from(format!("/proc/{pid}"));
             let text = |file: &str| {
@@ -173,17 +172,18 @@ pub fn processes_of(number: u32, directory: &Path, held: &HashSet<(u64, u64)>) -
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
                     .unwrap_or_default()
             };
-            let namespace = |file: &str| identity(&process.join("ns").join(file)).is_some_and(|id| held.contains(&id));
+            let namespace =
+                |file: &str| identity(&process.join("ns").join(file)).is_some_and(|id| namespaces.contains(&id));
             text("cgroup").lines().any(|line| line.contains(&inside) || line.ends_with(&at))
                 || namespace("net")
                 || namespace("uts")
-                || text("cmdline").contains(&named)
-                || text("environ").contains(&format!("SKEP_RUN_ROOT={named}"))
+                || text("cmdline").contains(&dir_prefix)
+                || text("environ").contains(&format!("SKEP_RUN_ROOT={dir_prefix}"))
         })
         .collect()
 }
 
-/// All process ids there are.
+/// The PIDs of all processes.
 #[must_use]
 pub fn pids() -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else {

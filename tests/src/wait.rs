@@ -10,32 +10,32 @@ pub fn slow(limit: Duration) -> Duration {
     limit * factor.max(1)
 }
 
-/// Asks `condition` until it answers `Ok`, at most `limit` (stretched on slow machines), and returns its value.
+/// Polls `condition` until it returns `Ok`, for at most `limit` (scaled on slow hosts), and returns its value.
 ///
 /// # Panics
-/// When the time is over, with `what` was waited for and the last reason `condition` gave.
+/// On timeout, with `description` and the last error from `condition`.
 #[track_caller]
-pub fn wait_until<T>(limit: Duration, what: &str, mut condition: impl FnMut() -> Result<T, String>) -> T {
+pub fn wait_until<T>(limit: Duration, description: &str, mut condition: impl FnMut() -> Result<T, String>) -> T {
     match try_until(limit, &mut condition) {
         Ok(value) => value,
-        Err(reason) => panic!("waited {:?} for {what}: {reason}", slow(limit)),
+        Err(reason) => panic!("waited {:?} for {description}: {reason}", slow(limit)),
     }
 }
 
 /// As [`wait_until`], but returns the last reason instead of panicking.
 ///
 /// # Errors
-/// The last reason `condition` gave when the time is over.
+/// On timeout, the last error from `condition`.
 pub fn try_until<T>(limit: Duration, condition: &mut impl FnMut() -> Result<T, String>) -> Result<T, String> {
     let deadline = Instant::now() + slow(limit);
     let (mut pause, longest) = (Duration::from_millis(10), Duration::from_millis(250));
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         match condition() {
             Ok(value) => return Ok(value),
             Err(reason) if Instant::now() > deadline => return Err(reason),
-            // Most of a busy processor is left to what is waited for.
-            Err(_) => thread::sleep((begun.elapsed() * 3).min(slow(longest)).max(pause)),
+            // Sleep longer than the check took, to leave most of a busy CPU to the work being waited for.
+            Err(_) => thread::sleep((started.elapsed() * 3).min(slow(longest)).max(pause)),
         }
         pause = (pause * 2).min(longest);
     }

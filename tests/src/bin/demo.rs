@@ -1,7 +1,7 @@
-//! `make demo`: the Docker Swarm tutorial with `skep`, on three nodes that are namespaces of this machine.
+//! `make demo`: the Docker Swarm tutorial with `skep`, on three nodes that are namespaces of this host.
 //!
-//! Every command is printed as a person would type it, then run, and its real output is printed. The first thing
-//! that does not do what the tutorial says ends the demo with exit code 1; whatever the end, nothing is left behind.
+//! Every command is printed as a person would type it, then run, and its real output is printed. The first deviation from the tutorial ends
+//! the demo with exit code 1. The lab is always cleaned up.
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
 use std::io::{IsTerminal, Write};
@@ -17,10 +17,10 @@ use skep_tests::wait::try_until;
 use skep_tests::{Lab, Node, sweep};
 
 fn main() -> ExitCode {
-    let begun = Instant::now();
-    match tell() {
+    let started_at = Instant::now();
+    match run_demo() {
         Ok(()) => {
-            println!("\nDone in {:.0?}; nothing is left on this machine.", begun.elapsed());
+            println!("\nDone in {:.0?}; nothing is left on this machine.", started_at.elapsed());
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn tell() -> Result<()> {
+fn run_demo() -> Result<()> {
     let lab = Lab::new(3)?;
     println!(
         "Three nodes and a registry, as network namespaces of this machine; everything is below {}.",
@@ -41,25 +41,25 @@ fn tell() -> Result<()> {
     }
     println!("  docker.io is the registry at {}", lab.registry.address);
     let story = Story { lab: &lab };
-    let told = story
+    let result = story
         .a_swarm()
         .and_then(|()| story.a_service())
         .and_then(|()| story.an_overlay())
-        .and_then(|()| story.a_look_inside())
+        .and_then(|()| story.show_routing_mesh())
         .and_then(|()| story.a_lost_node())
         .and_then(|()| story.https())
         .and_then(|()| story.the_end());
-    if told.is_err() {
-        // Commands fail when everything is being removed under them.
+    if result.is_err() {
+        // After an interrupt, commands fail only because the lab is being removed.
         sweep::stop_if_interrupted();
         for node in &lab.nodes {
             println!("{}", node.diagnosis());
         }
     }
-    told
+    result
 }
 
-/// The lab, and the chapters told in it.
+/// The lab in which the tutorial's chapters run.
 struct Story<'a> {
     lab: &'a Lab,
 }
@@ -69,24 +69,24 @@ fn chapter(title: &str) {
     println!("\n{bold}== {title} =={plain}");
 }
 
-fn prompt(node: &Node, words: &str) {
-    println!("\n{}# {words}", node.name);
+fn prompt(node: &Node, argv: &str) {
+    println!("\n{}# {argv}", node.name);
     std::io::stdout().flush().ok();
 }
 
-/// Runs and shows `skep` with `words` on `node`; it has to succeed.
-fn skep(node: &Node, words: &[&str]) -> Result<String> {
-    prompt(node, &format!("skep {}", shown_words(words)));
-    let finished = node.try_skep(words)?;
+/// Runs and shows `skep` with `argv` on `node`; it has to succeed.
+fn skep(node: &Node, argv: &[&str]) -> Result<String> {
+    prompt(node, &format!("skep {}", shown_words(argv)));
+    let finished = node.try_skep(argv)?;
     print!("{}{}", finished.stderr, finished.stdout);
     ensure!(finished.code == 0, "the command failed with {}", finished.code);
     Ok(finished.stdout)
 }
 
-/// Runs and shows `skep` with `words` on a terminal of `node`; it has to succeed.
-fn skep_on_a_terminal(node: &Node, words: &[&str]) -> Result<String> {
-    prompt(node, &format!("skep {}", shown_words(words)));
-    let mut terminal = Terminal::start(&node.command(words), 40, 120)?;
+/// Runs and shows `skep` with `argv` on a terminal of `node`; it has to succeed.
+fn skep_on_a_terminal(node: &Node, argv: &[&str]) -> Result<String> {
+    prompt(node, &format!("skep {}", shown_words(argv)));
+    let mut terminal = Terminal::start(&node.command(argv), 40, 120)?;
     let code = terminal.finish()?;
     let screen = terminal.screen().replace('\r', "");
     print!("{screen}");
@@ -95,22 +95,22 @@ fn skep_on_a_terminal(node: &Node, words: &[&str]) -> Result<String> {
 }
 
 /// Runs and shows one of Debian's programs on `node`; it has to succeed.
-fn tool(node: &Node, words: &[&str]) -> Result<String> {
-    prompt(node, &shown_words(words));
-    let finished = run(node.namespace.command().args(words))?;
+fn tool(node: &Node, argv: &[&str]) -> Result<String> {
+    prompt(node, &shown_words(argv));
+    let finished = run(node.namespace.command().args(argv))?;
     print!("{}{}", finished.stdout, finished.stderr);
     ensure!(finished.code == 0, "the command failed with {}", finished.code);
     Ok(finished.stdout)
 }
 
-/// Asks until `condition` holds, without showing it.
-fn until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+/// Polls silently until `condition` holds.
+fn until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     try_until(Duration::from_secs(60), &mut || match condition() {
         Ok(true) => Ok(()),
         Ok(false) => Err("not yet".to_owned()),
         Err(error) => Err(format!("{error:#}")),
     })
-    .map_err(|reason| anyhow!("waited for {what}: {reason}"))
+    .map_err(|reason| anyhow!("waited for {description}: {reason}"))
 }
 
 impl Story<'_> {
@@ -121,12 +121,12 @@ impl Story<'_> {
     fn a_swarm(&self) -> Result<()> {
         chapter("A swarm of three nodes");
         let one = self.node(1);
-        let said = skep(one, &["swarm", "init", "--advertise-addr", &one.address.to_string()])?;
+        let output = skep(one, &["swarm", "init", "--advertise-addr", &one.address.to_string()])?;
         let printed =
-            said.lines().find(|line| line.contains("swarm join --token")).context("no join command was printed")?;
-        let words: Vec<&str> = printed.split_whitespace().skip(1).collect();
-        skep(self.node(2), &words)?;
-        skep(self.node(3), &words)?;
+            output.lines().find(|line| line.contains("swarm join --token")).context("no join command was printed")?;
+        let args: Vec<&str> = printed.split_whitespace().skip(1).collect();
+        skep(self.node(2), &args)?;
+        skep(self.node(3), &args)?;
         until("three nodes to be ready", || {
             let listed = one.try_skep(&["node", "ls", "--format", "{{.Status}}"])?;
             Ok(listed.stdout.matches("Ready").count() == 3)
@@ -214,7 +214,7 @@ impl Story<'_> {
         bail!("no node runs {service}")
     }
 
-    fn a_look_inside(&self) -> Result<()> {
+    fn show_routing_mesh(&self) -> Result<()> {
         chapter("A look inside: the routing mesh of node1");
         let one = self.node(1);
         let information = skep(one, &["info"])?;
@@ -233,10 +233,10 @@ impl Story<'_> {
         let one = self.node(1);
         self.node(3).partition()?;
         println!("\n(the cable of node3 is cut)");
-        let status = |wanted: &str| {
-            until(&format!("node3 to be {wanted}"), || {
+        let status = |expected: &str| {
+            until(&format!("node3 to be {expected}"), || {
                 let listed = one.try_skep(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"])?;
-                Ok(listed.stdout.lines().any(|line| line == format!("node3 {wanted}")))
+                Ok(listed.stdout.lines().any(|line| line == format!("node3 {expected}")))
             })
         };
         status("Down")?;
@@ -289,8 +289,8 @@ impl Story<'_> {
         skep(one, &["swarm", "leave", "--force"])?;
         for node in &self.lab.nodes {
             until(&format!("{} to be clean", node.name), || {
-                let left = node.leftovers();
-                ensure!(left.is_empty(), "{left:#?}");
+                let remaining = node.leftovers();
+                ensure!(remaining.is_empty(), "{remaining:#?}");
                 Ok(true)
             })?;
         }

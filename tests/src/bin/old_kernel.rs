@@ -1,4 +1,4 @@
-//! Runs a program as if under Linux 4.18: every system call that is newer answers ENOSYS.
+//! Runs a program as if under Linux 4.18: every newer system call fails with `ENOSYS`.
 //!
 //! `skep-old-kernel PROGRAM [ARGUMENT...]`. The filter is inherited by everything the program starts.
 
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use nix::errno::Errno;
 use seccompiler::{apply_filter, sock_filter};
 
-/// `rseq`, the last one of 4.18 on x86_64. From 5.1 on numbers are the same everywhere and begin at 424.
+/// `rseq`, the last system call of 4.18 on x86_64. From 5.1 on, numbers are the same on all architectures and start at 424.
 const LAST_KNOWN: u32 = 334;
 /// Below the numbers of the x32 interface.
 const LAST_POSSIBLE: u32 = 0x3fff_ffff;
@@ -21,8 +21,8 @@ const ALLOW: u32 = 0x7fff_0000;
 const ERRNO: u32 = 0x0005_0000;
 
 fn main() -> Result<()> {
-    let mut words = std::env::args_os().skip(1);
-    let Some(program) = words.next() else {
+    let mut argv = std::env::args_os().skip(1);
+    let Some(program) = argv.next() else {
         bail!("usage: skep-old-kernel PROGRAM [ARGUMENT...]");
     };
     let step = |code, jump_true, jump_false, value| sock_filter { code, jt: jump_true, jf: jump_false, k: value };
@@ -35,5 +35,5 @@ fn main() -> Result<()> {
         step(RETURN, 0, 0, ALLOW),
     ];
     apply_filter(&filter).context("cannot install the filter")?;
-    Err(Command::new(program).args(words).exec()).context("cannot run the program")
+    Err(Command::new(program).args(argv).exec()).context("cannot run the program")
 }

@@ -8,14 +8,14 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, EntryType, Header};
 
-/// How a layer travels.
+/// A layer's compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
     /// gzip.
     Gzip,
-    /// Zstandard, which only OCI manifests know.
+    /// Zstandard, which only OCI manifests support.
     Zstd,
-    /// As it is, which only OCI manifests know.
+    /// Uncompressed, which only OCI manifests support.
     Plain,
 }
 
@@ -24,12 +24,12 @@ pub enum Packing {
 pub struct Layer {
     /// The archive, not compressed.
     pub tar: Vec<u8>,
-    /// How it is compressed on the way.
+    /// The compression used for transfer.
     pub packing: Packing,
 }
 
 impl Layer {
-    /// The bytes as they travel.
+    /// The layer's bytes as transferred.
     ///
     /// # Errors
     /// When compression fails.
@@ -91,7 +91,7 @@ impl LayerBuilder {
         self.entry(EntryType::Symlink, path, 0o777, Some(target), &[])
     }
 
-    /// A second name for the earlier entry `target`.
+    /// A hard link to the earlier entry `target`.
     ///
     /// # Errors
     /// As [`Self::directory`].
@@ -99,7 +99,7 @@ impl LayerBuilder {
         self.entry(EntryType::Link, path, 0o755, Some(target), &[])
     }
 
-    /// A copy of the file `source` of this machine.
+    /// A copy of the host file `source`.
     ///
     /// # Errors
     /// When it cannot be read.

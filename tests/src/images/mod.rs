@@ -1,6 +1,6 @@
 //! Container images made from nothing but Debian's own programs, in the formats registries hold.
 //!
-//! [`tutorial::all`] are the four the tutorial speaks of; the hostile ones are put together by the tests.
+//! [`tutorial::all`] returns the four tutorial images; the tests build the hostile ones themselves.
 
 pub mod databases;
 pub mod layer;
@@ -16,7 +16,7 @@ use self::layer::Layer;
 /// That of the decoy in an index, then this machine's.
 const ARCHITECTURES: [&str; 2] = if cfg!(target_arch = "aarch64") { ["amd64", "arm64"] } else { ["arm64", "amd64"] };
 
-/// How an image is written down.
+/// An image's manifest format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Docker's image manifest, version 2, schema 2.
@@ -92,7 +92,7 @@ impl Image {
         Ok(image)
     }
 
-    /// What a reference to this image is called: `repository:tag`, without `library/`.
+    /// The image's reference: `repository:tag`, without `library/`.
     #[must_use]
     pub fn reference(&self) -> String {
         let name = self.repository.strip_prefix("library/").unwrap_or(&self.repository);
@@ -107,7 +107,7 @@ impl Image {
 
     fn add_manifest(&mut self, docker: bool, architecture: &str, layers: &[Layer], config: &Value) -> Result<()> {
         let diff_ids: Vec<String> = layers.iter().map(|layer| digest(&layer.tar)).collect();
-        // Lists are in the order of time: one for each name.
+        // Image lists are sorted by creation time, so derive a time from each name.
         let created = format!("2024-01-01T00:00:{:02}Z", self.repository.len() % 60);
         let history: Vec<Value> = layers.iter().map(|_| json!({"created": created, "created_by": "lab"})).collect();
         let config = Blob::new(serde_json::to_vec(&json!({

@@ -1,4 +1,4 @@
-//! The images the tutorial speaks of: two of busybox, two of nginx that can be told apart by their pages.
+//! The tutorial's images: two of busybox, and two of nginx that serve different pages.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ pub fn all() -> Result<Vec<Image>> {
     ])
 }
 
-/// The words on the page of `nginx:TAG` that no other image's page has.
+/// The text that is unique to the page of `nginx:TAG`.
 #[must_use]
 pub fn welcome(tag: &str) -> String {
     format!("Welcome to nginx! This is nginx:{tag}.")
@@ -100,7 +100,7 @@ pub(super) fn busybox_layer(tag: &str, hard: bool, packing: Packing) -> Result<L
     layer.finish(packing)
 }
 
-/// Where Debian has its static busybox.
+/// The path of Debian's static busybox.
 ///
 /// # Errors
 /// When it is missing.
@@ -134,10 +134,10 @@ pub fn nginx(tag: &str, format: Format, packing: Packing) -> Result<Image> {
 
 pub(super) fn nginx_layer(packing: Packing) -> Result<Layer> {
     let mut layer = LayerBuilder::default();
-    let mut made = BTreeSet::new();
+    let mut created = BTreeSet::new();
     for path in libraries(Path::new("/usr/sbin/nginx"))? {
         let inside = path.to_string_lossy().trim_start_matches('/').to_owned();
-        parents(&mut layer, &mut made, &inside)?;
+        parents(&mut layer, &mut created, &inside)?;
         layer.copy(&inside, 0o755, &path)?;
     }
     for directory in [
@@ -178,10 +178,10 @@ fn page_layer(tag: &str, packing: Packing) -> Result<Layer> {
     layer.finish(packing)
 }
 
-fn parents(layer: &mut LayerBuilder, made: &mut BTreeSet<String>, path: &str) -> Result<()> {
+fn parents(layer: &mut LayerBuilder, created: &mut BTreeSet<String>, path: &str) -> Result<()> {
     for (index, _) in path.match_indices('/') {
         let parent = path.get(..=index).unwrap_or_default();
-        if made.insert(parent.to_owned()) {
+        if created.insert(parent.to_owned()) {
             layer.directory(parent, 0o755)?;
         }
     }
@@ -193,7 +193,7 @@ fn parents(layer: &mut LayerBuilder, made: &mut BTreeSet<String>, path: &str) ->
 /// # Errors
 /// When the program is missing or one of its libraries is.
 pub fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
-    // Asking the loader itself rather than ldd: that is a script, and needs a shell that may not be there.
+    // Run the loader directly: `ldd` is a script, and needs a shell that may be missing.
     let loader =
         if cfg!(target_arch = "aarch64") { "/lib/ld-linux-aarch64.so.1" } else { "/lib64/ld-linux-x86-64.so.2" };
     if !program.exists() {
@@ -201,7 +201,7 @@ pub fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
     }
     let listed = program::run(Command::new(loader).arg("--list").arg(program))?;
     if listed.code != 0 {
-        // A static program needs nothing.
+        // A static binary needs no libraries.
         return Ok(Vec::new());
     }
     let mut libraries = vec![PathBuf::from(loader)];

@@ -33,10 +33,10 @@ fn target_states(node: &Node) -> String {
 }
 
 #[track_caller]
-fn wait_for_output(node: &Node, line: &str, words: &[&str]) {
+fn wait_for_output(node: &Node, line: &str, fragments: &[&str]) {
     wait_until(LIMIT, line, || {
         let output = skep(node, line);
-        words.iter().all(|word| output.stdout.contains(word)).then_some(()).ok_or(output.to_string())
+        fragments.iter().all(|fragment| output.stdout.contains(fragment)).then_some(()).ok_or(output.to_string())
     });
 }
 
@@ -91,7 +91,7 @@ fn a_failed_job_is_alerted_once_in_each_format_although_receivers_fail() {
 }
 
 #[test]
-fn a_service_that_a_dead_nodes_alert_did_not_name_gets_its_own() {
+fn service_not_named_in_node_down_alert_gets_separate_alert() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let (node, receiver) = (lab.node(1), Receiver::start(&lab).unwrap());

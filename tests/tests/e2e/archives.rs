@@ -1,4 +1,4 @@
-//! Images leave this machine and come to it: `save`, `load`, `history`, `push`, `pull -a`, `search`, `build`.
+//! Tests of image transfer: `save`, `load`, `history`, `push`, `pull -a`, `search`, `build`.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -34,7 +34,7 @@ fn saved_images_are_loaded_and_run() {
     assert_eq!([inspect("busybox:1.28.3"), inspect("nginx")], before);
     assert_eq!(node.skep(&["run", "--rm", "busybox:1.28.3", "cat", "/etc/busybox-tag"]).ok(), "1.28.3");
 
-    // By pipes: one image by its id, which takes no name with it.
+    // Through stdout and stdin, saving one image by ID, which stores no name in the archive.
     let id = node.skep(&["images", "-q", "--no-trunc", "busybox:1.28.3"]).ok();
     let mut save = node.command(&["image", "save", &id]);
     assert!(save.stdout(File::create(&archive).unwrap()).status().unwrap().success());
@@ -46,11 +46,11 @@ fn saved_images_are_loaded_and_run() {
 }
 
 #[test]
-fn what_cannot_be_saved_or_loaded_is_refused_in_dockers_words() {
+fn image_save_and_load_errors_match_docker_messages() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["pull", "-q", "busybox"]).ok();
-    for (words, said) in [
+    for (args, expected) in [
         (vec!["save", "nobody"], "No such image: nobody:latest"),
         (vec!["save", "-o", "/nowhere/x", "busybox"], "invalid output path: directory \"/nowhere\" does not exist"),
         (vec!["save", "-o", "/dev/null", "busybox"], "got a device"),
@@ -61,20 +61,20 @@ fn what_cannot_be_saved_or_loaded_is_refused_in_dockers_words() {
         (vec!["load", "-i", "/etc/passwd"], "cannot read the archive"),
         (vec!["history", "nobody"], "No such image: nobody:latest"),
     ] {
-        node.skep(&words).fails_saying(1, &[said]);
+        node.skep(&args).fails_saying(1, &[expected]);
     }
-    for (words, said) in [
+    for (args, expected) in [
         (["save", "busybox"].as_slice(), "cowardly refusing to save to a terminal. Use the -o flag or redirect"),
         (&["load"], "requested load from stdin, but stdin is empty"),
     ] {
-        let mut terminal = Terminal::start(&node.command(words), 30, 200).unwrap();
+        let mut terminal = Terminal::start(&node.command(args), 30, 200).unwrap();
         assert_eq!(terminal.finish().unwrap(), 1);
-        assert!(terminal.screen().contains(said), "{}", terminal.screen());
+        assert!(terminal.screen().contains(expected), "{}", terminal.screen());
     }
 }
 
 #[test]
-fn history_tells_how_an_image_was_built() {
+fn image_history_lists_one_row_per_layer() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["pull", "-q", "nginx"]).ok();
@@ -92,7 +92,7 @@ fn history_tells_how_an_image_was_built() {
 }
 
 #[test]
-fn pushed_images_are_pulled_by_others() {
+fn pushed_images_can_be_pulled_by_another_node() {
     let lab = Lab::new(2).unwrap();
     let (one, other) = (lab.node(1), lab.node(2));
     let repository = format!("{}:5000/team/app", lab.gateway());
@@ -101,20 +101,20 @@ fn pushed_images_are_pulled_by_others() {
     for (image, tag) in [("busybox:1.28.3", "one"), ("nginx", "two"), ("nginx", "latest")] {
         one.skep(&["tag", image, &format!("{repository}:{tag}")]).ok();
     }
-    let said = one.skep(&["push", &format!("{repository}:one")]).ok();
-    assert!(said.starts_with(&format!("The push refers to repository [{repository}]")), "{said}");
+    let output = one.skep(&["push", &format!("{repository}:one")]).ok();
+    assert!(output.starts_with(&format!("The push refers to repository [{repository}]")), "{output}");
     // The registry has the layers under another name.
-    assert!(said.contains(": Mounted from library/busybox") && !said.contains("Pushed"), "{said}");
+    assert!(output.contains(": Mounted from library/busybox") && !output.contains("Pushed"), "{output}");
     let digest = one.skep(&["inspect", "--format", "{{.Descriptor.digest}}", "busybox:1.28.3"]).ok();
-    assert!(said.lines().last().unwrap().starts_with(&format!("one: digest: {digest} size: ")), "{said}");
+    assert!(output.lines().last().unwrap().starts_with(&format!("one: digest: {digest} size: ")), "{output}");
     assert!(one.skep(&["image", "push", &format!("{repository}:one")]).ok().contains(": Layer already exists"));
     assert_eq!(one.skep(&["push", "-qa", &repository]).ok(), repository);
 
-    let said = other.skep(&["pull", "-a", &repository]).ok();
+    let output = other.skep(&["pull", "-a", &repository]).ok();
     for tag in ["one", "two", "latest"] {
-        assert!(said.contains(&format!("{tag}: Pulling from team/app")), "{said}");
+        assert!(output.contains(&format!("{tag}: Pulling from team/app")), "{output}");
     }
-    assert!(said.ends_with(&format!("Status: Downloaded newer image for {repository}\n{repository}")), "{said}");
+    assert!(output.ends_with(&format!("Status: Downloaded newer image for {repository}\n{repository}")), "{output}");
     let tag = other.skep(&["run", "--rm", &format!("{repository}:one"), "cat", "/etc/busybox-tag"]).ok();
     assert_eq!(tag, "1.28.3");
     let digests = other.skep(&["inspect", "--format", "{{json .RepoDigests}}", &format!("{repository}:one")]).ok();
@@ -134,13 +134,13 @@ fn pushed_images_are_pulled_by_others() {
     one.skep(&["search", "--limit", "101", "x"]).fails_saying(1, &["limit 101 is outside the range of [1, 100]"]);
 }
 
-/// Answers one search at `port`, as of [`listen`]; the thread ends with what was asked.
+/// Serves one search request on `port` (see [`listen`]); the thread returns the request.
 pub(crate) fn serve_search(lab: &Lab, port: u16) -> (String, JoinHandle<String>) {
     let (address, listener) = listen(lab, port);
     (address, thread::spawn(move || answer_search(&listener)))
 }
 
-/// A registry's address and its place. The port has to be one of those that may speak plain http.
+/// A registry address and its listener. The port must be one that is allowed to use plain HTTP.
 pub(crate) fn listen(lab: &Lab, port: u16) -> (String, TcpListener) {
     let address = format!("{}:{port}", lab.gateway());
     let listener = lab.switch.inside({
@@ -150,29 +150,29 @@ pub(crate) fn listen(lab: &Lab, port: u16) -> (String, TcpListener) {
     (address, listener.unwrap())
 }
 
-/// The first question in plain http, and who waits for the answer. Clients may try https before.
-pub(crate) fn first_question(listener: &TcpListener) -> (TcpStream, String) {
+/// Returns the first plain HTTP request and its connection. Clients may try HTTPS first.
+pub(crate) fn first_request(listener: &TcpListener) -> (TcpStream, String) {
     loop {
         let (mut connection, _) = listener.accept().unwrap();
-        let mut question = vec![0; 4096];
-        let count = connection.read(&mut question).unwrap();
-        if question.starts_with(b"GET") {
-            return (connection, String::from_utf8_lossy(&question[..count]).into_owned());
+        let mut request = vec![0; 4096];
+        let count = connection.read(&mut request).unwrap();
+        if request.starts_with(b"GET") {
+            return (connection, String::from_utf8_lossy(&request[..count]).into_owned());
         }
     }
 }
 
-/// Answers a client; returns what it asked for.
+/// Responds to one search, and returns the request.
 fn answer_search(listener: &TcpListener) -> String {
-    let (mut connection, question) = first_question(listener);
+    let (mut connection, request) = first_request(listener);
     let body = r#"{"results":[{"name":"team/app","description":"An application with a description that is long","star_count":5,
         "is_official":true},{"name":"other","description":null,"star_count":1}]}"#;
-    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    connection.write_all(answer.as_bytes()).unwrap();
-    question
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
+    connection.write_all(response.as_bytes()).unwrap();
+    request
 }
 
-/// `$PATH` for whoever builds: the lab's nodes have none.
+/// `$PATH` for builds: the lab's nodes have none.
 const WITH_BUILDAH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 #[test]
@@ -186,43 +186,44 @@ fn images_are_built_with_buildah() {
         FROM base\nRUN rm /page\n";
     fs::write(context.join("Dockerfile"), dockerfile).unwrap();
     let (path, id) = (context.to_str().unwrap(), context.join("id"));
-    let words = ["build", "--target", "base", "--build-arg", "WORD=a word", "--label", "k=v"];
+    let args = ["build", "--target", "base", "--build-arg", "WORD=a word", "--label", "k=v"];
     let rest = ["-t", "made", "-t", "made:2", "--iidfile", id.to_str().unwrap(), path];
-    let words = [words.as_slice(), &rest].concat();
-    node.skep(&words).fails_saying(1, &["apt-get install buildah"]);
+    let args = [args.as_slice(), &rest].concat();
+    node.skep(&args).fails_saying(1, &["apt-get install buildah"]);
 
-    let with_buildah = |words: &[&str]| {
-        let mut command = node.command(words);
-        // Nobody has logged in there yet.
+    let with_buildah = |args: &[&str]| {
+        let mut command = node.command(args);
+        // This `DOCKER_CONFIG` directory holds no credentials yet.
         let output = command.env("PATH", WITH_BUILDAH).env("DOCKER_CONFIG", &context).output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{errors}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let said = with_buildah(&words);
+    let build_log = with_buildah(&args);
     assert!(
-        said.contains("STEP 1/") && said.ends_with("Successfully tagged made:latest\nSuccessfully tagged made:2\n"),
-        "{said}"
+        build_log.contains("STEP 1/")
+            && build_log.ends_with("Successfully tagged made:latest\nSuccessfully tagged made:2\n"),
+        "{build_log}"
     );
     assert_eq!(node.skep(&["run", "--rm", "made:2", "cat", "/page", "/word"]).ok(), "a page\na word");
     let inspected = node.skep(&["inspect", "--format", "{{.Id}} {{.Config.Labels.k}}", "made"]).ok();
     assert_eq!(inspected, format!("{} v", fs::read_to_string(&id).unwrap()));
-    // What has not changed is not done again, unless somebody wants it.
+    // Unchanged steps come from the cache, unless `--no-cache` is passed.
     let plainly = || with_buildah(&["build", "--isolation=chroot", path]);
-    let (before, again) = (plainly(), plainly());
-    assert!(!before.contains("Using cache") && again.contains("Using cache"), "{before}{again}");
-    assert_eq!(before.lines().last(), again.lines().last());
-    let without =
+    let (before, rebuilt) = (plainly(), plainly());
+    assert!(!before.contains("Using cache") && rebuilt.contains("Using cache"), "{before}{rebuilt}");
+    assert_eq!(before.lines().last(), rebuilt.lines().last());
+    let no_cache_args =
         ["build", "--isolation=chroot", "--no-cache", "--rm=false", "--force-rm", "--compress", "--cache-from"];
-    let anew = with_buildah(&[without.as_slice(), &["made:1", "-c", "512", "--squash", path]].concat());
-    assert!(!anew.contains("Using cache"), "{anew}");
-    // The registry has no such image: it is taken from here.
+    let uncached = with_buildah(&[no_cache_args.as_slice(), &["made:1", "-c", "512", "--squash", path]].concat());
+    assert!(!uncached.contains("Using cache"), "{uncached}");
+    // The registry has no such image, so the local one is used.
     fs::write(context.join("Dockerfile"), "FROM docker.io/library/made:2\nCOPY page /other\n").unwrap();
-    let quiet = with_buildah(&["image", "build", "-q", "--isolation=chroot", path]);
-    assert!(quiet.starts_with("sha256:") && quiet.lines().count() == 1, "{quiet}");
-    let left: Vec<_> =
+    let quiet_output = with_buildah(&["image", "build", "-q", "--isolation=chroot", path]);
+    assert!(quiet_output.starts_with("sha256:") && quiet_output.lines().count() == 1, "{quiet_output}");
+    let remaining: Vec<_> =
         fs::read_dir(node.root.join("builds")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(left, ["lock"]);
+    assert_eq!(remaining, ["lock"]);
     let cached = || node.skep(&["system", "df", "--format", "{{.Type}} {{.TotalCount}} {{.Size}}"]).ok();
     assert!(cached().contains("Build Cache 1 "), "{}", cached());
     assert!(!node.skep(&["builder", "prune", "-f"]).ok().ends_with(" 0B"));
@@ -235,34 +236,35 @@ fn images_are_built_with_buildah() {
 }
 
 #[test]
-fn a_build_and_its_steps_go_to_a_registry() {
+fn build_pushes_image_and_cache_to_registry() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let context = lab.directory().join("context");
     fs::create_dir(&context).unwrap();
     fs::write(context.join("Dockerfile"), "FROM busybox:1.28.3\nRUN echo made >/made\nRUN echo more >/more\n").unwrap();
-    let build = |words: &[&str]| {
+    let build = |args: &[&str]| {
         let flags = ["build", "--isolation=chroot", "--provenance=false", context.to_str().unwrap()];
-        run(node.command(&[flags.as_slice(), words].concat()).env("PATH", WITH_BUILDAH)).unwrap()
+        run(node.command(&[flags.as_slice(), args].concat()).env("PATH", WITH_BUILDAH)).unwrap()
     };
     let (image, cache) = (format!("{}:5000/team/made:1", lab.gateway()), format!("{}:5000/team/steps", lab.gateway()));
-    let told = lab.directory().join("told.json");
-    let said = build(&["--push", "-t", &image, "--cache-to", &cache, "--metadata-file", told.to_str().unwrap()]).ok();
-    let told: Value = serde_json::from_slice(&fs::read(&told).unwrap()).unwrap();
-    assert_eq!(told["image.name"], image);
-    let digest = told["containerimage.digest"].as_str().unwrap();
-    assert!(said.contains(&format!("\n1: digest: {digest} size: ")), "{said}");
+    let metadata = lab.directory().join("told.json");
+    let output =
+        build(&["--push", "-t", &image, "--cache-to", &cache, "--metadata-file", metadata.to_str().unwrap()]).ok();
+    let metadata: Value = serde_json::from_slice(&fs::read(&metadata).unwrap()).unwrap();
+    assert_eq!(metadata["image.name"], image);
+    let digest = metadata["containerimage.digest"].as_str().unwrap();
+    assert!(output.contains(&format!("\n1: digest: {digest} size: ")), "{output}");
     node.skep(&["rmi", &image]).ok();
     node.skep(&["pull", "-q", &format!("{}@{digest}", image.trim_end_matches(":1"))]).ok();
 
     node.skep(&["builder", "prune", "-f"]).ok();
-    let again = build(&["--cache-from", &format!("type=registry,ref={cache}:latest")]);
-    assert!(again.to_string().contains("Cache pulled from remote"), "{again}");
-    again.ok();
+    let rebuilt = build(&["--cache-from", &format!("type=registry,ref={cache}:latest")]);
+    assert!(rebuilt.to_string().contains("Cache pulled from remote"), "{rebuilt}");
+    rebuilt.ok();
 }
 
 #[test]
-fn what_a_killed_build_was_at_ends_with_the_next() {
+fn next_build_kills_processes_left_by_killed_build() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let build = |step: &str| {
@@ -275,16 +277,16 @@ fn what_a_killed_build_was_at_ends_with_the_next() {
     };
     let seconds = 10_000_000 + std::process::id();
     let sleeps = || {
-        let words = format!("sleep\0{seconds}\0");
+        let cmdline = format!("sleep\0{seconds}\0");
         let mut processes = fs::read_dir("/proc").unwrap().flatten();
-        processes.any(|entry| fs::read(entry.path().join("cmdline")).is_ok_and(|found| found == words.as_bytes()))
+        processes.any(|entry| fs::read(entry.path().join("cmdline")).is_ok_and(|found| found == cmdline.as_bytes()))
     };
     let killed = start(&mut build(&format!("RUN exec sleep {seconds}"))).unwrap();
     wait_until(Duration::from_secs(60), "the step", || sleeps().then_some(()).ok_or_else(String::new));
     kill(Pid::from_raw(killed.pid().try_into().unwrap()), Signal::SIGKILL).unwrap();
     run(&mut build("LABEL a=b")).unwrap().ok();
     assert!(!sleeps());
-    // Nobody else is there either who has its output.
+    // No other leftover process holds the killed build's output open either.
     let killed = killed.finish(Duration::from_secs(60)).unwrap();
     assert!(!killed.stderr.contains("held open"), "{killed}");
 }

@@ -1,4 +1,4 @@
-//! Bad input: each is refused with docker's exit code and a message that names the thing, and nothing is left behind.
+//! Bad input is rejected with Docker's exit code and a message that names the cause, and leaks nothing.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -16,14 +16,14 @@ use tar::EntryType;
 #[track_caller]
 fn nothing_left(node: &Node) {
     wait_until(Duration::from_secs(30), "everything to be gone", || {
-        let left = node.leftovers();
-        left.is_empty().then_some(()).ok_or(format!("{left:#?}"))
+        let leftovers = node.leftovers();
+        leftovers.is_empty().then_some(()).ok_or(format!("{leftovers:#?}"))
     });
     assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
 }
 
 #[test]
-fn unknown_images_and_malformed_words() {
+fn unknown_images_and_malformed_arguments_are_rejected() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "busybox:nope"]).fails_saying(1, &["busybox:nope", "not found"]);
@@ -38,9 +38,9 @@ fn unknown_images_and_malformed_words() {
         node.skep(&[command, "nope"]).fails_saying(1, &["no such container", "nope"]);
     }
     node.skep(&["exec", "nope", "true"]).fails_saying(1, &["no such container", "nope"]);
-    let run = |words: &[&str]| {
+    let run = |args: &[&str]| {
         let mut all = vec!["run", "--rm"];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         all.extend_from_slice(&["busybox", "true"]);
         node.skep(&all)
     };
@@ -67,7 +67,7 @@ fn unknown_images_and_malformed_words() {
 }
 
 #[test]
-fn names_ports_and_things_in_use() {
+fn names_ports_and_subnets_in_use_are_rejected() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "mine"]).ok();
@@ -82,8 +82,9 @@ fn names_ports_and_things_in_use() {
     node.skep(&["network", "create", "mine"]).fails_saying(1, &["mine", "already exists"]);
     node.skep(&["network", "rm", "bridge"]).fails_saying(1, &["bridge", "pre-defined"]);
     node.skep(&["network", "create", "--subnet", "10.0.0.0/40", "bad"]).fails_saying(125, &["10.0.0.0/40"]);
-    let own = format!("{}/28", node.address);
-    node.skep(&["network", "create", "--subnet", &own, "bad"]).fails_saying(1, &["overlaps with 10.99.", "at eth0"]);
+    let host_subnet = format!("{}/28", node.address);
+    node.skep(&["network", "create", "--subnet", &host_subnet, "bad"])
+        .fails_saying(1, &["overlaps with 10.99.", "at eth0"]);
     node.skep(&["network", "create", "--ipam-opt", "a=b", "bad"]).fails_saying(1, &["IPAM option a is not supported"]);
     node.skep(&["network", "create", "--ipv4=false", "bad"]).fails_saying(1, &["without IPv4", "--ipv6"]);
     assert_eq!(node.skep(&["ps", "-a", "--format", "{{.Names}} {{.State}}"]).ok(), "first running");
@@ -94,7 +95,7 @@ fn names_ports_and_things_in_use() {
 }
 
 #[test]
-fn registries_that_misbehave() {
+fn pull_from_faulty_registry_fails_and_leaves_no_image() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let image = tutorial::busybox("latest", Format::Oci).unwrap();
@@ -104,22 +105,22 @@ fn registries_that_misbehave() {
         (5003, Fault::Truncated, &["5003", "broke"]),
         (5004, Fault::Silent, &["5004"]),
     ];
-    for (port, fault, words) in cases {
+    for (port, fault, expected) in cases {
         let address = SocketAddr::new(IpAddr::V4(lab.gateway()), port);
         let _registry =
             RogueRegistry::start(&lab.switch, address, std::slice::from_ref(&image), fault.clone()).unwrap();
         let reference = format!("{}:{port}/library/busybox", lab.gateway());
-        let begun = Instant::now();
-        node.skep(&["pull", &reference]).fails_saying(1, words);
-        assert!(begun.elapsed() < slow(Duration::from_secs(60)), "{fault:?} took {:?}", begun.elapsed());
+        let started = Instant::now();
+        node.skep(&["pull", &reference]).fails_saying(1, expected);
+        assert!(started.elapsed() < slow(Duration::from_secs(60)), "{fault:?} took {:?}", started.elapsed());
         assert_eq!(node.skep(&["images", "-q"]).ok(), "", "{fault:?} left an image");
     }
-    // Slow is not wrong.
+    // A slow registry is not an error.
     let address = SocketAddr::new(IpAddr::V4(lab.gateway()), 5005);
     let _registry = RogueRegistry::start(&lab.switch, address, &[image], Fault::Slow).unwrap();
     let reference = format!("{}:5005/library/busybox", lab.gateway());
     node.skep(&["pull", &reference]).ok();
-    // Nobody listens there.
+    // Nothing listens on this port.
     let reference = format!("{}:5009/library/busybox", lab.gateway());
     node.skep(&["pull", &reference]).fails_saying(1, &["5009", "refused"]);
     assert_eq!(node.skep(&["run", "--rm", "busybox", "echo", "fine"]).ok(), "fine");
@@ -138,7 +139,7 @@ fn hostile(entries: &[Entry<'_>]) -> Layer {
 }
 
 #[test]
-fn layers_that_try_to_escape() {
+fn pulled_layers_cannot_modify_files_outside_the_image() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let outside = lab.directory().join("outside");
@@ -170,7 +171,7 @@ fn layers_that_try_to_escape() {
         match name {
             "dotdot" => pulled.fails_saying(1, &["layer", "escapes the image root"]),
             "hardlink" => pulled.fails_saying(1, &["layer", "hard"]),
-            // What begins at the root begins at the image's, as docker takes it.
+            // As in Docker, an absolute path is resolved from the image's root.
             _ => pulled.ok(),
         };
         assert_eq!(fs::read_to_string(&victim).unwrap(), "untouched\n", "{name}");
@@ -180,7 +181,7 @@ fn layers_that_try_to_escape() {
 }
 
 #[test]
-fn commands_that_need_a_swarm_or_a_manager() {
+fn swarm_commands_fail_without_manager_or_with_invalid_arguments() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker) = (lab.node(1), lab.node(2));
     manager.skep(&["service", "ls"]).fails_saying(1, &["not a swarm manager", "swarm init"]);
@@ -192,9 +193,9 @@ fn commands_that_need_a_swarm_or_a_manager() {
     worker.skep(&["node", "ls"]).fails_saying(1, &["not a swarm manager"]);
     manager.skep(&["swarm", "init"]).fails_saying(1, &["already part of a swarm"]);
     manager.skep(&["swarm", "leave"]).fails_saying(1, &["manager", "--force"]);
-    let create = |words: &[&str]| {
+    let create = |args: &[&str]| {
         let mut all = vec!["service", "create", "-d", "--name", "bad"];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         all.push("nginx");
         manager.skep(&all)
     };
@@ -231,19 +232,19 @@ fn commands_that_need_a_swarm_or_a_manager() {
 }
 
 #[test]
-fn without_root() {
+fn commands_lacking_root_privileges_fail_with_explanation() {
     let binary = skep::binary().unwrap();
     let directory = tempfile::tempdir().unwrap();
-    // Not where it is built: another user need not be able to go there.
+    // Run a copy: another user may have no access to the build directory.
     let copy = std::env::temp_dir().join(format!("skep-without-root-{}", std::process::id()));
     program::copy(&binary, &copy).unwrap();
-    let ask = |arguments: &[&str]| {
+    let run_unprivileged = |arguments: &[&str]| {
         let mut command = Command::new("setpriv");
         command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(&copy);
         command.arg("--root").arg(directory.path()).arg("--run-root").arg(directory.path()).args(arguments);
         program::run(&mut command)
     };
-    let (swarm, closed) = (ask(&["swarm", "init"]), ask(&["run", "--rm", "busybox", "true"]));
+    let (swarm, closed) = (run_unprivileged(&["swarm", "init"]), run_unprivileged(&["run", "--rm", "busybox", "true"]));
     fs::remove_file(&copy).unwrap();
     swarm.unwrap().fails_saying(1, &["swarm commands require root"]);
     closed.unwrap().fails_saying(125, &["belongs to another user: choose a --root of your own"]);
@@ -254,9 +255,9 @@ fn run_limited(node: &Node, hide: &str) -> program::Finished {
     run_after(node, hide, &["run", "--rm", "-m", "64m", "busybox", "true"])
 }
 
-/// The same with other words.
-fn run_after(node: &Node, hide: &str, words: &[&str]) -> program::Finished {
-    let inner = node.command(words);
+/// Runs `skep` with `args` in a mount namespace that the shell script `hide` has prepared.
+fn run_after(node: &Node, hide: &str, args: &[&str]) -> program::Finished {
+    let inner = node.command(args);
     let mut command = Command::new("/usr/bin/unshare");
     command.args(["--mount", "--propagation=private", "/bin/sh", "-c"]);
     command.arg(format!("{hide}; exec {}", program::shown(&inner)));
@@ -268,21 +269,21 @@ fn run_after(node: &Node, hide: &str, words: &[&str]) -> program::Finished {
 }
 
 #[test]
-fn without_cgroups() {
+fn run_with_memory_limit_reports_missing_cgroups_or_controller() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let hide_all = "for at in $(/bin/busybox cut -d' ' -f2 /proc/mounts | /bin/busybox grep ^/sys/fs/cgroup/); do \
                     /bin/busybox umount $at; done; /bin/busybox umount /sys/fs/cgroup";
     run_limited(node, hide_all).fails_saying(125, &["cgroup"]);
-    // In version 2 a controller cannot be taken from under a machine that uses it.
+    // Only on cgroup v1: on v2, a controller cannot be removed while the host uses it.
     if Path::new("/sys/fs/cgroup/memory/tasks").exists() {
         let refused = run_limited(node, "/bin/busybox umount /sys/fs/cgroup/memory");
         refused.fails_saying(125, &["no cgroup controller \"memory\"", "leave the limit out or enable the controller"]);
         // As on CentOS 8, and with the hierarchies among the container's mounts, where libcontainer would find them.
         let only_version_1 = "/bin/busybox umount /sys/fs/cgroup/unified";
         run_limited(node, only_version_1).ok();
-        let words = ["run", "--rm", "-v", "/sys:/host:ro", "busybox", "ls", "/host/fs/cgroup/memory/tasks"];
-        run_after(node, only_version_1, &words).ok();
+        let args = ["run", "--rm", "-v", "/sys:/host:ro", "busybox", "ls", "/host/fs/cgroup/memory/tasks"];
+        run_after(node, only_version_1, &args).ok();
     }
     nothing_left(node);
 }

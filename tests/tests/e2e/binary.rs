@@ -1,4 +1,4 @@
-//! The one file people get: static, small, in need of nothing.
+//! Tests of the released binary: static, small and without dependencies.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,14 +23,17 @@ fn program_headers(file: &[u8]) -> Vec<u32> {
 }
 
 #[test]
-fn is_truly_static() {
+fn binary_is_statically_linked() {
     let binary = skep::binary().unwrap();
     let headers = program_headers(&fs::read(&binary).unwrap());
     assert!(!headers.contains(&PT_INTERP), "it asks for a loader");
     assert!(!headers.contains(&PT_DYNAMIC), "it has a dynamic section");
-    let said = run(Command::new("ldd").arg(&binary)).unwrap();
-    let said = format!("{}{}", said.stdout, said.stderr);
-    assert!(said.contains("not a dynamic executable") || said.contains("statically linked"), "{said}");
+    let ldd_output = run(Command::new("ldd").arg(&binary)).unwrap();
+    let ldd_output = format!("{}{}", ldd_output.stdout, ldd_output.stderr);
+    assert!(
+        ldd_output.contains("not a dynamic executable") || ldd_output.contains("statically linked"),
+        "{ldd_output}"
+    );
 }
 
 /// `cargo install --git` does not read `.cargo/config.toml`. A small program stands in for skep, which takes too long to compile.
@@ -52,72 +55,72 @@ fn the_build_script_alone_links_statically() {
 }
 
 #[test]
-fn who_asks_for_backtraces_gets_his_error_all_the_same() {
+fn errors_are_printed_normally_with_rust_backtrace_set() {
     let mut command = Command::new(skep::binary().unwrap());
     run(command.args(["pull", "UPPER"]).env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);
 }
 
 #[test]
-fn says_its_version_with_an_empty_environment() {
+fn version_flag_works_with_empty_environment() {
     let mut command = Command::new(skep::binary().unwrap());
-    let said = run(command.arg("--version").env_clear().env("PATH", "")).unwrap().ok();
-    assert!(said.contains(env!("CARGO_PKG_VERSION")), "{said}");
+    let output = run(command.arg("--version").env_clear().env("PATH", "")).unwrap().ok();
+    assert!(output.contains(env!("CARGO_PKG_VERSION")), "{output}");
 }
 
-/// Before Linux 5.6 it keeps who opens it waiting while the kernel counts little entropy, on a quiet virtual machine for minutes.
+/// Before Linux 5.6, /dev/random blocks while the kernel's entropy estimate is low, which can take minutes on an idle VM.
 #[test]
-fn makes_an_id_without_a_device_for_chance() {
+fn id_generation_does_not_open_dev_random() {
     let lab = Lab::shared(1);
     let mut strace = Command::new("/usr/bin/strace");
     strace.args(["-f", "-e", "trace=open,openat"]);
-    let made = run(&mut lab.node(1).command_by(strace, &["volume", "create"])).unwrap();
-    assert!(made.stderr.contains("/volumes") && !made.stderr.contains("/dev/random"), "{made}");
-    lab.node(1).skep(&["volume", "rm", &made.ok()]).ok();
+    let created = run(&mut lab.node(1).command_by(strace, &["volume", "create"])).unwrap();
+    assert!(created.stderr.contains("/volumes") && !created.stderr.contains("/dev/random"), "{created}");
+    lab.node(1).skep(&["volume", "rm", &created.ok()]).ok();
 }
 
 /// Whether an SPDX expression can be met with these licences. A slash is how OR was written before SPDX.
 fn fits(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    let mut rest = words.as_slice();
-    let answer = any_of(&mut rest, allowed);
-    answer && rest.is_empty()
+    let tokens: Vec<&str> = spaced.split_whitespace().collect();
+    let mut rest = tokens.as_slice();
+    let satisfied = any_of(&mut rest, allowed);
+    satisfied && rest.is_empty()
 }
 
-fn any_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    let mut answer = all_of(words, allowed);
-    while let ["OR", rest @ ..] = *words {
-        *words = rest;
-        answer |= all_of(words, allowed);
+fn any_of(tokens: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
+    let mut satisfied = all_of(tokens, allowed);
+    while let ["OR", rest @ ..] = *tokens {
+        *tokens = rest;
+        satisfied |= all_of(tokens, allowed);
     }
-    answer
+    satisfied
 }
 
-fn all_of(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    let mut answer = one(words, allowed);
-    while let ["AND", rest @ ..] = *words {
-        *words = rest;
-        answer &= one(words, allowed);
+fn all_of(tokens: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
+    let mut satisfied = one(tokens, allowed);
+    while let ["AND", rest @ ..] = *tokens {
+        *tokens = rest;
+        satisfied &= one(tokens, allowed);
     }
-    answer
+    satisfied
 }
 
-fn one(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
-    match *words {
+fn one(tokens: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
+    match *tokens {
         ["(", rest @ ..] => {
-            *words = rest;
-            let answer = any_of(words, allowed);
-            let [")", rest @ ..] = *words else { return false };
-            *words = rest;
-            answer
+            *tokens = rest;
+            let satisfied = any_of(tokens, allowed);
+            let [")", rest @ ..] = *tokens else { return false };
+            *tokens = rest;
+            satisfied
         }
         [licence, "WITH", exception, rest @ ..] => {
-            *words = rest;
+            *tokens = rest;
             allowed.contains(&format!("{licence} WITH {exception}"))
         }
         [licence, rest @ ..] => {
-            *words = rest;
-            // "Or a later version" leaves the choice of this one.
+            *tokens = rest;
+            // A trailing `+` ("or later") also allows the named version.
             allowed.contains(licence.trim_end_matches('+'))
         }
         [] => false,
@@ -125,7 +128,7 @@ fn one(words: &mut &[&str], allowed: &BTreeSet<String>) -> bool {
 }
 
 #[test]
-fn licence_expressions_are_understood() {
+fn spdx_expressions_are_evaluated_against_allowed_licences() {
     let allowed = ["MIT", "Apache-2.0", "Apache-2.0 WITH LLVM-exception", "ISC"].map(ToOwned::to_owned).into();
     for fit in [
         "MIT",
@@ -153,9 +156,9 @@ fn licence_expressions_are_understood() {
     }
 }
 
-/// The list is `deny.toml`'s; this holds to it where cargo-deny is not installed.
+/// Enforces the list in `deny.toml` even where cargo-deny is not installed.
 #[test]
-fn licences_allow_one_apache_binary() {
+fn dependency_licences_are_allowed_by_deny_toml() {
     let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let rules: toml::Table = fs::read_to_string(format!("{repository}/deny.toml")).unwrap().parse().unwrap();
     let rules = &rules["licenses"];
@@ -178,14 +181,14 @@ fn licences_allow_one_apache_binary() {
     assert!(packages.len() > 100);
     for package in packages {
         let name = package["name"].as_str().unwrap();
-        // What says nothing has to be looked at by a person, who writes down what it is.
+        // A crate that declares no licence needs a manual review and a `clarify` entry.
         let clarified = of_crate("clarify", name);
         let licence = match package["license"].as_str() {
             Some(licence) => licence,
             None => clarified.as_ref().map_or("", |entry| entry["expression"].as_str().unwrap()),
         };
-        let mut here = allowed.clone();
-        here.extend(of_crate("exceptions", name).iter().flat_map(|entry| texts(&entry["allow"])));
-        assert!(fits(licence, &here), "{name} is under {licence:?}, which deny.toml does not allow");
+        let mut crate_allowed = allowed.clone();
+        crate_allowed.extend(of_crate("exceptions", name).iter().flat_map(|entry| texts(&entry["allow"])));
+        assert!(fits(licence, &crate_allowed), "{name} is under {licence:?}, which deny.toml does not allow");
     }
 }

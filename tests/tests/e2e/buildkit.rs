@@ -1,4 +1,4 @@
-//! `build` by BuildKit: Debian's dockerd has one, to which a bridge of the test's leads.
+//! Tests of `build` with BuildKit, using the one in Debian's dockerd through a socket bridge.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -15,9 +15,9 @@ use skep_tests::program::run;
 use skep_tests::pty::Terminal;
 use skep_tests::{Finished, Lab};
 
-/// A dockerd's BuildKit, and a node whose builds are its.
+/// A dockerd's BuildKit, and a node that builds with it.
 struct Builder {
-    // Before the lab, which ends what it has started.
+    // Declared before the lab so that it is dropped first; the lab then kills any processes that it started.
     _daemon: Dockerd,
     lab: Lab,
     address: String,
@@ -38,40 +38,40 @@ impl Builder {
         directory
     }
 
-    fn command(&self, words: &[&str], context: &Path) -> Command {
-        // Its dockerd has no bridge.
+    fn command(&self, args: &[&str], context: &Path) -> Command {
+        // The test's dockerd has no bridge network.
         let flags = ["build", "--network=none", context.to_str().unwrap()];
-        let mut command = self.lab.node(1).command(&[flags.as_slice(), words].concat());
+        let mut command = self.lab.node(1).command(&[flags.as_slice(), args].concat());
         command.env("BUILDKIT_HOST", &self.address).env("TOKEN", "a token");
         command
     }
 
-    fn build(&self, words: &[&str], context: &Path) -> Finished {
-        run(&mut self.command(words, context)).unwrap()
+    fn build(&self, args: &[&str], context: &Path) -> Finished {
+        run(&mut self.command(args, context)).unwrap()
     }
 }
 
-/// The address of the BuildKit that docker's API at `socket` has, for who knows nothing of that API.
+/// Exposes the BuildKit behind the Docker API at `socket` to plain BuildKit clients, and returns its address.
 fn bridge(path: &Path, socket: &Path) -> String {
     let (listener, socket) = (UnixListener::bind(path).unwrap(), socket.to_owned());
-    thread::spawn(move || listener.incoming().for_each(|client| lead(client.unwrap(), &socket)));
+    thread::spawn(move || listener.incoming().for_each(|client| relay_to_api(client.unwrap(), &socket)));
     format!("unix://{}", path.display())
 }
 
-/// Connects a client to docker's BuildKit, which is behind a request for another protocol.
-fn lead(client: UnixStream, socket: &Path) {
+/// Connects a client to Docker's BuildKit, which requires an HTTP protocol upgrade.
+fn relay_to_api(client: UnixStream, socket: &Path) {
     let mut docker = UnixStream::connect(socket).unwrap();
     docker.write_all(b"POST /grpc HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
         docker.read_exact(&mut byte).unwrap();
-        answer.extend(byte);
+        response.extend(byte);
     }
-    assert!(answer.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&answer));
-    let (asking, answering) = (client.try_clone().unwrap(), docker.try_clone().unwrap());
-    thread::spawn(move || pass(asking, docker, ask_for_files));
-    thread::spawn(move || pass(answering, client, |_| ()));
+    assert!(response.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&response));
+    let (from_client, from_docker) = (client.try_clone().unwrap(), docker.try_clone().unwrap());
+    thread::spawn(move || pass(from_client, docker, ask_for_files));
+    thread::spawn(move || pass(from_docker, client, |_| ()));
 }
 
 fn pass(mut from: UnixStream, mut to: UnixStream, change: fn(&mut [u8])) {
@@ -85,8 +85,8 @@ fn pass(mut from: UnixStream, mut to: UnixStream, change: fn(&mut [u8])) {
     to.shutdown(Shutdown::Write).ok();
 }
 
-/// This BuildKit keeps its images to itself. Where it is asked for one, it is asked for the files instead, in as many bytes: in
-/// the place of `exporter: "docker"` there is `exporter: "tar"`, and a field that nobody knows.
+/// This BuildKit cannot export images, so image requests are rewritten to file exports of the same length: `exporter: "docker"` becomes
+/// `exporter: "tar"`, padded with an unknown field.
 fn ask_for_files(request: &mut [u8]) {
     let images: [(&[u8], &[u8]); 2] = [(b"\x1a\x06docker", b"\x1a\x03tar\xa0\x06\0"), (b"\x1a\x03oci", b"\x1a\x03tar")];
     for (image, files) in images {
@@ -101,7 +101,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn buildkit_builds_for_a_node() {
+    fn build_with_buildkit_supports_args_secrets_cache_and_outputs() {
         let builder = Builder::start();
         let dockerfile = "FROM busybox:1.28.3 AS base\nARG WORD\n\
         RUN --mount=type=secret,id=TOKEN echo \"$WORD, $(cat /run/secrets/TOKEN)\" | tee /word\n\
@@ -109,29 +109,33 @@ mod extended {
         let files = [("Dockerfile", dockerfile), (".dockerignore", "*.log\n!b.log\n"), ("a.log", ""), ("b.log", "b")];
         let context = builder.context("context", &files);
         let out = builder.lab.directory().join("out");
-        let words = ["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", out.to_str().unwrap()];
-        let said = builder.build(&words, &context);
-        assert!(said.stderr.contains(" a word, a token\n") && said.stderr.contains("] COPY . /sent/\n"), "{said}");
-        said.ok();
+        let args = ["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", out.to_str().unwrap()];
+        let result = builder.build(&args, &context);
+        assert!(
+            result.stderr.contains(" a word, a token\n") && result.stderr.contains("] COPY . /sent/\n"),
+            "{result}"
+        );
+        result.ok();
         assert_eq!(fs::read_to_string(out.join("word")).unwrap(), "a word, a token\n");
         assert!(out.join("sent/b.log").exists() && !out.join("sent/a.log").exists());
-        let again =
+        let rebuilt =
             builder.build(&["--target=files", "--build-arg=WORD=a word", "--secret=id=TOKEN", "-o", "-"], &context);
-        assert!(again.stderr.contains(" CACHED\n"), "{again}");
+        assert!(rebuilt.stderr.contains(" CACHED\n"), "{rebuilt}");
         let details = builder.lab.directory().join("details.json");
         let other = builder.lab.directory().join("other");
-        let more = ["--metadata-file", details.to_str().unwrap(), "-o", other.to_str().unwrap()];
-        let words = [words.as_slice(), &more].concat();
-        let raw = run(builder.command(&words, &context).env("BUILDKIT_PROGRESS", "rawjson")).unwrap();
-        let told = raw.stderr.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let extra_args = ["--metadata-file", details.to_str().unwrap(), "-o", other.to_str().unwrap()];
+        let args = [args.as_slice(), &extra_args].concat();
+        let raw = run(builder.command(&args, &context).env("BUILDKIT_PROGRESS", "rawjson")).unwrap();
+        let progress = raw.stderr.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         assert!(
-            told.flat_map(|told| told["vertexes"].as_array().cloned().unwrap_or_default())
+            progress
+                .flat_map(|progress| progress["vertexes"].as_array().cloned().unwrap_or_default())
                 .any(|step| step["cached"] == true)
         );
         assert!(serde_json::from_slice::<Value>(&fs::read(&details).unwrap()).unwrap().is_object());
 
-        let said = builder.build(&["-q"], &context);
-        said.fails_saying(1, &[" > [stage-2 1/1] RUN echo on the way", " on the way\n------", "exit code: 3"]);
+        let result = builder.build(&["-q"], &context);
+        result.fails_saying(1, &[" > [stage-2 1/1] RUN echo on the way", " on the way\n------", "exit code: 3"]);
         let dockerfile = "FROM busybox:1.28.3\nRUN tail=un && echo beg$tail && sleep 1000\n";
         let forever = builder.context("forever", &[("Dockerfile", dockerfile)]);
         let mut terminal = Terminal::start(&builder.command(&[], &forever), 30, 100).unwrap();
@@ -141,18 +145,20 @@ mod extended {
         assert!(terminal.screen().contains("the build was canceled"), "{}", terminal.screen());
 
         let node = builder.lab.node(1);
-        let nobody =
+        let unreachable =
             node.command(&["build", context.to_str().unwrap()]).env("BUILDKIT_HOST", "unix:///nowhere").output();
         assert!(
-            String::from_utf8(nobody.unwrap().stderr).unwrap().contains("cannot reach BuildKit at unix:///nowhere")
+            String::from_utf8(unreachable.unwrap().stderr)
+                .unwrap()
+                .contains("cannot reach BuildKit at unix:///nowhere")
         );
     }
 
     #[test]
-    fn an_image_that_buildkit_has_built_is_run_here() {
+    fn image_built_by_buildkit_is_loaded_and_runs() {
         let builder = Builder::start();
         let node = builder.lab.node(1);
-        // The files that this build makes are those of an archive of an image.
+        // The files that this build outputs form an image archive.
         let context = builder
             .context("image", &[("Dockerfile", "FROM scratch\nCOPY . /\n"), (".dockerignore", "Dockerfile\n.*")]);
         let archive = builder.lab.directory().join("image.tar");
@@ -161,8 +167,8 @@ mod extended {
         node.skep(&["rmi", "busybox:1.28.3"]).ok();
         tar::Archive::new(File::open(&archive).unwrap()).unpack(&context).unwrap();
         let id = context.join(".id");
-        let said = builder.build(&["-t", "busybox:1.28.3", "--iidfile", id.to_str().unwrap()], &context).ok();
-        assert!(said.ends_with("Successfully tagged busybox:1.28.3"), "{said}");
+        let output = builder.build(&["-t", "busybox:1.28.3", "--iidfile", id.to_str().unwrap()], &context).ok();
+        assert!(output.ends_with("Successfully tagged busybox:1.28.3"), "{output}");
         let id = fs::read_to_string(&id).unwrap();
         let is_run = || {
             assert_eq!(node.skep(&["images", "-q", "--no-trunc"]).ok(), id);
@@ -171,7 +177,7 @@ mod extended {
         };
         is_run();
 
-        // Docker's clients ask the node's API for the same, and for an image that their daemon keeps.
+        // Docker clients build through the node's API, and request an image that stays in the daemon.
         let api = Api::serve_with(node, "builds", &[], &[("BUILDKIT_HOST", &builder.address)]).unwrap();
         let address = bridge(&builder.lab.directory().join("api"), &api.socket);
         let mut build = builder.command(&["-t", "busybox:1.28.3", "-o", "type=moby"], &context);

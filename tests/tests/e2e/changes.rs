@@ -1,4 +1,4 @@
-//! What containers have changed: seen, taken out as an archive, and made images of.
+//! Tests of a container's file system changes: `diff`, `export`, `import` and `commit`.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,14 +15,14 @@ fn names(archive: &[u8]) -> Vec<String> {
     archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect()
 }
 
-fn output(node: &Node, words: &[&str]) -> Vec<u8> {
-    let done = node.command(words).output().unwrap();
+fn output(node: &Node, args: &[&str]) -> Vec<u8> {
+    let done = node.command(args).output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     done.stdout
 }
 
 #[test]
-fn diff_tells_what_is_not_as_in_the_image() {
+fn diff_lists_container_changes_relative_to_image() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "touch /tmp/new; mkdir -p /tmp/sub/deep; rm /bin/cat; echo x >> /etc/passwd; chmod 700 /home; \
@@ -32,7 +32,7 @@ fn diff_tells_what_is_not_as_in_the_image() {
     node.skep(&["run", "-d", "--name", "changed", "-v", "/mounted/here", "busybox", "sh", "-c", script]).ok();
     let expected = ["A /mounted", "A /mounted/here", "A /tmp/new", "A /tmp/sub", "A /tmp/sub/deep"];
     let expected = [&expected[..], &["C /bin", "C /etc", "C /etc/passwd", "C /home", "C /tmp", "D /bin/cat"]].concat();
-    let told = || {
+    let changes = || {
         let mut lines: Vec<String> = node.skep(&["diff", "changed"]).ok().lines().map(str::to_owned).collect();
         let position = |line: &str| lines.iter().position(|other| other == line);
         let inside = position("A /tmp/new");
@@ -41,18 +41,18 @@ fn diff_tells_what_is_not_as_in_the_image() {
         lines
     };
     skep_tests::wait_until(std::time::Duration::from_secs(10), "the changes", || {
-        let told = told();
-        (told == expected).then_some(()).ok_or(format!("{told:#?}"))
+        let changes = changes();
+        (changes == expected).then_some(()).ok_or(format!("{changes:#?}"))
     });
-    // It need not run.
+    // `diff` also works on a stopped container.
     node.skep(&["stop", "changed"]).ok();
-    assert_eq!(told(), expected);
+    assert_eq!(changes(), expected);
     node.skep(&["diff", "nobody"]).fails_saying(1, &["No such container: nobody"]);
     node.skep(&["rm", "-f", "-v", "changed", "plain-diff"]).ok();
 }
 
 #[test]
-fn export_writes_the_containers_own_files() {
+fn export_archives_container_files_without_mounts_and_can_be_imported() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let file = lab.directory().join("exported.tar");
@@ -82,7 +82,7 @@ fn export_writes_the_containers_own_files() {
     assert_eq!(terminal.finish().unwrap(), 1);
     assert!(terminal.screen().contains("refusing to save to a terminal"));
 
-    // As a file, over a standard stream, and over the network.
+    // Import from a file, from stdin and from a URL.
     let id = node.skep(&["import", "-m", "imported", "-c", "CMD cat /tmp/mine", &path, "imported:file"]).ok();
     assert!(id.starts_with("sha256:") && id.len() == 71, "{id}");
     assert_eq!(node.skep(&["run", "--rm", "imported:file"]).ok(), "mine");
@@ -105,7 +105,7 @@ fn export_writes_the_containers_own_files() {
         let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", packed.len());
         stream.write_all(&[head.as_bytes(), &packed].concat()).unwrap();
     });
-    // A node's own network has no way to a server out here.
+    // The node's network namespace cannot reach the test's server, so run skep on the host.
     let mut host = std::process::Command::new(skep::binary().unwrap());
     host.arg("--root").arg(&node.root).arg("--run-root").arg(&node.run_root).args(["import", &url, "imported:url"]);
     let done = host.output().unwrap();
@@ -123,20 +123,20 @@ fn export_writes_the_containers_own_files() {
 }
 
 #[test]
-fn an_archive_of_files_that_go_meanwhile_is_none() {
+fn export_fails_if_container_is_removed_meanwhile() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "vanishing", "busybox", "sleep", "1000"]).ok();
     let mut command = node.command(&["export", "vanishing"]);
     let mut export = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut archive = export.stdout.take().unwrap();
-    // It stands among the files as long as nobody reads on.
+    // The export blocks partway through while its output is not read.
     archive.read_exact(&mut [0; 512]).unwrap();
     node.skep(&["rm", "-f", "vanishing"]).ok();
     std::io::copy(&mut archive, &mut std::io::sink()).unwrap();
     let done = export.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert!(!done.status.success() && said.contains("No such container"), "{said}");
+    let errors = String::from_utf8_lossy(&done.stderr);
+    assert!(!done.status.success() && errors.contains("No such container"), "{errors}");
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -146,7 +146,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn commit_makes_an_image_of_a_container() {
+fn commit_creates_image_with_container_files_and_config() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "echo 1 > /one; ln /one /two; mkdir -p /etc/new; mkfifo /etc/new/pipe; rm /bin/cat; ln -s one /link; \
@@ -162,16 +162,16 @@ fn commit_makes_an_image_of_a_container() {
     let commit = ["commit", "-a", "me", "-m", "why"];
     let id = node.skep(&[&commit[..], &changes, &["worked", "made:1"]].concat()).ok();
     assert!(id.starts_with("sha256:") && id.len() == 71, "{id}");
-    let shown = "{{.Id}} {{.Author}} {{.Comment}} {{.Config.WorkingDir}} {{.Config.Labels.l}} {{json .Config.Env}}";
-    let shown = node.skep(&["inspect", "-f", shown, "made:1"]).ok();
-    assert!(shown.starts_with(&format!("{id} me why /tmp v [")), "{shown}");
-    assert!(shown.contains(r#""A=1""#) && shown.contains(r#""B=12""#), "{shown}");
-    let said = node.skep(&["run", "--rm", "made:1"]);
-    assert_eq!(said.stdout.trim(), "1\n2\n1777", "{said}");
-    assert!(said.code != 0 && said.stderr.contains("/bin/cat"), "what was removed is gone: {said}");
+    let inspected = "{{.Id}} {{.Author}} {{.Comment}} {{.Config.WorkingDir}} {{.Config.Labels.l}} {{json .Config.Env}}";
+    let inspected = node.skep(&["inspect", "-f", inspected, "made:1"]).ok();
+    assert!(inspected.starts_with(&format!("{id} me why /tmp v [")), "{inspected}");
+    assert!(inspected.contains(r#""A=1""#) && inspected.contains(r#""B=12""#), "{inspected}");
+    let outcome = node.skep(&["run", "--rm", "made:1"]);
+    assert_eq!(outcome.stdout.trim(), "1\n2\n1777", "{outcome}");
+    assert!(outcome.code != 0 && outcome.stderr.contains("/bin/cat"), "what was removed is gone: {outcome}");
     assert_eq!(node.skep(&["run", "--rm", "made:1", "readlink", "/link"]).ok(), "one");
 
-    // The same files are the same layer, whether it runs or not; and it runs on.
+    // The same files give the same layer, whether or not the container runs; and it keeps running.
     let layers = |name: &str| node.skep(&["inspect", "-f", "{{.RootFS.Layers}}", name]).ok();
     node.skep(&["commit", "--no-pause", "worked", "made:2"]).ok();
     assert_eq!(node.skep(&["inspect", "-f", "{{.State.Status}}", "worked"]).ok(), "running");
@@ -183,34 +183,34 @@ fn commit_makes_an_image_of_a_container() {
     assert!(events.contains("container commit") && events.contains("imageRef=made:1"), "{events}");
     assert!(events.contains("container pause") && events.contains("container unpause"), "{events}");
 
-    // Nothing changed is no layer.
+    // An unchanged container adds no layer.
     node.skep(&["create", "--name", "untouched", "busybox"]).ok();
     node.skep(&["commit", "untouched", "made:same"]).ok();
     assert_eq!(layers("made:same"), layers("busybox"));
-    for (words, said) in [
+    for (args, outcome) in [
         (&["commit", "nobody"][..], "No such container: nobody"),
         (&["commit", "-c", "RUN x", "untouched"], "RUN is not a valid change command"),
         (&["commit", "--pause=false", "--no-pause", "untouched"], "cannot be used together"),
         (&["commit", "untouched", "Made"], "lowercase"),
     ] {
-        node.skep(words).fails_saying(1, &[said]);
+        node.skep(args).fails_saying(1, &[outcome]);
     }
     node.skep(&["rm", "worked", "untouched"]).ok();
     node.skep(&["rmi", "made:1", "made:2", "made:3", "made:same"]).ok();
 }
 
-/// Whoever makes the image may be interrupted at any moment.
+/// `commit` can be interrupted at any moment.
 #[test]
-fn a_container_goes_on_when_its_commit_is_killed() {
+fn container_is_unpaused_when_commit_is_killed() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "head -c 300000000 /dev/urandom > /large; touch /ready; sleep 1000";
     node.skep(&["run", "-d", "--name", "large", "busybox", "sh", "-c", script]).ok();
     let status = || node.skep(&["inspect", "-f", "{{.State.Status}}", "large"]).ok();
-    let until = |wanted: &str| {
-        skep_tests::wait_until(std::time::Duration::from_secs(20), wanted, || {
+    let until = |expected: &str| {
+        skep_tests::wait_until(std::time::Duration::from_secs(20), expected, || {
             let status = status();
-            (status == wanted).then_some(()).ok_or(status)
+            (status == expected).then_some(()).ok_or(status)
         });
     };
     skep_tests::wait_until(std::time::Duration::from_secs(30), "its file", || {
@@ -227,36 +227,39 @@ fn a_container_goes_on_when_its_commit_is_killed() {
 }
 
 #[test]
-fn an_image_is_mounted_into_a_container() {
+fn image_mount_exposes_image_files_in_container() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["pull", "-q", "nginx"]).ok();
     let mount = "type=image,source=nginx,target=/site";
     let page = ["busybox", "cat", "/site/usr/share/nginx/html/index.html"];
-    let said = node.skep(&[&["run", "--rm", "--mount", mount], &page[..]].concat()).ok();
-    assert!(said.contains("Welcome to nginx"), "{said}");
+    let text = node.skep(&[&["run", "--rm", "--mount", mount], &page[..]].concat()).ok();
+    assert!(text.contains("Welcome to nginx"), "{text}");
     node.skep(&["run", "--rm", "--mount", mount, "busybox", "touch", "/site/x"]).fails_saying(1, &["Read-only"]);
     let part = format!("{mount},image-subpath=usr/share/nginx/html");
     let read = ["busybox", "cat", "/site/index.html"];
     node.skep(&[&["create", "--name", "reader-of-image", "--mount", &part], &read[..]].concat()).ok();
-    assert_eq!(node.skep(&["start", "-a", "reader-of-image"]).ok(), said);
-    // It is there for `cp`, too, and the image stays as long as it is mounted.
+    assert_eq!(node.skep(&["start", "-a", "reader-of-image"]).ok(), text);
+    // `cp` sees the mount too, and the image cannot be removed while it is mounted.
     let copy = lab.directory().join("page");
     node.skep(&["cp", "reader-of-image:/site/index.html", &copy.display().to_string()]).ok();
-    assert_eq!(fs::read_to_string(&copy).unwrap().trim_end(), said);
+    assert_eq!(fs::read_to_string(&copy).unwrap().trim_end(), text);
     node.skep(&["rmi", "nginx"]).fails_saying(1, &["container"]);
-    let shown = node.skep(&["inspect", "-f", "{{json (index .Mounts 0)}}", "reader-of-image"]).ok();
-    let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
-    assert_eq!((&shown["Type"], &shown["Name"], &shown["RW"]), (&"image".into(), &"nginx".into(), &false.into()));
+    let inspected = node.skep(&["inspect", "-f", "{{json (index .Mounts 0)}}", "reader-of-image"]).ok();
+    let inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();
+    assert_eq!(
+        (&inspected["Type"], &inspected["Name"], &inspected["RW"]),
+        (&"image".into(), &"nginx".into(), &false.into())
+    );
     node.skep(&["rm", "reader-of-image"]).ok();
-    // One layer is mounted another way than many.
+    // A single-layer image is mounted differently from a multi-layer one.
     let one = "type=image,source=busybox,target=/box";
     assert_eq!(node.skep(&["run", "--rm", "--mount", one, "busybox", "/box/bin/busybox", "echo", "x"]).ok(), "x");
-    for (mount, said) in [
+    for (mount, text) in [
         ("type=image,source=nobody/nothing,target=/x", "No such image"),
         ("type=image,source=busybox,target=/x,image-subpath=none", "invalid mount source"),
         ("type=image,source=busybox,target=/x,image-subpath=../x", "relative path"),
     ] {
-        node.skep(&["run", "--rm", "--mount", mount, "busybox", "true"]).fails_saying(125, &[said]);
+        node.skep(&["run", "--rm", "--mount", mount, "busybox", "true"]).fails_saying(125, &[text]);
     }
 }

@@ -1,4 +1,4 @@
-//! What the tab key does, in the shells themselves, with the scripts that `skep completion` prints; and the manual pages.
+//! Tests of tab completion in real shells with the scripts from `skep completion`, and of the man pages.
 
 use std::fs;
 use std::process::Command;
@@ -6,10 +6,10 @@ use std::process::Command;
 use skep_tests::pty::Terminal;
 use skep_tests::{Lab, Node, program, skep, swarm};
 
-/// A shell on a node, which finds `skep`.
-fn shell(node: &Node, words: &[&str]) -> Command {
+/// A shell on a node, with `skep` in its `PATH`.
+fn shell(node: &Node, args: &[&str]) -> Command {
     let mut shell = node.namespace.command();
-    shell.args(words).env_clear();
+    shell.args(args).env_clear();
     for (name, value) in node.command(&[]).get_envs() {
         shell.env(name, value.unwrap_or_default());
     }
@@ -19,20 +19,20 @@ fn shell(node: &Node, words: &[&str]) -> Command {
 }
 
 #[test]
-fn shells_complete_the_names_of_what_is_there() {
+fn shell_completion_offers_existing_object_names() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
     node.skep(&["create", "--name", "worker", "busybox", "true"]).ok();
     node.skep(&["service", "create", "-d", "--name", "shop", "busybox", "sleep", "1000"]).ok();
     let zsh = "autoload -U compinit; compinit -u -D; source <(skep completion zsh)";
-    for (words, setup) in [
+    for (shell_args, setup) in [
         (&["bash", "--norc", "-i"][..], "source <(skep completion bash)"),
         (&["zsh", "-f", "-i"], zsh),
         (&["fish", "--no-config", "-i"], "skep completion fish | source"),
     ] {
-        let mut terminal = Terminal::start(&shell(node, words), 24, 200).unwrap();
-        // What is typed is on the screen, too: only what the shell makes of it counts.
+        let mut terminal = Terminal::start(&shell(node, shell_args), 24, 200).unwrap();
+        // The terminal echoes input, so quote the marker: only the shell's output must match.
         terminal.send(&format!("{setup}; echo rea''dy\n")).unwrap();
         terminal.expect("ready").unwrap();
         for (typed, expected) in [
@@ -52,13 +52,13 @@ fn shells_complete_the_names_of_what_is_there() {
 }
 
 #[test]
-fn a_key_starts_nothing() {
+fn shell_completion_has_no_side_effects_and_prints_no_errors() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let complete = |words: &[&str]| {
-        let said = node.skep(&[&["__complete"][..], words].concat());
-        assert_eq!(said.stderr, "", "{words:?}");
-        said.ok()
+    let complete = |args: &[&str]| {
+        let output = node.skep(&[&["__complete"][..], args].concat());
+        assert_eq!(output.stderr, "", "{args:?}");
+        output.ok()
     };
     node.skep(&["run", "-d", "--restart", "always", "--name", "web", "busybox", "sleep", "1000"]).ok();
     node.skep(&["create", "--name", "made", "busybox", "true"]).ok();
@@ -66,11 +66,11 @@ fn a_key_starts_nothing() {
     assert_eq!(complete(&["start", ""]), "made\n:4");
     assert_eq!(complete(&["cp", "w"]), "web:\n:2");
     assert_eq!(complete(&["run", "--network=n"]), "none\n:4");
-    let nowhere = lab.directory().join("nowhere");
-    for words in [&["service", "logs", ""][..], &["nope", ""], &["--root", nowhere.to_str().unwrap(), "rm", ""]] {
-        assert_eq!(complete(words), ":4", "{words:?}");
+    let missing_root = lab.directory().join("nowhere");
+    for args in [&["service", "logs", ""][..], &["nope", ""], &["--root", missing_root.to_str().unwrap(), "rm", ""]] {
+        assert_eq!(complete(args), ":4", "{args:?}");
     }
-    assert!(!nowhere.exists());
+    assert!(!missing_root.exists());
     node.reboot().unwrap();
     assert_eq!(complete(&["stop", ""]), ":4");
     assert!(!node.run_root.join("containers").exists());
@@ -84,21 +84,21 @@ fn every_command_has_a_manual_page() {
     lab.node(1).skep(&["man", pages.to_str().unwrap()]).ok();
     let help = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/golden/help.txt")).unwrap();
     let commands = help.lines().filter_map(|line| line.strip_prefix("$ ")?.strip_suffix(" --help"));
-    let mut wanted: Vec<String> = commands.map(|command| format!("{}.1", command.replace(' ', "-"))).collect();
+    let mut expected: Vec<String> = commands.map(|command| format!("{}.1", command.replace(' ', "-"))).collect();
     let written = fs::read_dir(&pages).unwrap().map(|page| page.unwrap().file_name().into_string().unwrap());
     let mut written: Vec<String> = written.collect();
-    wanted.sort();
+    expected.sort();
     written.sort();
-    assert_eq!(written, wanted);
+    assert_eq!(written, expected);
 
     let page = fs::read_to_string(pages.join("skep-service-create.1")).unwrap();
     assert!(
         page.contains("Maximum number of tasks per node") && page.contains(r"\-\-replicas\-max\-per\-node"),
         "{page}"
     );
-    // Long words are no mistake.
+    // Do not warn about words that are too long to break.
     let mut groff = Command::new("groff");
     groff.args(["-man", "-Kutf8", "-Tutf8", "-z", "-ww", "-Wbreak"]).args(&written).current_dir(&pages);
-    let said = program::run(&mut groff).unwrap();
-    assert_eq!((said.code, said.stderr.as_str()), (0, ""));
+    let output = program::run(&mut groff).unwrap();
+    assert_eq!((output.code, output.stderr.as_str()), (0, ""));
 }

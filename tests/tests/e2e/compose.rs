@@ -1,4 +1,4 @@
-//! Compose on files as there are many: Debian's, which is the last in Python, and the newest.
+//! Runs typical Compose files with Debian's Compose (the last Python version) and with the newest one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use skep_tests::{Finished, Lab, program, wait_until};
 
 const DEBIANS: &str = "/usr/bin/docker-compose";
 
-/// What makes projects of one Compose.
+/// Creates projects for one Compose implementation.
 struct Compose<'a> {
     lab: &'a Lab,
     api: &'a Api,
@@ -32,7 +32,7 @@ impl Compose<'_> {
     /// A project of `tests/clients`, copied to where containers may write.
     fn project(&self, name: &str) -> Project<'_> {
         let directory = self.lab.directory().join(name);
-        // The one before had the same: a project is called as its directory.
+        // The previous Compose used the same directory, because a project is named after its directory.
         fs::remove_dir_all(&directory).ok();
         program::run(Command::new("cp").arg("-r").arg(script(name)).arg(&directory)).unwrap().ok();
         Project { compose: self, directory }
@@ -49,16 +49,16 @@ struct Project<'a> {
 }
 
 impl Project<'_> {
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let Compose { api, program, .. } = self.compose;
         let mut command = api.command(program);
-        command.args(words).current_dir(&self.directory).env("SOCKET", &api.socket).env("DOCKER_BUILDKIT", "0");
+        command.args(args).current_dir(&self.directory).env("SOCKET", &api.socket).env("DOCKER_BUILDKIT", "0");
         command
     }
 
     #[track_caller]
-    fn run(&self, words: &[&str]) -> Finished {
-        finish(&mut self.command(words))
+    fn run(&self, args: &[&str]) -> Finished {
+        finish(&mut self.command(args))
     }
 }
 
@@ -67,48 +67,48 @@ fn compose_runs_an_application_with_its_proxy_and_its_data() {
     each_compose("shop", |compose| {
         let node = compose.lab.node(1);
         let shop = compose.project("shop");
-        for words in [&["config", "-q"][..], &["pull"], &["build"], &["up", "-d"]] {
-            shop.run(words).ok();
+        for args in [&["config", "-q"][..], &["pull"], &["build"], &["up", "-d"]] {
+            shop.run(args).ok();
         }
         let page = || node.namespace.tool(&["curl", "-sS", "--max-time", "5", "http://127.0.0.1:8090/"]);
         wait_until(Duration::from_secs(30), "the proxy to answer", || {
             page().map_err(|error| error.to_string()).and_then(|page| (page == "hello").then_some(()).ok_or(page))
         });
         let listed = shop.run(&["ps"]).ok();
-        // The newest has hyphens in the names that it makes.
+        // The newest Compose uses hyphens in generated names.
         assert!(listed.replace('-', "_").contains("shop_app_1") && listed.contains("(healthy)"), "{listed}");
         assert!(shop.run(&["logs", "--no-color", "app"]).ok().contains("somebody asks http://store/word"));
         inside(&shop);
 
         shop.run(&["up", "-d", "--scale", "app=2"]).ok();
         assert_eq!(shop.run(&["ps", "-q", "app"]).ok().lines().count(), 2);
-        // Made anew, it has the data of before; what has not changed stays.
+        // A recreated service keeps its data, and unchanged services keep their containers.
         let proxy = shop.run(&["ps", "-q", "proxy"]).ok();
         shop.run(&["up", "-d", "--force-recreate", "--no-deps", "store"]).ok();
         wait_until(Duration::from_secs(30), "the new store to answer", || {
-            let asked = shop.run(&["exec", "-T", "app", "sh", "-c", "wget -q -O - $STORE"]);
-            (asked.code == 0 && asked.stdout.trim() == "a word").then_some(()).ok_or_else(|| asked.to_string())
+            let fetched = shop.run(&["exec", "-T", "app", "sh", "-c", "wget -q -O - $STORE"]);
+            (fetched.code == 0 && fetched.stdout.trim() == "a word").then_some(()).ok_or_else(|| fetched.to_string())
         });
         shop.run(&["up", "-d"]).ok();
         assert_eq!(shop.run(&["ps", "-q", "proxy"]).ok(), proxy);
         shop.run(&["restart", "-t", "1", "store"]).ok();
         assert_eq!(shop.run(&["run", "--rm", "app", "echo", "once"]).ok(), "once");
-        for words in [&["top"][..], &["images"], &["port", "proxy", "80"], &["pause", "app"], &["unpause", "app"]] {
-            shop.run(words).ok();
+        for args in [&["top"][..], &["images"], &["port", "proxy", "80"], &["pause", "app"], &["unpause", "app"]] {
+            shop.run(args).ok();
         }
         if compose.is_newest() {
             what_is_new(&shop);
         }
         shop.run(&["down", "-v", "--rmi", "local", "-t", "1"]).ok();
         let label = "label=com.docker.compose.project=shop";
-        for words in [["ps", "-aq"], ["network", "ls"], ["volume", "ls"]] {
-            let left = node.skep(&[&words[..], &["--filter", label, "--format", "{{.Name}}"]].concat()).ok();
-            assert_eq!(left, "", "{words:?}");
+        for args in [["ps", "-aq"], ["network", "ls"], ["volume", "ls"]] {
+            let remaining = node.skep(&[&args[..], &["--filter", label, "--format", "{{.Name}}"]].concat()).ok();
+            assert_eq!(remaining, "", "{args:?}");
         }
     });
 }
 
-/// Its services see each other, and programs in them say how they end.
+/// Checks that the services reach each other, and that commands in them report their exit codes.
 fn inside(shop: &Project<'_>) {
     assert_eq!(shop.run(&["exec", "-T", "proxy", "wget", "-q", "-O", "-", "http://app:8000"]).ok(), "hello");
     assert_eq!(
@@ -118,7 +118,7 @@ fn inside(shop: &Project<'_>) {
     shop.run(&["exec", "-T", "store", "sh", "-c", "echo a word >/usr/share/nginx/html/word; exit 3"]).fails(3);
 }
 
-/// What the one in Python has not.
+/// Checks the features that the Python Compose lacks.
 fn what_is_new(shop: &Project<'_>) {
     shop.run(&["up", "-d", "--wait", "--scale", "app=2"]).ok();
     shop.run(&["scale", "app=1"]).ok();
@@ -134,14 +134,14 @@ fn what_is_new(shop: &Project<'_>) {
 }
 
 #[test]
-fn compose_reads_files_of_before_and_of_programs_that_watch_the_machine() {
+fn compose_runs_legacy_files_and_host_monitoring_agents() {
     each_compose("blog", |compose| {
         let blog = compose.project("blog");
-        let said = blog.run(&["up", "--no-color", "--exit-code-from", "backup"]);
-        // What watches for events may fail without the rest.
-        assert!(!said.stderr.contains("Traceback"), "{said}");
-        let said = said.ok();
-        assert!(said.contains("/var/lib/db") && said.contains("a post"), "{said}");
+        let output = blog.run(&["up", "--no-color", "--exit-code-from", "backup"]);
+        // Compose's event watcher can crash without failing the command.
+        assert!(!output.stderr.contains("Traceback"), "{output}");
+        let output = output.ok();
+        assert!(output.contains("/var/lib/db") && output.contains("a post"), "{output}");
         blog.run(&["up", "-d", "--scale", "blog=2"]).ok();
         assert_eq!(blog.run(&["ps", "-q", "blog"]).ok().lines().count(), 2);
         blog.run(&["exec", "-T", "db", "ls", "/var/lib/db"]).ok();
@@ -153,9 +153,9 @@ fn compose_reads_files_of_before_and_of_programs_that_watch_the_machine() {
         agent.run(&["up", "-d", "--scale", "agent=2"]).ok();
         assert_eq!(agent.run(&["ps", "-q"]).ok().lines().count(), 2);
         wait_until(Duration::from_secs(30), "what it sees", || {
-            let said = agent.run(&["logs", "--no-color"]).ok();
-            let all = ["node1", "/host/proc/1/comm", "there"].iter().all(|word| said.contains(word));
-            all.then_some(()).ok_or(said)
+            let output = agent.run(&["logs", "--no-color"]).ok();
+            let all = ["node1", "/host/proc/1/comm", "there"].iter().all(|expected| output.contains(expected));
+            all.then_some(()).ok_or(output)
         });
         agent.run(&["exec", "-T", "agent", "grep", "collector", "/etc/hosts"]).ok();
         agent.run(&["down", "-t", "0"]).ok();

@@ -1,4 +1,4 @@
-//! Containers that join and leave networks while they are there.
+//! Tests of connecting existing containers to networks and disconnecting them.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -8,22 +8,22 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_tests::{Lab, Node, leaks, swarm, sweep, wait_until};
 
-/// Has containers of two nodes on the nodes' own network, by `driver`, and looks at who reaches whom.
+/// Puts containers of two nodes on the nodes' LAN with `driver`, and checks their connectivity.
 fn share_the_nodes_network(lab: &Lab, driver: &str) {
     let (one, two) = (lab.node(1), lab.node(2));
     let subnet = format!("{}/24", one.address);
     let gateway = lab.gateway().to_string();
     let range = |part: u8| subnet.replace(".1/24", &format!(".{part}/26"));
     let create = |node: &Node, part: u8| {
-        let words = ["network", "create", "-d", driver, "--subnet", &subnet, "--gateway", &gateway, "--ip-range"];
+        let args = ["network", "create", "-d", driver, "--subnet", &subnet, "--gateway", &gateway, "--ip-range"];
         let ipv6 = ["--ipv6", "--subnet", "fd00:70::/64", "--ip-range", &format!("fd00:70::{part}:0/112")];
-        node.skep(&[&words[..], &[&range(part)], &ipv6, &["-o", "parent=eth0", "lan"]].concat()).ok();
+        node.skep(&[&args[..], &[&range(part)], &ipv6, &["-o", "parent=eth0", "lan"]].concat()).ok();
     };
     create(one, 64);
     create(two, 128);
     let run = |node: &Node, name: &str| {
-        let words = ["run", "-d", "--name", name, "--network", "lan", "-p", "8080:80", "busybox", "sleep", "100000"];
-        node.skep(&words).ok();
+        let args = ["run", "-d", "--name", name, "--network", "lan", "-p", "8080:80", "busybox", "sleep", "100000"];
+        node.skep(&args).ok();
         let address = |field: &str| {
             let format = format!("{{{{.NetworkSettings.Networks.lan.{field}}}}}");
             node.skep(&["inspect", "--format", &format, name]).ok()
@@ -32,15 +32,15 @@ fn share_the_nodes_network(lab: &Lab, driver: &str) {
     };
     run(one, "near");
     let [_, nearer] = run(one, "nearer");
-    let [far, far_ipv6] = run(two, "far");
-    assert!(far.ends_with(".128") && far_ipv6.starts_with("fd00:70::128:"), "{far} {far_ipv6}");
-    for other in ["nearer", &nearer, &far, &far_ipv6, &gateway, &two.address.to_string()] {
+    let [remote, remote_ipv6] = run(two, "far");
+    assert!(remote.ends_with(".128") && remote_ipv6.starts_with("fd00:70::128:"), "{remote} {remote_ipv6}");
+    for other in ["nearer", &nearer, &remote, &remote_ipv6, &gateway, &two.address.to_string()] {
         one.skep(&["exec", "near", "ping", "-c", "1", other]).ok();
     }
     let ports = one.skep(&["ps", "--format", "{{.Ports}}"]).ok();
     assert!(!ports.contains("->"), "nothing is published, all is reached at its own address: {ports}");
 
-    // What else it joins is as ever.
+    // Other networks that the container joins work as usual.
     one.skep(&["network", "connect", "bridge", "near"]).ok();
     one.skep(&["network", "disconnect", "lan", "near"]).ok();
     one.skep(&["exec", "near", "ping", "-c", "1", &gateway]).ok();
@@ -52,14 +52,14 @@ fn share_the_nodes_network(lab: &Lab, driver: &str) {
 }
 
 #[test]
-fn a_vlan_is_there_for_the_networks_that_are_on_it() {
+fn macvlan_vlan_parent_exists_while_networks_use_it() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     let create = |node: &Node, name: &str, third: usize, range: &str| {
         let subnet = format!("10.50.{third}.0/24");
         let range = format!("10.50.{third}.{range}/26");
-        let words = ["network", "create", "-d", "macvlan", "-o", "parent=eth0.50", "--subnet", &subnet, "--ip-range"];
-        node.skep(&[&words[..], &[&range, name]].concat())
+        let args = ["network", "create", "-d", "macvlan", "-o", "parent=eth0.50", "--subnet", &subnet, "--ip-range"];
+        node.skep(&[&args[..], &[&range, name]].concat())
     };
     let run = |node: &Node, network: &str| {
         node.skep(&["run", "-d", "--name", network, "--network", network, "busybox", "sleep", "100000"])
@@ -70,7 +70,7 @@ fn a_vlan_is_there_for_the_networks_that_are_on_it() {
     create(one, "lan", 1, "64").ok();
     create(two, "lan", 1, "128").ok();
     create(one, "other", 2, "64").ok();
-    // Not every kernel knows them.
+    // Not every kernel supports VLANs.
     if one.namespace.tool(&["ip", "link", "add", "link", "eth0", "name", "probe", "type", "vlan", "id", "7"]).is_err() {
         run(one, "lan").fails_saying(125, &["kernel has no 8021q", "modprobe 8021q"]);
         return;
@@ -80,7 +80,7 @@ fn a_vlan_is_there_for_the_networks_that_are_on_it() {
         assert!(has_vlan(node));
     }
     one.skep(&["exec", "lan", "ping", "-c", "1", "10.50.1.128"]).ok();
-    // As after a reboot, or where others have taken it.
+    // Delete the VLAN link, as a reboot or another tool would.
     one.skep(&["rm", "-f", "lan"]).ok();
     one.namespace.tool(&["ip", "link", "del", "eth0.50"]).unwrap();
     run(one, "other").ok();
@@ -89,7 +89,7 @@ fn a_vlan_is_there_for_the_networks_that_are_on_it() {
     one.skep(&["rm", "-f", "other"]).ok();
     one.skep(&["network", "rm", "other"]).ok();
     assert!(!has_vlan(one));
-    // One that the machine has by itself stays.
+    // A VLAN link that the host already had is not removed.
     one.namespace.tool(&["ip", "link", "add", "link", "eth0", "name", "eth0.50", "type", "vlan", "id", "50"]).unwrap();
     create(one, "lan", 1, "64").ok();
     run(one, "lan").ok();
@@ -100,7 +100,7 @@ fn a_vlan_is_there_for_the_networks_that_are_on_it() {
 }
 
 #[test]
-fn services_are_on_networks_with_each_nodes_own_settings() {
+fn swarm_network_uses_per_node_config_only_network() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -111,7 +111,7 @@ fn services_are_on_networks_with_each_nodes_own_settings() {
         let pool = ["--subnet", &subnet, "--gateway", &gateway, "--ip-range", &range, "-o", "parent=eth0"];
         node.skep(&[&["network", "create", "--config-only"][..], &pool, &["settings"]].concat()).ok();
     }
-    // Settings are no network yet, whatever is to be made of them.
+    // A config-only network is local and has no driver, whichever driver was specified.
     one.skep(&["network", "create", "-d", "overlay", "--config-only", "spare"]).ok();
     let spare = one.skep(&["network", "inspect", "--format", "{{.ConfigOnly}} {{.Driver}} {{.Scope}}", "spare"]).ok();
     assert_eq!(spare, "true null local");
@@ -123,22 +123,22 @@ fn services_are_on_networks_with_each_nodes_own_settings() {
         || one.skep(&["network", "ls", "--filter", "name=lan", "--format", "{{.Name}} {{.Driver}} {{.Scope}}"]).ok();
     assert_eq!(listed(), "lan macvlan swarm");
 
-    let words = ["service", "create", "-d", "--name", "sensors", "--mode", "global", "--network", "lan"];
-    one.skep(&[&words[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    let args = ["service", "create", "-d", "--name", "sensors", "--mode", "global", "--network", "lan"];
+    one.skep(&[&args[..], &["busybox", "sleep", "100000"]].concat()).ok();
     swarm::wait_running(one, "sensors", 2);
     assert_eq!(listed(), "lan macvlan swarm");
     let inspected =
         |name: &str| one.skep(&["network", "inspect", "--format", "{{.Id}} {{.Scope}} {{len .Containers}}", name]);
-    let shown = inspected("lan").ok();
-    assert!(shown.ends_with(" swarm 1"), "{shown}");
-    assert_eq!(inspected(&shown[..6]).ok(), shown, "its id may be cut short");
+    let output = inspected("lan").ok();
+    assert!(output.ends_with(" swarm 1"), "{output}");
+    assert_eq!(inspected(&output[..6]).ok(), output, "its id may be cut short");
     let address = |node: &Node| {
         let format = "{{.NetworkSettings.Networks.lan.IPAddress}}";
         node.skep(&["inspect", "--format", format, &swarm::container_of(node, "sensors")]).ok()
     };
-    let (near, far) = (address(one), address(two));
-    assert!(near.ends_with(".64") && far.ends_with(".128"), "{near} {far}");
-    one.skep(&["exec", &swarm::container_of(one, "sensors"), "ping", "-c", "1", &far]).ok();
+    let (first_ip, second_ip) = (address(one), address(two));
+    assert!(first_ip.ends_with(".64") && second_ip.ends_with(".128"), "{first_ip} {second_ip}");
+    one.skep(&["exec", &swarm::container_of(one, "sensors"), "ping", "-c", "1", &second_ip]).ok();
     two.skep(&["network", "rm", "settings"]).fails_saying(1, &["network lan"]);
 
     two.skep(&["run", "--rm", "--network", "lan", "busybox"]).fails_saying(125, &["not manually attachable"]);
@@ -149,22 +149,22 @@ fn services_are_on_networks_with_each_nodes_own_settings() {
         let removed = two.skep(&["network", "rm", "settings"]);
         (removed.code == 0).then_some(()).ok_or(removed.to_string())
     });
-    // A node without the settings says so.
+    // A node that lacks the config-only network reports an error.
     one.skep(&[&create[..], &["--config-from", "nowhere", "lost"]].concat()).ok();
-    let words = ["service", "create", "-d", "--name", "waits", "--network", "lost", "busybox", "sleep", "100000"];
-    one.skep(&words).ok();
+    let args = ["service", "create", "-d", "--name", "waits", "--network", "lost", "busybox", "sleep", "100000"];
+    one.skep(&args).ok();
     skep_tests::wait_until(std::time::Duration::from_secs(60), "the reason to be told", || {
         let tasks = one.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "waits"]).ok();
         tasks.contains("there is no network nowhere here").then_some(()).ok_or(tasks)
     });
     skep_tests::wait_until(std::time::Duration::from_secs(60), "the node to be told that lacks the network", || {
-        let shown = one.skep(&["network", "inspect", "--format", "{{json .Peers}}", "lost"]).ok();
-        let is_told = shown.contains("\"Name\":\"node") && shown.contains("there is no network nowhere here");
-        is_told.then_some(()).ok_or(shown)
+        let output = one.skep(&["network", "inspect", "--format", "{{json .Peers}}", "lost"]).ok();
+        let is_reported = output.contains("\"Name\":\"node") && output.contains("there is no network nowhere here");
+        is_reported.then_some(()).ok_or(output)
     });
 }
 
-/// To a network of the swarm's that is made of each node's `settings`.
+/// Attaches standalone containers to a swarm network built from each node's `settings` network.
 fn single_containers_attach(lab: &Lab) {
     let (one, two) = (lab.node(1), lab.node(2));
     let create = ["network", "create", "-d", "macvlan", "--scope", "swarm", "--config-from", "settings"];
@@ -184,16 +184,16 @@ fn single_containers_attach(lab: &Lab) {
 }
 
 #[test]
-fn containers_are_on_the_nodes_own_network() {
+fn macvlan_and_ipvlan_put_containers_on_host_lan() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     one.skep(&["network", "create", "-d", "macvlan", "lan"]).fails_saying(1, &["network lan", "--opt parent=LINK"]);
-    let words = ["network", "create", "-d", "macvlan", "-o", "parent=eth7", "lan"];
-    one.skep(&words).fails_saying(1, &["eth7 is not an interface of this host"]);
+    let args = ["network", "create", "-d", "macvlan", "-o", "parent=eth7", "lan"];
+    one.skep(&args).fails_saying(1, &["eth7 is not an interface of this host"]);
     share_the_nodes_network(&lab, "macvlan");
-    // Not every kernel has the other kind.
-    let made = one.namespace.tool(&["ip", "link", "add", "probe", "link", "eth0", "type", "ipvlan"]);
-    if made.is_ok() {
+    // Not every kernel supports ipvlan.
+    let ipvlan_probe = one.namespace.tool(&["ip", "link", "add", "probe", "link", "eth0", "type", "ipvlan"]);
+    if ipvlan_probe.is_ok() {
         one.namespace.tool(&["ip", "link", "del", "probe"]).unwrap();
         share_the_nodes_network(&lab, "ipvlan");
     } else {
@@ -204,7 +204,7 @@ fn containers_are_on_the_nodes_own_network() {
 }
 
 #[test]
-fn a_running_container_joins_and_leaves_networks() {
+fn network_connect_and_disconnect_apply_to_running_container() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     one.skep(&["network", "create", "--subnet", "10.71.0.0/24", "app"]).ok();
@@ -222,16 +222,16 @@ fn a_running_container_joins_and_leaves_networks() {
 
     one.skep(&["network", "connect", "--alias", "www", "--ip", "10.71.0.77", "app", "web"]).ok();
     assert_eq!(networks("web"), "app bridge");
-    // Each finds the other by name, though the one had no names before.
+    // Both resolve each other by name, although `web` had no container DNS before.
     sh("db", "ping -c 1 www").ok();
     sh("web", "ping -c 1 db").ok();
     assert!(sh("web", "ip -o -4 address show eth1").ok().contains("10.71.0.77/24"));
     assert!(sh("web", "cat /etc/hosts").ok().contains("10.71.0.77\t"));
     assert!(sh("web", "ip route").ok().contains("default via") && sh("web", "ip link show eth0").code == 0);
-    let again = one.skep(&["network", "connect", "app", "web"]);
-    again.fails_saying(1, &["endpoint with name web already exists in network app"]);
-    let taken = one.skep(&["network", "connect", "--ip", "10.72.0.1", "back", "web"]);
-    taken.fails_saying(1, &["10.72.0.1"]);
+    let duplicate = one.skep(&["network", "connect", "app", "web"]);
+    duplicate.fails_saying(1, &["endpoint with name web already exists in network app"]);
+    let address_in_use = one.skep(&["network", "connect", "--ip", "10.72.0.1", "back", "web"]);
+    address_in_use.fails_saying(1, &["10.72.0.1"]);
     assert_eq!(networks("web"), "app bridge", "what failed has changed nothing");
     sh("web", "ping -c 1 db").ok();
 
@@ -239,7 +239,7 @@ fn a_running_container_joins_and_leaves_networks() {
     let twin = one.skep(&["run", "--rm", "--network", "app", "--mac-address", &mac, "busybox", "true"]);
     twin.fails_saying(125, &[&mac, "container db has it"]);
 
-    // The first leg goes, and the other is what it was.
+    // Removing the first endpoint leaves the other unchanged.
     one.skep(&["network", "disconnect", "bridge", "web"]).ok();
     assert_eq!(networks("web"), "app");
     assert_eq!(sh("web", "ls /sys/class/net").ok(), "eth1\nlo");
@@ -250,7 +250,7 @@ fn a_running_container_joins_and_leaves_networks() {
     one.skep(&["network", "disconnect", "app", "web"]).fails_saying(1, &["is not connected to network app"]);
     one.skep(&["network", "disconnect", "--force", "app", "web"]).fails_saying(1, &["is not connected to network app"]);
 
-    // What is changed while it does not run counts from its next start.
+    // Changes to a stopped container take effect at its next start.
     one.skep(&["stop", "-t", "0", "web"]).ok();
     one.skep(&["network", "connect", "back", "web"]).ok();
     one.skep(&["network", "connect", "app", "web"]).ok();
@@ -263,7 +263,7 @@ fn a_running_container_joins_and_leaves_networks() {
     one.skep(&["network", "connect", "nowhere", "web"]).fails_saying(1, &["network nowhere not found"]);
     one.skep(&["network", "connect", "app", "nobody"]).fails_saying(1, &["No such container: nobody"]);
 
-    // Libraries ask for a network by its id, and look for it by its name.
+    // Client libraries connect to a network by ID, and then look it up by name.
     let id = one.skep(&["network", "inspect", "--format", "{{.Id}}", "back"]).ok();
     one.skep(&["network", "connect", "--alias", "sql", &id[..12], "db"]).ok();
     assert_eq!(networks("db"), "app back");
@@ -301,7 +301,7 @@ fn published_ports_follow_a_container_from_one_network_to_another() {
 }
 
 #[test]
-fn a_port_on_all_addresses_of_ipv4_is_closed_to_the_other_family() {
+fn port_published_on_ipv4_wildcard_is_unreachable_over_ipv6() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "--ipv6", "--subnet", "fd00:72::/64", "both"]).ok();
@@ -318,7 +318,7 @@ fn a_port_on_all_addresses_of_ipv4_is_closed_to_the_other_family() {
 }
 
 #[test]
-fn a_running_container_joins_an_overlay() {
+fn running_container_connects_to_attachable_overlay() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -328,8 +328,8 @@ fn a_running_container_joins_an_overlay() {
     two.skep(&["network", "connect", "app", "web"]).ok();
     let reaches = |node: &skep_tests::Node, container: &str, other: &str| {
         skep_tests::wait_until(std::time::Duration::from_secs(20), &format!("{container} to reach {other}"), || {
-            let said = node.skep(&["exec", container, "ping", "-c", "1", "-W", "1", other]);
-            (said.code == 0).then_some(()).ok_or(said.to_string())
+            let output = node.skep(&["exec", container, "ping", "-c", "1", "-W", "1", other]);
+            (output.code == 0).then_some(()).ok_or(output.to_string())
         });
     };
     reaches(two, "web", "db");
@@ -344,7 +344,7 @@ fn a_running_container_joins_an_overlay() {
     assert_eq!(link(), before, "who leaves takes nothing from those who stay");
     two.skep(&["rm", "-f", "other"]).ok();
     one.skep(&["rm", "-f", "db"]).ok();
-    // Its address was given back.
+    // The container's address has been released.
     skep_tests::wait_until(std::time::Duration::from_secs(20), "the network to be free", || {
         let removed = one.skep(&["network", "rm", "app"]);
         (removed.code == 0).then_some(()).ok_or(removed.to_string())
@@ -353,10 +353,10 @@ fn a_running_container_joins_an_overlay() {
 }
 
 #[test]
-fn containers_have_ipv6_where_their_network_has_it() {
+fn containers_get_ipv6_on_ipv6_enabled_network() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let create = |words: &[&str]| node.skep(&[&["network", "create"], words].concat());
+    let create = |args: &[&str]| node.skep(&[&["network", "create"], args].concat());
     create(&["--subnet", "fd00:77::/64", "six"]).fails_saying(1, &["add --ipv6"]);
     create(&["--ipv6", "--gateway", "fd00:78::1", "six"])
         .fails_saying(1, &["no matching subnet for gateway fd00:78::1"]);
@@ -365,56 +365,56 @@ fn containers_have_ipv6_where_their_network_has_it() {
     let pools = "{{.EnableIPv6}}{{range .IPAM.Config}} {{.Subnet}} {{.Gateway}}{{end}}";
     let six = node.skep(&["network", "inspect", "--format", pools, "six"]).ok();
     assert_eq!(six, "true 10.77.0.0/24 10.77.0.1 fd00:77::/64 fd00:77::9");
-    // Without a subnet, one of this machine's own: RFC 4193.
+    // Without a subnet, the host picks a unique local one (RFC 4193).
     assert!(node.skep(&["network", "inspect", "--format", pools, "own"]).ok().contains(" fd"));
 
     let serve = ["busybox", "httpd", "-f", "-p", "[::]:80", "-h", "/bin"];
     let web = ["run", "-d", "--name", "web", "--network", "six", "--ip6", "fd00:77::7", "-p", "8080:80"];
     node.skep(&[&web[..], &serve].concat()).ok();
     node.skep(&["run", "-d", "--name", "near", "--network", "six", "busybox", "sleep", "100000"]).ok();
-    let leg =
+    let endpoint_format =
         "{{with .NetworkSettings.Networks.six}}{{.GlobalIPv6Address}}/{{.GlobalIPv6PrefixLen}} {{.IPv6Gateway}}{{end}}";
-    assert_eq!(node.skep(&["inspect", "--format", leg, "web"]).ok(), "fd00:77::7/64 fd00:77::9");
+    assert_eq!(node.skep(&["inspect", "--format", endpoint_format, "web"]).ok(), "fd00:77::7/64 fd00:77::9");
     assert_eq!(
         node.skep(&["ps", "--filter", "name=web", "--format", "{{.Ports}}"]).ok(),
         "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp"
     );
     assert_eq!(node.skep(&["port", "web"]).ok(), "80/tcp -> 0.0.0.0:8080\n80/tcp -> [::]:8080");
 
-    // By name, by address, and by a port of the machine.
+    // Reachable by name, by address and through a published port.
     node.skep(&["exec", "near", "ping", "-6", "-c", "1", "web"]).ok();
     node.namespace.tool(&["ip", "addr", "add", "2001:db8::1/64", "dev", "eth0", "nodad"]).unwrap();
-    let here = "[2001:db8::1]:8080".parse().unwrap();
-    let get = || node.get(here, "/busybox").map(|answer| answer.status).map_err(|error| format!("{error:#}"));
+    let published = "[2001:db8::1]:8080".parse().unwrap();
+    let get = || node.get(published, "/busybox").map(|response| response.status).map_err(|error| format!("{error:#}"));
     assert_eq!(wait_until(Duration::from_secs(30), "the server", get), 200);
     node.skep(&["exec", "near", "wget", "-q", "-O", "/dev/null", "http://[fd00:77::7]/busybox"]).ok();
     node.skep(&["restart", "-t", "0", "web"]).ok();
-    assert_eq!(node.skep(&["inspect", "--format", leg, "web"]).ok(), "fd00:77::7/64 fd00:77::9");
+    assert_eq!(node.skep(&["inspect", "--format", endpoint_format, "web"]).ok(), "fd00:77::7/64 fd00:77::9");
     assert_eq!(wait_until(Duration::from_secs(30), "the server's next life", get), 200);
 
-    let run = |words: &[&str]| node.skep(&[&["run", "--rm"], words, &["busybox", "true"]].concat());
+    let run = |args: &[&str]| node.skep(&[&["run", "--rm"], args, &["busybox", "true"]].concat());
     run(&["--network", "six", "--ip6", "fd00:77::7"]).fails_saying(125, &["fd00:77::7", "in use"]);
     run(&["-p", "[::1]:8081:80"]).fails_saying(125, &["no IPv6 address", "--ipv6"]);
     node.skep(&["rm", "-f", "web", "near"]).ok();
     node.skep(&["network", "rm", "six", "own"]).ok();
 }
 
-/// As behind docker's proxy: programs that try `localhost` at ::1 first are not turned away.
+/// As with docker-proxy, clients that try `localhost` at ::1 first are not refused.
 #[test]
-fn a_published_port_is_reached_over_ipv6_though_the_container_has_none() {
+fn published_port_of_ipv4_only_container_is_reachable_over_ipv6() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let serve = ["busybox", "httpd", "-f", "-p", "80", "-h", "/bin"];
     node.skep(&[&["run", "-d", "--name", "web", "-p", "8080:80"][..], &serve].concat()).ok();
-    let here = "[::1]:8080".parse().unwrap();
-    let get = || node.get(here, "/busybox").map(|answer| answer.status).map_err(|error| format!("{error:#}"));
+    let published = "[::1]:8080".parse().unwrap();
+    let get = || node.get(published, "/busybox").map(|response| response.status).map_err(|error| format!("{error:#}"));
     wait_until(Duration::from_secs(30), "the server", get);
-    // Who passes clients on is replaced if it ends, and a container's next life has its ports, too.
-    let is_passing = |pid: &i32| {
+    // The port proxy is restarted if it exits, and the ports also work after a container restart.
+    let is_port_proxy = |pid: &i32| {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         name.trim() == "skep-ports" && leaks::belongs(*pid, &node.run_root)
     };
-    let passing = sweep::pids().into_iter().find(is_passing).unwrap();
+    let passing = sweep::pids().into_iter().find(is_port_proxy).unwrap();
     kill(Pid::from_raw(passing), Signal::SIGKILL).unwrap();
     wait_until(Duration::from_secs(30), "another one to pass clients on", get);
     node.skep(&["restart", "-t", "0", "web"]).ok();
@@ -424,7 +424,7 @@ fn a_published_port_is_reached_over_ipv6_though_the_container_has_none() {
 }
 
 #[test]
-fn services_have_ipv6_where_their_overlay_has_it() {
+fn services_get_ipv6_on_ipv6_enabled_overlay() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -434,14 +434,14 @@ fn services_have_ipv6_where_their_overlay_has_it() {
     one.skep(&[&create[..], &["own"]].concat()).ok();
     assert_eq!(one.skep(&["network", "ls", "--filter", "name=own", "--format", "{{.IPv6}}"]).ok(), "true");
 
-    let words = ["service", "create", "--name", "web", "--mode", "global", "--network", "six"];
-    one.skep(&[&words[..], &["busybox", "httpd", "-f", "-p", "[::]:80", "-h", "/bin"]].concat()).ok();
+    let args = ["service", "create", "--name", "web", "--mode", "global", "--network", "six"];
+    one.skep(&[&args[..], &["busybox", "httpd", "-f", "-p", "[::]:80", "-h", "/bin"]].concat()).ok();
     for node in [one, two] {
         node.skep(&["run", "-d", "--name", "cli", "--network", "six", "busybox", "sleep", "100000"]).ok();
         for name in ["web", "tasks.web", "cli"] {
             skep_tests::wait_until(std::time::Duration::from_secs(20), &format!("{name} to answer"), || {
-                let said = node.skep(&["exec", "cli", "ping", "-6", "-c", "1", "-W", "1", name]);
-                (said.code == 0).then_some(()).ok_or(said.to_string())
+                let output = node.skep(&["exec", "cli", "ping", "-6", "-c", "1", "-W", "1", name]);
+                (output.code == 0).then_some(()).ok_or(output.to_string())
             });
         }
         let vips = "{{range .Endpoint.VirtualIPs}}{{.Addr}}{{end}}";
@@ -458,7 +458,7 @@ fn services_have_ipv6_where_their_overlay_has_it() {
 }
 
 #[test]
-fn the_mesh_is_entered_over_ipv6_where_its_network_has_it() {
+fn routing_mesh_accepts_ipv6_when_ingress_network_has_ipv6() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -467,13 +467,13 @@ fn the_mesh_is_entered_over_ipv6_where_its_network_has_it() {
     for (node, address) in [(one, "2001:db8::1/64"), (two, "2001:db8::2/64")] {
         node.namespace.tool(&["ip", "addr", "add", address, "dev", "eth0", "nodad"]).unwrap();
     }
-    let words = ["service", "create", "--name", "web", "-p", "8080:80", "--constraint", "node.role==worker"];
-    one.skep(&[&words[..], &["busybox", "httpd", "-f", "-v", "-p", "[::]:80", "-h", "/bin"]].concat()).ok();
-    // Over the node without a task, from the other one: the task sees who asks.
+    let args = ["service", "create", "--name", "web", "-p", "8080:80", "--constraint", "node.role==worker"];
+    one.skep(&[&args[..], &["busybox", "httpd", "-f", "-v", "-p", "[::]:80", "-h", "/bin"]].concat()).ok();
+    // Connect from the other node through the node without a task: the task sees the client's address.
     for address in ["[2001:db8::1]:8080", "[2001:db8::2]:8080"] {
         skep_tests::wait_until(std::time::Duration::from_secs(20), &format!("an answer at {address}"), || {
-            let answer = two.get(address.parse().unwrap(), "/busybox");
-            answer.map(|answer| answer.status).map_err(|error| error.to_string())
+            let response = two.get(address.parse().unwrap(), "/busybox");
+            response.map(|response| response.status).map_err(|error| error.to_string())
         });
     }
     wait_until(Duration::from_secs(20), "the task to have said who asks", || {
@@ -483,24 +483,24 @@ fn the_mesh_is_entered_over_ipv6_where_its_network_has_it() {
 
     let port = "published=8081,target=80,host_ip=2001:db8::1";
     one.skep(&["service", "update", "-d", "--publish-add", port, "web"]).ok();
-    let ask = |address: &str| two.get(address.parse().unwrap(), "/busybox");
+    let fetch = |address: &str| two.get(address.parse().unwrap(), "/busybox");
     skep_tests::wait_until(std::time::Duration::from_secs(20), "an answer at one address only", || {
-        ask("[2001:db8::1]:8081").map(|answer| answer.status).map_err(|error| error.to_string())
+        fetch("[2001:db8::1]:8081").map(|response| response.status).map_err(|error| error.to_string())
     });
-    assert!(ask("[2001:db8::2]:8081").is_err());
+    assert!(fetch("[2001:db8::2]:8081").is_err());
     one.skep(&["service", "rm", "web"]).ok();
 }
 
 #[test]
-fn who_may_do_all_to_his_network_takes_no_address_of_others() {
+fn net_admin_container_cannot_take_over_another_containers_address() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
     node.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
     for network in ["bridge", "app"] {
-        let run = |name: &str, more: &[&str]| {
-            let words = ["run", "-d", "--name", name, "--network", network];
-            node.skep(&[&words[..], more, &["busybox", "sleep", "100000"]].concat()).ok();
+        let run = |name: &str, flags: &[&str]| {
+            let args = ["run", "-d", "--name", name, "--network", network];
+            node.skep(&[&args[..], flags, &["busybox", "sleep", "100000"]].concat()).ok();
         };
         run("victim", &[]);
         run("client", &[]);
@@ -517,15 +517,15 @@ fn who_may_do_all_to_his_network_takes_no_address_of_others() {
         let (address, mac) = (of_victim("IPAddress"), of_victim("MacAddress"));
         let sh = |name: &str, script: &str| node.skep(&["exec", name, "sh", "-c", script]).ok();
         sh("client", &format!("ping -c 1 {address}"));
-        // It tells everybody, as a question and as an answer.
+        // The container broadcasts its claim as both an ARP request and an ARP reply.
         sh(
             "thief",
             &format!(
                 "ip addr add {address} dev eth0; for mode in U A; do arping -$mode -c 1 -I eth0 {address}; done; true"
             ),
         );
-        let known = sh("client", &format!("ping -c 1 {address} >/dev/null && ip neigh show {address}"));
-        assert!(known.contains(&mac), "{mac}: {known}");
+        let neighbour = sh("client", &format!("ping -c 1 {address} >/dev/null && ip neigh show {address}"));
+        assert!(neighbour.contains(&mac), "{mac}: {neighbour}");
         node.skep(&["rm", "-f", "victim", "client", "thief"]).ok();
     }
 }
@@ -535,7 +535,7 @@ fn sleeper(node: &Node, name: &str, flags: &[&str]) {
 }
 
 #[test]
-fn a_next_life_is_in_the_network_that_the_other_has_now() {
+fn container_network_mode_rejoins_current_netns_on_restart() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     sleeper(node, "vpn", &[]);
@@ -544,23 +544,25 @@ fn a_next_life_is_in_the_network_that_the_other_has_now() {
     node.skep(&["restart", "-t", "0", "vpn"]).ok();
     node.skep(&["exec", "app", "touch", "/go"]);
     wait_until(Duration::from_secs(30), "a life with a way out", || {
-        let said = node.skep(&["exec", "app", "ip", "route"]);
-        (said.stdout.contains("default via") && !said.stdout.contains("linkdown")).then_some(()).ok_or(said.to_string())
+        let output = node.skep(&["exec", "app", "ip", "route"]);
+        (output.stdout.contains("default via") && !output.stdout.contains("linkdown"))
+            .then_some(())
+            .ok_or(output.to_string())
     });
     node.skep(&["rm", "-f", "app", "vpn"]).ok();
 }
 
 #[test]
-fn a_next_life_waits_for_the_others_network_as_long_as_that_may_come_back() {
+fn container_network_mode_restart_waits_while_target_may_return() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     sleeper(node, "vpn", &[]);
     let run = ["run", "-d", "--name", "app", "--restart", "always", "--network", "container:vpn"];
     node.skep(&[&run[..], &["busybox", "sh", "-c", "until rm /go; do sleep 0.2; done"]].concat()).ok();
-    let wait_for = |words: &[&str], wanted: &str| {
-        wait_until(Duration::from_secs(90), wanted, || {
-            let said = node.skep(words);
-            said.stdout.contains(wanted).then_some(()).ok_or(said.to_string())
+    let wait_for = |args: &[&str], expected: &str| {
+        wait_until(Duration::from_secs(90), expected, || {
+            let output = node.skep(args);
+            output.stdout.contains(expected).then_some(()).ok_or(output.to_string())
         });
     };
     let state = ["inspect", "--format", "{{.State.Status}} {{.RestartCount}} {{.State.Error}}", "app"];
@@ -576,21 +578,21 @@ fn a_next_life_waits_for_the_others_network_as_long_as_that_may_come_back() {
 }
 
 #[test]
-fn a_container_keeps_the_way_out_that_it_has_chosen() {
+fn custom_default_route_survives_rename_connect_and_disconnect() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "--internal", "back"]).ok();
     sleeper(node, "first", &["--cap-add", "NET_ADMIN"]);
     node.skep(&["exec", "first", "ip", "route", "replace", "default", "dev", "eth0"]).ok();
-    for words in ["rename first vpn", "network connect back vpn", "network disconnect back vpn"] {
-        node.skep(&Vec::from_iter(words.split(' '))).ok();
-        assert!(node.skep(&["exec", "vpn", "ip", "route"]).ok().contains("default dev eth0"), "{words}");
+    for command in ["rename first vpn", "network connect back vpn", "network disconnect back vpn"] {
+        node.skep(&Vec::from_iter(command.split(' '))).ok();
+        assert!(node.skep(&["exec", "vpn", "ip", "route"]).ok().contains("default dev eth0"), "{command}");
     }
     node.skep(&["rm", "-f", "vpn"]).ok();
 }
 
 #[test]
-fn a_fixed_address_is_its_owners_after_a_reboot() {
+fn static_container_address_stays_reserved_after_reboot() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "--subnet", "10.71.0.0/24", "app"]).ok();
@@ -606,7 +608,7 @@ fn a_fixed_address_is_its_owners_after_a_reboot() {
 }
 
 #[test]
-fn names_come_with_a_network_though_the_machine_has_other_servers_by_then() {
+fn network_connect_enables_dns_after_host_resolv_conf_changed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "app"]).ok();
@@ -614,15 +616,15 @@ fn names_come_with_a_network_though_the_machine_has_other_servers_by_then() {
     sleeper(node, "web", &[]);
     let file = node.home.join("resolv.conf");
     fs::write(&file, "nameserver 192.0.2.53\n").unwrap();
-    let mut by = std::process::Command::new("/usr/bin/unshare");
-    by.args(["-m", "/bin/sh", "-c", r#"/bin/mount --bind "$0" /etc/resolv.conf && exec "$@""#]).arg(&file);
-    skep_tests::program::run(&mut node.command_by(by, &["network", "connect", "app", "web"])).unwrap().ok();
+    let mut wrapper = std::process::Command::new("/usr/bin/unshare");
+    wrapper.args(["-m", "/bin/sh", "-c", r#"/bin/mount --bind "$0" /etc/resolv.conf && exec "$@""#]).arg(&file);
+    skep_tests::program::run(&mut node.command_by(wrapper, &["network", "connect", "app", "web"])).unwrap().ok();
     node.skep(&["exec", "web", "timeout", "10", "ping", "-c", "1", "db"]).ok();
     node.skep(&["rm", "-f", "web", "db"]).ok();
 }
 
 #[test]
-fn a_link_leads_to_where_the_other_is_on_the_default_bridge() {
+fn legacy_link_resolves_to_default_bridge_address() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "app"]).ok();

@@ -1,4 +1,4 @@
-//! Containers on one node, as a person at a shell meets them.
+//! Tests of containers on one node, through the CLI.
 
 mod concurrency;
 
@@ -36,22 +36,22 @@ fn inspect(node: &Node, name: &str, format: &str) -> String {
 #[track_caller]
 fn nothing_left(node: &Node) {
     wait_until(Duration::from_secs(30), "everything to be gone", || {
-        let left = node.leftovers();
-        left.is_empty().then_some(()).ok_or(format!("{left:#?}"))
+        let leftovers = node.leftovers();
+        leftovers.is_empty().then_some(()).ok_or(format!("{leftovers:#?}"))
     });
 }
 
-/// Each ends well only if the other has been told to end, too.
+/// Each container exits with 0 only if the other has also received SIGTERM.
 #[test]
-fn containers_are_stopped_and_removed_at_once() {
+fn stop_and_rm_handle_multiple_containers_in_parallel() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["volume", "create", "meeting"]).ok();
-    for (own, other) in [("left", "right"), ("right", "left")] {
-        let meet = format!("touch /m/{own}; until [ -e /m/{other} ]; do sleep 0.1; done; exit 0");
-        let script = format!("trap '{meet}' TERM; touch /m/{own}-up; while :; do sleep 0.1; done");
-        node.skep(&["run", "-d", "--name", own, "-v", "meeting:/m", "busybox", "sh", "-c", &script]).ok();
-        let up = format!("until [ -e /m/{own}-up ]; do sleep 0.1; done");
+    for (this, other) in [("left", "right"), ("right", "left")] {
+        let rendezvous = format!("touch /m/{this}; until [ -e /m/{other} ]; do sleep 0.1; done; exit 0");
+        let script = format!("trap '{rendezvous}' TERM; touch /m/{this}-up; while :; do sleep 0.1; done");
+        node.skep(&["run", "-d", "--name", this, "-v", "meeting:/m", "busybox", "sh", "-c", &script]).ok();
+        let up = format!("until [ -e /m/{this}-up ]; do sleep 0.1; done");
         sh(node, &["-v", "meeting:/m"], &up).ok();
     }
     let stopped = node.skep(&["stop", "-t", "60", "left", "nobody", "right"]);
@@ -65,12 +65,12 @@ fn containers_are_stopped_and_removed_at_once() {
 }
 
 #[test]
-fn exit_codes_are_dockers() {
+fn container_exit_codes_match_docker() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    let run = |words: &[&str]| {
+    let run = |args: &[&str]| {
         let mut all = vec!["run", "--rm", "busybox"];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         node.skep(&all)
     };
     assert_eq!(run(&["echo", "hello"]).ok(), "hello");
@@ -96,12 +96,12 @@ fn exit_codes_are_dockers() {
     )
     .unwrap();
     input.is_running();
-    let said = input.finish(Duration::from_secs(60)).unwrap().ok();
-    assert_eq!(said, fs::read_to_string("/etc/debian_version").unwrap().trim_end());
+    let output = input.finish(Duration::from_secs(60)).unwrap().ok();
+    assert_eq!(output, fs::read_to_string("/etc/debian_version").unwrap().trim_end());
 }
 
 #[test]
-fn the_life_of_a_container() {
+fn container_lifecycle_commands_update_status() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "trap 'echo bye; exit 0' TERM; echo up; while :; do sleep 0.1; done";
@@ -129,7 +129,7 @@ fn the_life_of_a_container() {
     assert!(node.skep(&["ps", "-a", "--format", "{{.Status}}"]).ok().starts_with("Exited (0) "));
     node.skep(&["restart", "life"]).ok();
     assert_eq!(inspect(node, &id[..6], "{{.State.Status}}"), "running");
-    // The first process of a container does not hear of a signal before it has a trap for it.
+    // A container's PID 1 ignores a signal until it has installed a handler.
     up(2);
     node.skep(&["kill", "-s", "TERM", "life"]).ok();
     assert_eq!(node.skep(&["wait", "life"]).ok(), "0");
@@ -140,7 +140,7 @@ fn the_life_of_a_container() {
 }
 
 #[test]
-fn options_reach_the_inside() {
+fn run_options_take_effect_inside_container() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     assert_eq!(sh(node, &["-e", "A=1 2", "-e", "B=x"], "echo $A$B").ok(), "1 2x");
@@ -187,7 +187,7 @@ fn options_reach_the_inside() {
 }
 
 #[test]
-fn cgroups_are_written_to_by_who_may() {
+fn cgroup_mount_is_read_only_unless_writable_cgroups_is_set() {
     let lab = Lab::shared(1);
     let mounted = |options: &[&str]| sh(lab.node(1), options, "grep ' /sys/fs/cgroup ' /proc/mounts").ok();
     assert!(mounted(&[]).contains(" ro,"), "{}", mounted(&[]));
@@ -195,43 +195,43 @@ fn cgroups_are_written_to_by_who_may() {
     assert!(writable.contains(" rw,"), "{writable}");
 }
 
-/// As programs that watch a machine's containers are run, and those that bring a systemd.
+/// Container monitoring agents and images with systemd are run this way.
 #[test]
-fn the_hosts_cgroups_are_seen_where_they_are_mounted_in_every_life() {
+fn bind_mounted_host_cgroups_stay_visible_after_restart() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    // With version 1 they are in directories.
-    let look = "for at in /host/fs/cgroup /groups; do ls $at/cgroup.procs $at/*/cgroup.procs 2>/dev/null | grep -q . \
+    // With cgroup v1, the hierarchies are in subdirectories.
+    let script = "for at in /host/fs/cgroup /groups; do ls $at/cgroup.procs $at/*/cgroup.procs 2>/dev/null | grep -q . \
                 && echo seen; done; grep -q $(hostname) /proc/self/cgroup && echo own; false";
     let mounts = ["-v", "/sys:/host:ro", "-v", "/sys/fs/cgroup:/groups:ro", "--cgroupns", "host"];
-    let words = ["run", "-d", "--name", "watcher", "--restart", "on-failure:1"];
-    node.skep(&[&words[..], &mounts, &["busybox", "sh", "-c", look]].concat()).ok();
+    let args = ["run", "-d", "--name", "watcher", "--restart", "on-failure:1"];
+    node.skep(&[&args[..], &mounts, &["busybox", "sh", "-c", script]].concat()).ok();
     wait_until(Duration::from_secs(60), "both lives to have looked", || {
-        let seen = node.skep(&["logs", "watcher"]).ok();
-        (seen == "seen\nseen\nown\nseen\nseen\nown").then_some(()).ok_or(seen)
+        let logs = node.skep(&["logs", "watcher"]).ok();
+        (logs == "seen\nseen\nown\nseen\nseen\nown").then_some(()).ok_or(logs)
     });
     node.skep(&["rm", "-f", "watcher"]).ok();
 }
 
 #[test]
-fn what_docker_is_set_to_counts() {
+fn docker_client_config_sets_proxies_and_ps_format() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let directory = lab.directory().join("docker-settings");
     fs::create_dir(&directory).unwrap();
     let settings = r#"{"psFormat": "{{.Names}}", "proxies": {"default": {"httpProxy": "http://proxy:1"}}}"#;
     fs::write(directory.join("config.json"), settings).unwrap();
-    let said = |words: &[&str]| {
-        let output = node.command(words).env("DOCKER_CONFIG", &directory).output().unwrap();
+    let stdout_of = |args: &[&str]| {
+        let output = node.command(args).env("DOCKER_CONFIG", &directory).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let environment = said(&["run", "--rm", "busybox", "env"]);
+    let environment = stdout_of(&["run", "--rm", "busybox", "env"]);
     assert!(environment.contains("http_proxy=http://proxy:1\n"), "{environment}");
-    assert_eq!(said(&["ps", "-a", "--filter", "name=^nobody$"]), "", "the table has a header");
+    assert_eq!(stdout_of(&["ps", "-a", "--filter", "name=^nobody$"]), "", "the table has a header");
 }
 
 #[test]
-fn what_docker_is_to_do_elsewhere_is_not_done_here() {
+fn commands_are_rejected_when_docker_env_targets_another_daemon() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["create", "--name", "meant-elsewhere", "busybox"]).ok();
@@ -240,12 +240,12 @@ fn what_docker_is_to_do_elsewhere_is_not_done_here() {
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     for (name, value) in [("DOCKER_HOST", "ssh://prod"), ("DOCKER_CONTEXT", "prod")] {
-        let (code, said) = remove(name, value);
-        assert!(code == Some(1) && said.starts_with(&format!("Error: {name} is {value}, ")), "{said}");
+        let (code, errors) = remove(name, value);
+        assert!(code == Some(1) && errors.starts_with(&format!("Error: {name} is {value}, ")), "{errors}");
     }
-    // As docker's clients have it that talk to this node.
-    let own = format!("unix://{}", node.run_root.join("docker.sock").display());
-    assert_eq!(remove("DOCKER_HOST", &own), (Some(0), String::new()));
+    // This is the value for Docker clients that talk to this node.
+    let node_socket = format!("unix://{}", node.run_root.join("docker.sock").display());
+    assert_eq!(remove("DOCKER_HOST", &node_socket), (Some(0), String::new()));
     let other = format!("unix://{}", node.run_root.join("unusual.sock").display());
     assert_eq!(remove("DOCKER_HOST", &other).0, Some(1));
     let _api = skep_tests::api::Api::serve(node, "unusual").unwrap();
@@ -253,7 +253,7 @@ fn what_docker_is_to_do_elsewhere_is_not_done_here() {
 }
 
 #[test]
-fn limits_are_those_of_the_containers_cgroup() {
+fn blkio_and_cpuset_limits_are_applied_to_container_cgroup() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     // Columns of proc(5): major, minor, blocks, name.
@@ -269,19 +269,22 @@ fn limits_are_those_of_the_containers_cgroup() {
     started.ok();
     let inside =
         |script: &str| node.skep(&["exec", "slow", "sh", "-c", &format!("cd /sys/fs/cgroup; {script}")]).stdout;
-    let said = inside(
+    let actual = inside(
         "if [ -e io.max ]; then cat io.max cpuset.mems; else cd blkio; cat blkio.throttle.read_bps_device \
          blkio.throttle.write_bps_device blkio.throttle.read_iops_device blkio.throttle.write_iops_device \
          ../cpuset/cpuset.mems ../memory/memory.swappiness; grep oom_kill_disable ../memory/memory.oom_control; fi",
     );
     let legacy = format!("{number} 1048576\n{number} 2097152\n{number} 60\n{number} 70\n0\n10\noom_kill_disable 1\n");
-    assert!(said == legacy || said == format!("{number} rbps=1048576 wbps=2097152 riops=60 wiops=70\n0\n"), "{said}");
-    // Version 2 has them from 1 to 10000.
+    assert!(
+        actual == legacy || actual == format!("{number} rbps=1048576 wbps=2097152 riops=60 wiops=70\n0\n"),
+        "{actual}"
+    );
+    // cgroup v2 weights range from 1 to 10000.
     let weights = inside("cat blkio/blkio.weight blkio/blkio.bfq.weight io.weight 2>/dev/null");
     assert_eq!(weights.lines().any(|line| ["300", "default 2930"].contains(&line)), has_weights, "{weights}");
     let format = "{{json .HostConfig.BlkioDeviceReadBps}} {{json .HostConfig.BlkioDeviceWriteIOps}} {{.HostConfig.MemorySwappiness}}";
-    let shown = format!("[{{\"Path\":\"{path}\",\"Rate\":1048576}}] [{{\"Path\":\"{path}\",\"Rate\":70}}] 10");
-    assert_eq!(inspect(node, "slow", format), shown);
+    let expected = format!("[{{\"Path\":\"{path}\",\"Rate\":1048576}}] [{{\"Path\":\"{path}\",\"Rate\":70}}] 10");
+    assert_eq!(inspect(node, "slow", format), expected);
     node.skep(&["rm", "-f", "slow"]).ok();
     sh(node, &["--device-read-bps", "/dev/null:1mb"], "true").fails_saying(125, &["/dev/null is not a block device"]);
 }
@@ -294,22 +297,22 @@ fn status(text: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn confined_as_docker_confines_and_exec_no_less() {
+fn run_and_exec_get_docker_default_confinement() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    let own = |options: &[&str]| status(&sh(node, options, "cat /proc/self/status").ok());
-    let fields = own(&[]);
+    let status_with = |options: &[&str]| status(&sh(node, options, "cat /proc/self/status").ok());
+    let fields = status_with(&[]);
     assert_eq!(fields["CapEff"], "00000000a80425fb");
     assert_eq!(fields["CapBnd"], "00000000a80425fb");
     assert_eq!(fields["CapInh"], "0000000000000000");
     assert_eq!(fields["Seccomp"], "2");
     assert_eq!(fields["NoNewPrivs"], "0");
-    assert_eq!(own(&["-u", "1000"])["CapEff"], "0000000000000000");
-    assert_eq!(own(&["--cap-drop", "ALL"])["CapBnd"], "0000000000000000");
-    assert_eq!(own(&["--cap-drop", "ALL", "--cap-add", "CHOWN"])["CapEff"], "0000000000000001");
-    assert_eq!(own(&["--security-opt", "no-new-privileges"])["NoNewPrivs"], "1");
-    assert_eq!(own(&["--security-opt", "seccomp=unconfined"])["Seccomp"], "0");
-    assert_eq!(own(&["--privileged"])["Seccomp"], "0");
+    assert_eq!(status_with(&["-u", "1000"])["CapEff"], "0000000000000000");
+    assert_eq!(status_with(&["--cap-drop", "ALL"])["CapBnd"], "0000000000000000");
+    assert_eq!(status_with(&["--cap-drop", "ALL", "--cap-add", "CHOWN"])["CapEff"], "0000000000000001");
+    assert_eq!(status_with(&["--security-opt", "no-new-privileges"])["NoNewPrivs"], "1");
+    assert_eq!(status_with(&["--security-opt", "seccomp=unconfined"])["Seccomp"], "0");
+    assert_eq!(status_with(&["--privileged"])["Seccomp"], "0");
 
     let refused = |script: &str| sh(node, &[], &format!("{script} 2>/dev/null || echo refused")).ok();
     assert_eq!(refused("mount -t tmpfs none /mnt"), "refused");
@@ -365,7 +368,7 @@ fn confined_as_docker_confines_and_exec_no_less() {
 }
 
 #[test]
-fn a_terminal_is_a_real_one() {
+fn tty_flag_gives_container_a_working_pseudo_terminal() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let command = node.command(&["run", "--rm", "-it", "--name", "shell", "busybox"]);
@@ -403,14 +406,14 @@ fn a_terminal_is_a_real_one() {
 }
 
 #[test]
-fn an_init_minds_the_program() {
+fn init_flag_runs_command_in_foreground_under_docker_init() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let command = node.command(&["run", "--rm", "-it", "--init", "--name", "minded", "busybox"]);
     let mut terminal = Terminal::start(&command, 33, 101).unwrap();
     terminal.expect("/ # ").unwrap();
-    let shown = inspect(node, "minded", "{{.Path}} {{.HostConfig.Init}}");
-    assert_eq!(shown, "sh true");
+    let inspected = inspect(node, "minded", "{{.Path}} {{.HostConfig.Init}}");
+    assert_eq!(inspected, "sh true");
     let listed = || node.skep(&["top", "minded"]).ok();
     assert!(listed().contains("/sbin/docker-init -- sh"), "{}", listed());
     terminal.send("sleep 1000\n").unwrap();
@@ -430,7 +433,7 @@ fn an_init_minds_the_program() {
 }
 
 #[test]
-fn restart_policies_and_health() {
+fn restart_policies_and_health_checks_update_container_state() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&[
@@ -469,10 +472,10 @@ fn restart_policies_and_health() {
     all.extend_from_slice(&health);
     all.extend_from_slice(&["busybox", "sleep", "1000"]);
     node.skep(&all).ok();
-    let becomes = |wanted: &str| {
-        wait_until(Duration::from_secs(20), wanted, || {
+    let becomes = |expected: &str| {
+        wait_until(Duration::from_secs(20), expected, || {
             let health = inspect(node, "patient", "{{.State.Health.Status}}");
-            (health == wanted).then_some(()).ok_or(health)
+            (health == expected).then_some(()).ok_or(health)
         });
     };
     becomes("unhealthy");
@@ -483,12 +486,12 @@ fn restart_policies_and_health() {
 }
 
 #[test]
-fn logs_are_kept_followed_and_cut() {
+fn container_logs_support_follow_tail_and_timestamps() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "for i in 1 2 3 4 5; do echo line $i; done; sleep 0.2; echo err >&2; sleep 0.2; printf partial";
-    let noted = ["--label", "tier=web", "--log-opt", "labels=tier,none"];
-    node.skep(&[&["run", "--name", "logs"], &noted[..], &["busybox", "sh", "-c", script]].concat()).ok();
+    let label_flags = ["--label", "tier=web", "--log-opt", "labels=tier,none"];
+    node.skep(&[&["run", "--name", "logs"], &label_flags[..], &["busybox", "sh", "-c", script]].concat()).ok();
     let logs = node.skep(&["logs", "logs"]);
     assert_eq!(logs.stdout, "line 1\nline 2\nline 3\nline 4\nline 5\npartial");
     assert_eq!(logs.stderr, "err\n");
@@ -505,7 +508,7 @@ fn logs_are_kept_followed_and_cut() {
 }
 
 #[test]
-fn networks_ports_and_names() {
+fn bridge_networks_provide_published_ports_egress_and_dns() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "web", "-p", "8080:80", "nginx:alpine"]).ok();
@@ -515,10 +518,10 @@ fn networks_ports_and_names() {
         page.contains(&welcome).then_some(()).ok_or(page)
     };
     wait_until(Duration::from_secs(30), "the published port", page);
-    // From another machine too: the switch has an address of its own.
-    let there = node.at(8080);
-    let seen = lab.switch.inside(move || skep_tests::http::get(there, "/client")).unwrap();
-    assert_eq!(seen.text().trim(), lab.gateway().to_string(), "the client's address is hidden");
+    // Also from another host: the switch has its own address.
+    let published = node.at(8080);
+    let response = lab.switch.inside(move || skep_tests::http::get(published, "/client")).unwrap();
+    assert_eq!(response.text().trim(), lab.gateway().to_string(), "the client's address is hidden");
     assert_eq!(
         node.skep(&["ps", "--format", "{{.Ports}}"]).ok(),
         "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp".replace(", [::]:8080->80/tcp", "")
@@ -526,7 +529,7 @@ fn networks_ports_and_names() {
     let address = inspect(node, "web", "{{.NetworkSettings.IPAddress}}");
     let get = format!("wget -q -O - http://{address}/");
     assert!(sh(node, &[], &get).ok().contains(&welcome), "container to container");
-    // Out to the rest of the network, by the address of the node.
+    // Outbound traffic uses the node's address.
     let registry = format!("wget -q -O - http://{}/v2/", lab.registry.address);
     assert_eq!(sh(node, &[], &registry).ok(), "{}");
     assert_eq!(sh(node, &["--network", "none"], "ip -o link | wc -l").ok(), "1");
@@ -542,8 +545,8 @@ fn networks_ports_and_names() {
         let by_name = sh(node, &["--network", "mine"], "wget -q -O - http://named/");
         by_name.stdout.contains(&welcome).then_some(()).ok_or_else(|| by_name.to_string())
     });
-    let elsewhere = sh(node, &[], "timeout 3 nslookup named > /dev/null 2>&1 || echo unknown").ok();
-    assert_eq!(elsewhere, "unknown", "names are of a network");
+    let outside_lookup = sh(node, &[], "timeout 3 nslookup named > /dev/null 2>&1 || echo unknown").ok();
+    assert_eq!(outside_lookup, "unknown", "names are of a network");
     let listed = node.skep(&["network", "ls", "--format", "{{.Name}} {{.Driver}} {{.Scope}}"]).ok();
     for network in ["bridge bridge local", "host host local", "none null local", "mine bridge local"] {
         assert!(listed.contains(network), "{listed}");
@@ -555,43 +558,43 @@ fn networks_ports_and_names() {
 }
 
 #[test]
-fn a_connection_that_was_not_seen_off_keeps_no_link() {
+fn lingering_tcp_connection_does_not_leak_container_veth() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    // It never reads, so what is sent to it stays with the sender.
+    // This server never reads, so data stays in the sender's buffer.
     let server = node.namespace.inside(|| Ok(std::net::TcpListener::bind("0.0.0.0:7000")?)).unwrap();
     sh(node, &[], &format!("timeout 1 nc {} 7000 < /dev/zero; true", node.address)).ok();
     nothing_left(node);
-    // It answers and stays, so that its kernel takes its time to confirm the client's end.
-    let answering = node.namespace.inside(|| Ok(std::net::TcpListener::bind("0.0.0.0:7001")?)).unwrap();
-    let answering = std::thread::spawn(move || {
-        let (mut client, _) = answering.accept().unwrap();
+    // This server responds and keeps the connection open, so its kernel delays the ACK of the client's FIN.
+    let responder = node.namespace.inside(|| Ok(std::net::TcpListener::bind("0.0.0.0:7001")?)).unwrap();
+    let responder = std::thread::spawn(move || {
+        let (mut client, _) = responder.accept().unwrap();
         assert_ne!(client.read(&mut [0; 1024]).unwrap(), 0);
         client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
         client
     });
     assert_eq!(sh(node, &[], &format!("wget -q -O - http://{}:7001/", node.address)).ok(), "ok");
-    let _client = answering.join().unwrap();
+    let _client = responder.join().unwrap();
     nothing_left(node);
     server.set_nonblocking(true).unwrap();
     assert!(server.accept().is_ok(), "nobody had come");
 }
 
-/// The processes of this node that carry `word` in their command line.
-fn processes(node: &Node, word: &str) -> Vec<i32> {
+/// The processes of this node whose command line contains `needle`.
+fn processes(node: &Node, needle: &str) -> Vec<i32> {
     sweep::pids()
         .into_iter()
         .filter(|pid| leaks::belongs(*pid, &node.run_root))
-        .filter(|pid| words(*pid, "cmdline").iter().any(|part| part.contains(word)))
+        .filter(|pid| words(*pid, "cmdline").iter().any(|part| part.contains(needle)))
         .collect()
 }
 
 #[test]
-fn killed_processes_leave_nothing_that_is_not_healed() {
+fn container_state_is_repaired_after_shim_or_cli_is_killed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "busybox"]).ok();
-    // The shim: its container is not running any more, whoever asks.
+    // Kill the shim: every command must then report its container as not running.
     let id = node.skep(&["run", "-d", "--name", "orphan", "busybox", "sleep", "1000"]).ok();
     let init: i32 = inspect(node, "orphan", "{{.State.Pid}}").parse().unwrap();
     let shims: Vec<i32> = processes(node, &id).into_iter().filter(|pid| *pid != init).collect();
@@ -612,7 +615,7 @@ fn killed_processes_leave_nothing_that_is_not_healed() {
     node.skep(&["rm", "-f", "orphan"]).ok();
     nothing_left(node);
 
-    // The client, at any moment of a run: the next commands work, and what is left can be removed.
+    // Kill the CLI at various points of `run`: later commands work, and any leftovers can be removed.
     for delay in [2, 5, 10, 20, 40, 80] {
         let name = format!("cut{delay}");
         let run = node.spawn(&["run", "-d", "--name", &name, "busybox", "sleep", "1000"]).unwrap();
@@ -628,16 +631,16 @@ fn killed_processes_leave_nothing_that_is_not_healed() {
 }
 
 #[test]
-fn flags_place_a_node_as_the_environment_does() {
+fn root_and_cgroup_parent_flags_work_like_their_env_variables() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let flags = |words: &[&str]| {
+    let flags = |args: &[&str]| {
         let mut command = Command::new("/usr/bin/nsenter");
         command.arg(format!("--net={}", node.namespace.net.display()));
         command.arg(format!("--uts={}", node.namespace.uts.display()));
         command.arg(skep::binary().unwrap());
         command.arg("--root").arg(&node.root).arg("--run-root").arg(&node.run_root);
-        command.args(["--cgroup-parent", &node.cgroup_parent]).args(words);
+        command.args(["--cgroup-parent", &node.cgroup_parent]).args(args);
         command.env_clear().env("PATH", "").env("CONTAINERS_REGISTRIES_CONF", &node.registries);
         program::run(&mut command).unwrap()
     };
@@ -652,8 +655,8 @@ fn flags_place_a_node_as_the_environment_does() {
     let agent = node.agents();
     assert_eq!(agent.len(), 1, "`agent` and the run root stand in its command line or environment");
     for (name, file) in [("net", &node.namespace.net), ("uts", &node.namespace.uts)] {
-        let own = std::path::PathBuf::from(format!("/proc/{}/ns/{name}", agent[0]));
-        assert_eq!(identity(&own), identity(file), "the agent has left the {name} namespace");
+        let agent_ns = std::path::PathBuf::from(format!("/proc/{}/ns/{name}", agent[0]));
+        assert_eq!(identity(&agent_ns), identity(file), "the agent has left the {name} namespace");
     }
     flags(&["swarm", "leave", "--force"]).ok();
     nothing_left(node);
@@ -663,13 +666,13 @@ fn flags_place_a_node_as_the_environment_does() {
 fn start_and_exec_under_an_emulated_4_18_kernel() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let old = |words: &[&str]| {
+    let old = |args: &[&str]| {
         let emulator = Command::new(env!("CARGO_BIN_EXE_skep-old-kernel"));
-        program::run(&mut node.command_by(emulator, words)).unwrap()
+        program::run(&mut node.command_by(emulator, args)).unwrap()
     };
     old(&["pull", "busybox"]).ok();
     assert_eq!(old(&["run", "--rm", "busybox", "echo", "hello"]).ok(), "hello");
-    // Its shim holds more sockets than the container may have files.
+    // The shim holds more sockets than the container's open file limit.
     old(&["run", "--rm", "-p", "10000-11100:10000-11100/udp", "busybox", "true"]).ok();
     assert!(old(&["run", "--rm", "--init", "busybox", "ps"]).ok().contains("/sbin/docker-init -- ps"));
     old(&["run", "-d", "--name", "old", "-m", "64m", "--read-only", "-v", "vol:/vol", "busybox", "sleep", "1000"]).ok();
@@ -685,7 +688,7 @@ fn start_and_exec_under_an_emulated_4_18_kernel() {
 }
 
 #[test]
-fn refusals_say_what_is_wrong() {
+fn invalid_container_options_are_rejected_with_specific_errors() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     assert_eq!(node.skep(&["run", "--rm", "-u", "5:6", "--group-add", "77", "busybox", "id", "-G"]).ok(), "6 77");
@@ -694,15 +697,15 @@ fn refusals_say_what_is_wrong() {
     assert_ne!(inspect(node, &id, "{{.Name}}"), "/");
     node.skep(&["port", &id, "81"]).fails_saying(1, &["No public port '81' published for"]);
     node.skep(&["rm", &id]).ok();
-    for (flags, said) in [
+    for (flags, expected) in [
         (["--network", "container:nono"], "No such container: nono"),
         (["--volumes-from", "nono"], "No such container: nono"),
         (["--cpuset-cpus", "7777"], "Requested CPUs are not available - requested 7777, available: 0"),
         (["--platform", "linux/mips64"], "linux/mips64"),
         (["--dns", "foo"], "foo is not an ip address"),
     ] {
-        let words: Vec<&str> = ["run", "--rm"].into_iter().chain(flags).chain(["busybox", "true"]).collect();
-        node.skep(&words).fails_saying(125, &[said]);
+        let args: Vec<&str> = ["run", "--rm"].into_iter().chain(flags).chain(["busybox", "true"]).collect();
+        node.skep(&args).fails_saying(125, &[expected]);
     }
     let never = ["run", "--rm", "--pull", "never", "--platform", "linux/mips64", "busybox", "true"];
     node.skep(&never).fails_saying(125, &["does not match the specified platform (linux/mips64)"]);
@@ -711,7 +714,7 @@ fn refusals_say_what_is_wrong() {
 }
 
 #[test]
-fn interrupts_pass_a_terminal_without_input() {
+fn ctrl_c_reaches_container_with_tty_but_no_stdin() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "trap 'echo caught; exit 7' INT; echo ready; while :; do sleep 0.1; done";

@@ -7,13 +7,13 @@ use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, program};
 
 #[test]
-fn files_go_into_containers_and_come_back() {
+fn cp_copies_files_into_and_out_of_containers() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    let here = lab.directory().join("copies");
-    fs::create_dir_all(here.join("tree/deep")).unwrap();
-    fs::write(here.join("tree/deep/file"), "content").unwrap();
-    let path = |name: &str| here.join(name).display().to_string();
+    let host_dir = lab.directory().join("copies");
+    fs::create_dir_all(host_dir.join("tree/deep")).unwrap();
+    fs::write(host_dir.join("tree/deep/file"), "content").unwrap();
+    let path = |name: &str| host_dir.join(name).display().to_string();
     node.skep(&["run", "-d", "--name", "copied", "-v", "copied:/data", "busybox", "sleep", "1000"]).ok();
 
     let copied = node.skep(&["cp", &path("tree"), "copied:/tmp/new"]);
@@ -21,20 +21,20 @@ fn files_go_into_containers_and_come_back() {
     assert_eq!(node.skep(&["exec", "copied", "cat", "/tmp/new/deep/file"]).ok(), "content");
     node.skep(&["cp", "-q", &path("tree/."), "copied:/data"]).ok();
     assert_eq!(node.skep(&["exec", "copied", "cat", "/data/deep/file"]).ok(), "content");
-    // A link of the container's is one of the container's, whatever the machine has there.
+    // A container's symlink resolves inside the container, never on the host.
     let script = "ln -s /etc/hostname /tmp/link; ln -s / /tmp/root; echo inside > /tmp/inside; hostname";
     let name = node.skep(&["exec", "copied", "sh", "-c", script]).ok();
     node.skep(&["cp", "-L", "copied:/tmp/link", &path("name")]).ok();
-    assert_eq!(fs::read_to_string(here.join("name")).unwrap().trim(), name);
+    assert_eq!(fs::read_to_string(host_dir.join("name")).unwrap().trim(), name);
     node.skep(&["cp", "copied:/tmp/root/tmp/inside", &path("")]).ok();
-    assert_eq!(fs::read_to_string(here.join("inside")).unwrap(), "inside\n");
+    assert_eq!(fs::read_to_string(host_dir.join("inside")).unwrap(), "inside\n");
 
-    // It need not run, and its volumes are there all the same.
+    // `cp` also works on a stopped container, including its volumes.
     let id = node.skep(&["inspect", "--format", "{{.Id}}", "copied"]).ok();
     node.skep(&["kill", "copied"]).ok();
     node.skep(&["wait", "copied"]).ok();
     node.skep(&["cp", "copied:/data", &path("volume")]).ok();
-    assert_eq!(fs::read_to_string(here.join("volume/deep/file")).unwrap(), "content");
+    assert_eq!(fs::read_to_string(host_dir.join("volume/deep/file")).unwrap(), "content");
     node.skep(&["cp", &path("name"), "copied:/data/late"]).ok();
     node.skep(&["diff", "copied"]).ok();
     assert!(!node.run_root.join("containers").join(id).exists(), "the next command has nothing to put right");
@@ -43,7 +43,7 @@ fn files_go_into_containers_and_come_back() {
 
     // As an archive.
     let mut archive = node.command(&["cp", "copied:/data/deep", "-"]).output().unwrap().stdout;
-    // As `tar` pads it, and more than a pipe holds.
+    // Pad the archive as `tar` does, with more than a pipe holds.
     archive.resize(archive.len() + (1 << 20), 0);
     node.skep(&["exec", "copied", "mkdir", "/unpacked"]).ok();
     let mut command = node.command(&["cp", "-", "copied:/unpacked"]);
@@ -52,13 +52,13 @@ fn files_go_into_containers_and_come_back() {
     assert!(child.wait().unwrap().success());
     assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/deep/file"]).ok(), "content");
 
-    // All of it while it runs, but for what is the kernel's.
-    let whole = node.skep(&["cp", "copied:/", &path("whole")]);
-    assert!(whole.code == 0 && whole.stderr.contains("device files were skipped"), "{whole}");
-    assert!(here.join("whole/data/deep/file").exists() && !here.join("whole/dev/null").exists());
-    assert_eq!(fs::read_dir(here.join("whole/proc")).unwrap().count(), 0);
+    // Copy the entire root of a running container, except for the kernel's files.
+    let root_copy = node.skep(&["cp", "copied:/", &path("whole")]);
+    assert!(root_copy.code == 0 && root_copy.stderr.contains("device files were skipped"), "{root_copy}");
+    assert!(host_dir.join("whole/data/deep/file").exists() && !host_dir.join("whole/dev/null").exists());
+    assert_eq!(fs::read_dir(host_dir.join("whole/proc")).unwrap().count(), 0);
 
-    for (from, to, said) in [
+    for (from, to, expected) in [
         (path("tree/deep/file").as_str(), "copied:/etc/hostname", "device or resource busy"),
         ("copied:/none", ".", "Could not find the file /none in container copied"),
         ("nobody:/x", ".", "No such container: nobody"),
@@ -67,7 +67,7 @@ fn files_go_into_containers_and_come_back() {
         ("/a", "/b", "must specify at least one container source"),
         ("copied:/data", path("name").as_str(), "cannot copy a directory onto a file"),
     ] {
-        node.skep(&["cp", from, to]).fails_saying(1, &[said]);
+        node.skep(&["cp", from, to]).fails_saying(1, &[expected]);
     }
     assert_eq!(node.skep(&["exec", "copied", "cat", "/etc/hostname"]).ok(), name, "it is mounted as before");
     node.skep(&["rm", "-f", "-v", "copied"]).ok();
@@ -75,45 +75,45 @@ fn files_go_into_containers_and_come_back() {
 }
 
 #[test]
-fn files_go_into_tasks_on_other_nodes_and_come_back() {
+fn service_cp_copies_files_to_and_from_tasks_on_other_nodes() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
     let create = ["service", "create", "-d", "--name", "box", "--constraint", "node.hostname==node2"];
     one.skep(&[&create[..], &["busybox", "sleep", "1000"]].concat()).ok();
     wait_running(one, "box", 1);
-    let here = lab.directory().join("copies");
-    fs::create_dir_all(&here).unwrap();
+    let host_dir = lab.directory().join("copies");
+    fs::create_dir_all(&host_dir).unwrap();
     let bytes: Vec<u8> = (0..5_u32 << 20).map(|number| (number % 251) as u8).collect();
-    fs::write(here.join("large"), &bytes).unwrap();
-    let path = |name: &str| here.join(name).display().to_string();
+    fs::write(host_dir.join("large"), &bytes).unwrap();
+    let path = |name: &str| host_dir.join(name).display().to_string();
     let copied = one.skep(&["service", "cp", &path("large"), "box.1:/tmp/"]);
     assert!(copied.stderr.contains("Successfully copied 5.24MB to box.1:/tmp/"), "{copied}");
     one.skep(&["service", "cp", "box:/tmp/large", &path("back")]).ok();
-    assert!(fs::read(here.join("back")).unwrap() == bytes);
-    for (from, to, said) in [
+    assert!(fs::read(host_dir.join("back")).unwrap() == bytes);
+    for (from, to, expected) in [
         ("box:/none", path("none").as_str(), "Could not find the file /none"),
         (path("large").as_str(), "box:/none/x", "Could not find the file /none/x"),
         (path("none").as_str(), "box:/tmp", "No such file"),
         ("box:/tmp", path("large").as_str(), "cannot copy a directory onto a file"),
     ] {
-        one.skep(&["service", "cp", from, to]).fails_saying(1, &[said]);
+        one.skep(&["service", "cp", from, to]).fails_saying(1, &[expected]);
     }
 }
 
 #[test]
-fn what_is_mounted_below_a_read_only_directory_takes_no_file() {
+fn cp_into_submount_of_read_only_mount_is_rejected() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let lent = lab.directory().join("lent");
-    let below = lent.join("deep/below");
-    fs::create_dir_all(&below).unwrap();
-    let (closed, open) = (format!("{}:/lent:ro", lent.display()), format!("{}:/open", lent.display()));
+    let host_dir = lab.directory().join("lent");
+    let submount = host_dir.join("deep/below");
+    fs::create_dir_all(&submount).unwrap();
+    let (closed, open) = (format!("{}:/lent:ro", host_dir.display()), format!("{}:/open", host_dir.display()));
     node.skep(&["create", "--name", "reads", "-v", &closed, "-v", &open, "-v", "cover:/open/deep:ro", "busybox"]).ok();
-    let copy_to = |place: &str| {
-        let mut machine = Command::new("/usr/bin/unshare");
-        machine.args(["--mount", "/bin/sh", "-c", "/bin/mount -t tmpfs below \"$0\" && exec \"$@\""]).arg(&below);
-        program::run(&mut node.command_by(machine, &["cp", "/etc/passwd", place])).unwrap()
+    let copy_to = |destination: &str| {
+        let mut wrapper = Command::new("/usr/bin/unshare");
+        wrapper.args(["--mount", "/bin/sh", "-c", "/bin/mount -t tmpfs below \"$0\" && exec \"$@\""]).arg(&submount);
+        program::run(&mut node.command_by(wrapper, &["cp", "/etc/passwd", destination])).unwrap()
     };
     copy_to("reads:/lent/deep/below/").fails_saying(1, &["ead-only"]);
     copy_to("reads:/open/").ok();

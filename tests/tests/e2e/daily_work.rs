@@ -161,10 +161,10 @@ fn a_build_reaches_every_spelling_of_its_name_and_no_other_stack() {
     let first = image("prod_web");
     deploy(2, &["--build", "staging"]).ok();
     for is_first in [true, false] {
-        let kept = deploy(2, &["prod"]);
-        assert_eq!(kept.stderr.contains("prod_app gets another image"), is_first, "{kept}");
-        assert!(kept.stderr.contains("prod_web keeps its image"), "{kept}");
-        kept.ok();
+        let redeployed = deploy(2, &["prod"]);
+        assert_eq!(redeployed.stderr.contains("prod_app gets another image"), is_first, "{redeployed}");
+        assert!(redeployed.stderr.contains("prod_web keeps its image"), "{redeployed}");
+        redeployed.ok();
         assert_eq!(image("prod_web"), first);
     }
     deploy(2, &["--build", "prod"]).ok();
@@ -190,7 +190,7 @@ fn a_rollback_names_the_job_that_run_jobs_leaves_out() {
 }
 
 #[test]
-fn a_drain_waits_for_replacements_and_names_what_cannot_move() {
+fn node_drain_wait_waits_for_replacements_and_reports_unmovable_tasks() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);

@@ -8,7 +8,7 @@ use skep_tests::program::{self, Followed};
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
 
-/// A swarm of one node with the service `web`, which says hello every second.
+/// A one-node swarm with the service `web`, which prints hello every second.
 fn with_web() -> Lab {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
@@ -20,7 +20,7 @@ fn with_web() -> Lab {
     lab
 }
 
-/// Serves a dashboard; with the address that it prints.
+/// Starts a dashboard, and also returns the address that it prints.
 fn serve(node: &Node, arguments: &[&str]) -> (Followed, String) {
     let mut serving = Followed::start(&mut node.command(&[&["dashboard"][..], arguments].concat())).unwrap();
     let address = serving.until("/?token=").pop().unwrap().trim().to_owned();
@@ -29,11 +29,11 @@ fn serve(node: &Node, arguments: &[&str]) -> (Followed, String) {
 
 /// The status and the body that curl gets on `node`.
 #[track_caller]
-fn ask(node: &Node, arguments: &[&str]) -> (String, String) {
+fn curl_request(node: &Node, arguments: &[&str]) -> (String, String) {
     let mut command = node.namespace.command();
     command.args(["curl", "-sk", "-w", "\n%{http_code}"]).args(arguments);
-    let said = program::run(&mut command).unwrap().stdout;
-    let (body, status) = said.rsplit_once('\n').unwrap();
+    let output = program::run(&mut command).unwrap().stdout;
+    let (body, status) = output.rsplit_once('\n').unwrap();
     (status.to_owned(), body.to_owned())
 }
 
@@ -41,7 +41,7 @@ fn ask(node: &Node, arguments: &[&str]) -> (String, String) {
 #[track_caller]
 fn get(node: &Node, address: &str, path: &str) -> (String, String) {
     let (base, token) = address.split_once("?token=").unwrap();
-    ask(node, &["-H", &format!("Authorization: Bearer {token}"), &format!("{base}{path}")])
+    curl_request(node, &["-H", &format!("Authorization: Bearer {token}"), &format!("{base}{path}")])
 }
 
 #[track_caller]
@@ -53,23 +53,23 @@ fn wait_for_body(node: &Node, address: &str, path: &str, expected: &str) -> Stri
 }
 
 #[test]
-fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
+fn dashboard_requires_token_and_is_read_only_by_default() {
     let lab = with_web();
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", &format!("tcp://{}", node.at(0))]);
-    let (place, token) = address.split_once("?token=").unwrap();
-    assert!(place.starts_with("https://"), "{address}");
-    let known = format!("Authorization: Bearer {token}");
-    assert!(ask(node, &[&address]).1.contains("<title>skep</title>"));
+    let (base_url, token) = address.split_once("?token=").unwrap();
+    assert!(base_url.starts_with("https://"), "{address}");
+    let auth_header = format!("Authorization: Bearer {token}");
+    assert!(curl_request(node, &[&address]).1.contains("<title>skep</title>"));
     for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes", "routes", "status", "services/web/spec"] {
-        let (status, said) = ask(node, &[&format!("{place}{unknown}")]);
-        assert!(status == "401" && said.contains("skep dashboard"), "{status} {said}");
+        let (status, body) = curl_request(node, &[&format!("{base_url}{unknown}")]);
+        assert!(status == "401" && body.contains("skep dashboard"), "{status} {body}");
     }
-    assert_eq!(ask(node, &["-H", &known, &format!("{place}nothing")]).0, "404");
+    assert_eq!(curl_request(node, &["-H", &auth_header, &format!("{base_url}nothing")]).0, "404");
 
     let follow = |path: &str| {
         let mut command = node.namespace.command();
-        Followed::start(command.args(["curl", "-skN", "-H", &known, &format!("{place}{path}")])).unwrap()
+        Followed::start(command.args(["curl", "-skN", "-H", &auth_header, &format!("{base_url}{path}")])).unwrap()
     };
     let mut feed = follow("feed");
     feed.until("\"name\":\"web\"");
@@ -81,32 +81,33 @@ fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
     logs.stop();
 
     let json = "Content-Type: application/json";
-    let (scale, shell) = (format!("{place}services/web/scale"), format!("{place}tasks/web/shell?rows=24&columns=80"));
+    let (scale, shell) =
+        (format!("{base_url}services/web/scale"), format!("{base_url}tasks/web/shell?rows=24&columns=80"));
     for arguments in [&["-H", json, "-d", "{\"replicas\":3}", &scale][..], &[&shell]] {
-        let (status, said) = ask(node, &[&["-H", known.as_str()][..], arguments].concat());
-        assert!(status == "403" && said.contains("--allow-changes"), "{status} {said}");
+        let (status, body) = curl_request(node, &[&["-H", auth_header.as_str()][..], arguments].concat());
+        assert!(status == "403" && body.contains("--allow-changes"), "{status} {body}");
     }
-    let strange = ["-H", known.as_str(), "-H", "Origin: https://example.com", place];
-    assert_eq!(ask(node, &strange).0, "403");
+    let strange = ["-H", auth_header.as_str(), "-H", "Origin: https://example.com", base_url];
+    assert_eq!(curl_request(node, &strange).0, "403");
     let replicas = ["service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", "web"];
     assert_eq!(node.skep(&replicas).ok(), "2");
     serving.stop();
 }
 
 #[test]
-fn whoever_has_the_socket_changes_the_swarm_where_that_was_asked_for() {
+fn dashboard_socket_accepts_changes_with_allow_changes() {
     let lab = with_web();
     let node = lab.node(1);
     let mut serving = Followed::start(&mut node.command(&["dashboard", "--allow-changes"])).unwrap();
     serving.until("http://localhost:8080");
     let socket = node.run_root.join("dashboard.sock");
     let by_socket = ["--unix-socket", socket.to_str().unwrap()];
-    let ask = |arguments: &[&str]| ask(node, &[&by_socket[..], arguments].concat()).0;
+    let ask = |arguments: &[&str]| curl_request(node, &[&by_socket[..], arguments].concat()).0;
     wait_until(Duration::from_secs(60), "the socket", || match ask(&["http://localhost:8080/"]).as_str() {
         "200" => Ok(()),
         status => Err(status.to_owned()),
     });
-    // A name that leads to the visitor's own machine may be anybody's.
+    // Other host names are rejected: anyone can point a DNS name at the user's machine.
     assert_eq!(ask(&["http://example.com:8080/"]), "403");
     let json = ["-H", "Content-Type: application/json", "-d"];
     let change = |body: &str, path: &str| ask(&[&json[..], &[body, &format!("http://localhost/{path}")]].concat());
@@ -154,14 +155,14 @@ fn volumes_and_their_problems_are_served() {
         feed.until(expected);
         feed.stop();
     }
-    let (status, body) = ask(node, &[&url("volumes")]);
+    let (status, body) = curl_request(node, &[&url("volumes")]);
     assert_eq!(status, "200", "{body}");
-    let answer: Value = serde_json::from_str(&body).unwrap();
-    let volume = answer["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
+    let response: Value = serde_json::from_str(&body).unwrap();
+    let volume = response["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
     assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
-    assert_eq!(answer["Warnings"], json!([]));
+    assert_eq!(response["Warnings"], json!([]));
     let rollback = ["-H", "Content-Type: application/json", "-d", "{\"step\":\"roll_back\"}", &url("services/db/step")];
-    let (status, body) = ask(node, &rollback);
+    let (status, body) = curl_request(node, &rollback);
     assert!(status == "200" && body.contains("left behind"), "{status} {body}");
     serving.stop();
 }
@@ -184,13 +185,13 @@ fn routes_and_their_errors_are_served() {
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
     let body = wait_until(Duration::from_secs(60), "the route's error", || {
-        let (_, body) = ask(node, &[&address.replace("?token=", "routes?token=")]);
+        let (_, body) = curl_request(node, &[&address.replace("?token=", "routes?token=")]);
         if body.contains("<u>broken") { Ok(body) } else { Err(body) }
     });
-    let answer: Value = serde_json::from_str(&body).unwrap();
-    let route = answer["Routes"].as_array().unwrap().iter().find(|route| route["Name"] == "shop.localhost").unwrap();
+    let response: Value = serde_json::from_str(&body).unwrap();
+    let route = response["Routes"].as_array().unwrap().iter().find(|route| route["Name"] == "shop.localhost").unwrap();
     assert!(route["Service"] == "shop" && route["Port"] == 8080 && route["TLS"] == "internal", "{body}");
-    assert!(answer["Warnings"].to_string().contains("--proxy on"), "{body}");
+    assert!(response["Warnings"].to_string().contains("--proxy on"), "{body}");
     serving.stop();
 }
 
@@ -284,7 +285,7 @@ mod extended {
     }
 
     #[test]
-    fn a_browser_follows_and_changes_the_swarm() {
+    fn dashboard_in_browser_shows_live_updates_and_applies_changes() {
         check_view(&with_web(), "changes");
     }
 

@@ -5,10 +5,10 @@ use std::fs;
 use skep_tests::{Finished, Lab, swarm};
 
 /// Runs `skep stack WORDS -c FILE s`.
-fn stack(lab: &Lab, words: &[&str], text: &str) -> Finished {
+fn stack(lab: &Lab, args: &[&str], text: &str) -> Finished {
     let file = lab.directory().join("stack.yaml");
     fs::write(&file, text).unwrap();
-    lab.node(1).skep(&[&["stack"], words, &["-c", &file.display().to_string(), "s"]].concat())
+    lab.node(1).skep(&[&["stack"], args, &["-c", &file.display().to_string(), "s"]].concat())
 }
 
 fn one_node() -> Lab {
@@ -49,7 +49,7 @@ configs: {{sql: {{content: 'sql{sql} '}}, settings: {{content: 'app{settings} '}
 }
 
 #[test]
-fn a_port_is_given_up_before_it_is_taken_and_a_refused_plan_fails() {
+fn stack_deploy_frees_port_before_reuse_and_rejected_plan_fails() {
     let lab = one_node();
     let file = |a: &str, b: &str| {
         format!(
@@ -71,7 +71,7 @@ fn a_port_is_given_up_before_it_is_taken_and_a_refused_plan_fails() {
 }
 
 #[test]
-fn a_rollback_fails_the_command_when_asked_to_and_names_its_cause() {
+fn deploy_rollback_fails_command_on_request_and_reports_cause() {
     let lab = one_node();
     let file = |command: &str| {
         let update = "{failure_action: rollback, monitor: 2s}";

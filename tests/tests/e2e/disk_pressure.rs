@@ -122,13 +122,13 @@ fn a_full_disk_loses_no_image_that_is_needed_or_cannot_be_pulled_again() {
     skep(worker, "tag retagged retagged:mine").ok();
     skep(manager, "service create -d --replicas 0 --name app previous").ok();
     skep(manager, "service update -d --image current app").ok();
-    let kept = skep(worker, "images -aq").ok();
+    let retained = skep(worker, "images -aq").ok();
     // The most recently used one, so all others are considered before it.
     push_and_pull(&lab, worker, &["unused"], 1);
 
     disk.fill();
     wait_for_event(worker, "evict", "unused");
-    assert_eq!(skep(worker, "images -aq").ok(), kept);
+    assert_eq!(skep(worker, "images -aq").ok(), retained);
     assert!(repositories(worker).contains("shared"));
 }
 
@@ -196,7 +196,7 @@ fn bad_collection_settings_are_refused() {
 }
 
 #[test]
-fn df_and_prune_cover_all_nodes_and_name_those_that_do_not_answer() {
+fn df_and_prune_cover_all_nodes_and_report_unreachable_nodes() {
     let lab = Lab::without_images(2).unwrap();
     swarm::form(&lab, 1);
     let (manager, worker) = (lab.node(1), lab.node(2));

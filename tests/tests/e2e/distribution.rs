@@ -1,4 +1,4 @@
-//! Images travel between nodes: registries are asked once, or not at all.
+//! Image distribution between nodes: an image is fetched from its registry at most once.
 
 use std::time::Duration;
 
@@ -14,23 +14,23 @@ fn create(node: &Node, name: &str, flags: &[&str], image: &str) -> skep_tests::F
     node.skep(&[&["service", "create", "-d", "--name", name], flags, &[image], &SLEEP].concat())
 }
 
-/// What was asked for of configurations and layers.
+/// The registry's blob requests (configs and layers).
 fn blobs(registry: &RogueRegistry) -> Vec<String> {
     registry.requests().into_iter().filter(|request| request.contains("/blobs/")).collect()
 }
 
-/// Waits until `image distribution` shows `words`.
+/// Waits until `image distribution` shows `expected`.
 #[track_caller]
-fn wait_shown(node: &Node, format: &str, words: &str) {
-    wait_until(Duration::from_secs(20), &format!("{words:?} as {format}"), || {
-        let shown = node.skep(&["image", "distribution", "--format", format]);
-        shown.stdout.contains(words).then_some(()).ok_or(shown.to_string())
+fn wait_shown(node: &Node, format: &str, expected: &str) {
+    wait_until(Duration::from_secs(20), &format!("{expected:?} as {format}"), || {
+        let output = node.skep(&["image", "distribution", "--format", format]);
+        output.stdout.contains(expected).then_some(()).ok_or(output.to_string())
     });
 }
 
 #[test]
-fn twenty_tasks_on_three_nodes_take_one_image_from_the_registry() {
-    // Who does not answer soon is passed over, and the registry asked in his place.
+fn twenty_tasks_on_three_nodes_pull_image_from_registry_once() {
+    // Longer timeouts, because a slow peer is skipped in favour of the registry.
     let lab = Lab::without_images(3).unwrap().patient();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -45,7 +45,7 @@ fn twenty_tasks_on_three_nodes_take_one_image_from_the_registry() {
 }
 
 #[test]
-fn an_image_that_is_loaded_on_one_node_is_there_for_all() {
+fn image_loaded_on_one_node_is_distributed_to_all_nodes() {
     let lab = Lab::new(3).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -56,48 +56,53 @@ fn an_image_that_is_loaded_on_one_node_is_there_for_all() {
     one.skep(&["save", "-o", path, "app:1"]).ok();
     one.skep(&["rmi", "app:1", "busybox"]).ok();
     one.skep(&["load", "-i", path]).ok();
-    let made = create(one, "app", &["--mode", "global"], "app:1");
-    assert!(made.code == 0 && made.stderr.contains("copy it from this node"), "{made}");
+    let created = create(one, "app", &["--mode", "global"], "app:1");
+    assert!(created.code == 0 && created.stderr.contains("copy it from this node"), "{created}");
     assert_eq!(wait_running(one, "app", 3).len(), 3);
     wait_shown(one, "{{.Image}} {{.Nodes}}", "app:1 node1, node2, node3");
 }
 
-/// Has `node` call an image of its own `name`.
+/// Creates a local image called `name` on `node`.
 fn make(node: &Node, name: &str) {
     node.skep(&["create", "--name", "base", "busybox"]).ok();
     node.skep(&["commit", "-m", &node.name, "base", name]).ok();
     node.skep(&["rm", "base"]).ok();
 }
 
-/// What is said of a new service of `image` once `words` are in it: what a node has is known some seconds later.
+/// Creates a service from `image` until its stderr contains `expected`, and returns that: a node's images are reported with a delay of some
+/// seconds.
 #[track_caller]
-fn wait_said(node: &Node, image: &str, words: &str) -> String {
-    wait_until(Duration::from_secs(20), &format!("{words:?} to be said of {image}"), || {
-        let made = create(node, "try", &["--replicas", "0"], image);
+fn wait_for_message(node: &Node, image: &str, expected: &str) -> String {
+    wait_until(Duration::from_secs(20), &format!("{expected:?} to be said of {image}"), || {
+        let created = create(node, "try", &["--replicas", "0"], image);
         node.skep(&["service", "rm", "try"]).ok();
-        if made.code == 0 && made.stderr.contains(words) { Ok(made.stderr) } else { Err(made.to_string()) }
+        if created.code == 0 && created.stderr.contains(expected) {
+            Ok(created.stderr)
+        } else {
+            Err(created.to_string())
+        }
     })
 }
 
 #[test]
-fn an_image_of_another_manager_is_there_for_all_and_one_of_a_worker_by_its_digest() {
+fn manager_image_is_distributed_by_name_and_worker_image_only_by_digest() {
     let lab = Lab::new(3).unwrap();
     let (one, two, worker) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 2);
     make(two, "app:1");
-    wait_said(one, "app:1", "copy it from node2.");
+    wait_for_message(one, "app:1", "copy it from node2.");
     let at_once = ["--mode", "global", "--update-parallelism", "0", "--stop-grace-period", "100ms"];
     create(one, "app", &at_once, "app:1").ok();
     assert_eq!(wait_running(one, "app", 3).len(), 3);
 
     make(worker, "web:local");
-    let said = wait_said(one, "web:local", "Node node3 has an image of that name");
-    let pinned = said.lines().find(|line| line.starts_with("web:local@sha256:")).unwrap();
-    let made = create(one, "web", &["--mode", "global"], pinned);
-    assert!(made.code == 0 && made.stderr.contains("copy it from node3."), "{made}");
+    let warning = wait_for_message(one, "web:local", "Node node3 has an image of that name");
+    let pinned = warning.lines().find(|line| line.starts_with("web:local@sha256:")).unwrap();
+    let created = create(one, "web", &["--mode", "global"], pinned);
+    assert!(created.code == 0 && created.stderr.contains("copy it from node3."), "{created}");
     assert_eq!(wait_running(one, "web", 3).len(), 3);
 
-    // The same for a service that is there.
+    // The same applies when updating an existing service.
     one.skep(&["service", "update", "-d", "--image", pinned, "app"]).ok();
     wait_until(Duration::from_secs(40), "app to run the other image", || {
         let tasks = swarm::running(one, "app");
@@ -106,12 +111,12 @@ fn an_image_of_another_manager_is_there_for_all_and_one_of_a_worker_by_its_diges
     });
 
     make(two, "web:local");
-    let said = wait_said(one, "web:local", "Other nodes have other images of that name");
-    assert!(said.contains("from node2.") && said.contains(&format!("{pinned} on node3")), "{said}");
+    let warning = wait_for_message(one, "web:local", "Other nodes have other images of that name");
+    assert!(warning.contains("from node2.") && warning.contains(&format!("{pinned} on node3")), "{warning}");
 }
 
 #[test]
-fn an_image_that_was_pulled_is_not_given_to_all_while_its_registry_is_away() {
+fn pulled_image_is_not_pinned_for_service_while_registry_is_down() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -119,14 +124,14 @@ fn an_image_that_was_pulled_is_not_given_to_all_while_its_registry_is_away() {
     let image = format!("{}/library/busybox:latest", registry.address);
     one.skep(&["pull", "-q", &image]).ok();
     drop(registry);
-    let made = create(one, "web", &[], &image);
-    assert!(made.code == 0 && made.stderr.contains("Each node will access"), "{made}");
+    let created = create(one, "web", &[], &image);
+    assert!(created.code == 0 && created.stderr.contains("Each node will access"), "{created}");
     let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
     assert_eq!(one.skep(&["service", "inspect", "-f", format, "web"]).ok(), image);
 }
 
 #[test]
-fn a_node_that_is_lost_in_the_middle_costs_only_time() {
+fn image_distribution_recovers_when_pulling_node_is_lost() {
     let lab = Lab::without_images(3).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -134,8 +139,8 @@ fn a_node_that_is_lost_in_the_middle_costs_only_time() {
     let image = format!("{}/library/busybox:latest", registry.address);
     create(one, "first", &["--constraint", "node.hostname==node2"], &image).ok();
     wait_until(Duration::from_secs(20), "node2 to fetch the layer", || {
-        let asked = blobs(&registry);
-        (asked.len() == 2).then_some(()).ok_or(format!("{asked:?}"))
+        let requests = blobs(&registry);
+        (requests.len() == 2).then_some(()).ok_or(format!("{requests:?}"))
     });
     create(one, "second", &["--constraint", "node.hostname==node3"], &image).ok();
     wait_shown(one, "{{.Coming}}", "node3");
@@ -145,15 +150,15 @@ fn a_node_that_is_lost_in_the_middle_costs_only_time() {
 }
 
 #[test]
-fn an_image_that_is_given_by_its_id_runs_where_it_is_and_is_asked_of_no_registry() {
+fn service_with_image_id_runs_where_image_exists_without_pulling() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
     one.skep(&["pull", "-q", "busybox"]).ok();
     let id = one.skep(&["images", "-q", "--no-trunc", "busybox"]).ok();
     for (name, image) in [("whole", id.trim()), ("digits", id.trim().trim_start_matches("sha256:"))] {
-        let made = create(one, name, &["--mode", "global", "--restart-condition", "none"], image);
-        assert!(made.code == 0 && made.stderr.is_empty(), "{made}");
+        let created = create(one, name, &["--mode", "global", "--restart-condition", "none"], image);
+        assert!(created.code == 0 && created.stderr.is_empty(), "{created}");
         wait_until(Duration::from_secs(20), "one task that runs and one that is rejected", || {
             let tasks = swarm::tasks(one, name);
             let runs = tasks.iter().any(|task| task.node == one.name && task.current.starts_with("Running"));

@@ -1,4 +1,4 @@
-//! Docker's own command line, as Debian has it and a newer one where it is installed, on a machine without docker.
+//! Tests with the Docker CLI (Debian's, and a newer one if installed) on a host without Docker.
 
 use std::fs;
 use std::io::Write;
@@ -11,9 +11,9 @@ use skep_tests::program::{Followed, start};
 use skep_tests::pty::Terminal;
 use skep_tests::{Lab, Node, lab, sweep, wait_until};
 
-use crate::archives::{first_question, listen};
+use crate::archives::{first_request, listen};
 
-/// Does the same with each client that this machine has.
+/// Runs `work` with each Docker CLI installed on this host.
 fn each_client(name: &str, work: impl Fn(&Lab, &Node, &Api)) {
     let lab = Lab::shared(1);
     let node = lab.node(1);
@@ -29,9 +29,9 @@ fn inspect(api: &Api, format: &str, name: &str) -> String {
 }
 
 #[test]
-fn the_docker_cli_runs_programs_in_containers() {
+fn docker_cli_run_passes_streams_options_signals_and_exit_codes() {
     each_client("cli-run", |_, node, api| {
-        let run = |words: &[&str]| api.docker(&[&["run", "--rm"], words].concat());
+        let run = |args: &[&str]| api.docker(&[&["run", "--rm"], args].concat());
         assert_eq!(run(&["busybox", "echo", "hello"]).ok(), "hello");
         let both = run(&["busybox", "sh", "-c", "echo out; echo err >&2; exit 3"]);
         assert_eq!((both.code, both.stdout.as_str(), both.stderr.as_str()), (3, "out\n", "err\n"));
@@ -40,7 +40,7 @@ fn the_docker_cli_runs_programs_in_containers() {
         run(&["nobody/has:this", "true"]).fails_saying(125, &["nobody/has"]);
         run(&["--memory", "1", "busybox", "true"]).fails_saying(125, &["memory"]);
 
-        // More than any buffer on the way holds, there and back.
+        // Round-trip more data than any intermediate buffer holds.
         let sums = "words() { seq -s ' ' 700000; }; words | md5sum; words | \"$0\" run --rm -i busybox cat | md5sum";
         let sums = finish(api.command("sh").args(["-c", sums, &api.client.display().to_string()])).ok();
         let (sent, returned) = sums.split_once('\n').unwrap();
@@ -48,15 +48,15 @@ fn the_docker_cli_runs_programs_in_containers() {
 
         let options = ["--hostname", "beehive", "-e", "A=1 2", "-w", "/new", "-u", "someone", "--tmpfs", "/t:size=1m"];
         let script = "hostname; echo $A; pwd; id -u; df -k /t | tail -1 | awk '{print $2}'";
-        let said = run(&[&options[..], &["busybox", "sh", "-c", script]].concat()).ok();
-        assert_eq!(said, "beehive\n1 2\n/new\n1000\n1024");
-        // Beside the node's own, and the lab's all the same.
+        let output = run(&[&options[..], &["busybox", "sh", "-c", script]].concat()).ok();
+        assert_eq!(output, "beehive\n1 2\n/new\n1000\n1024");
+        // A sibling of the node's cgroup, still inside the lab's.
         let parent = node.cgroup_parent.trim_start_matches('/').replace(&node.name, "own.slice");
         let options = ["--cgroup-parent", &parent, "--cgroupns", "host"];
-        let said = run(&[&options[..], &["busybox", "cat", "/proc/self/cgroup"]].concat()).ok();
-        assert!(said.contains(&format!(":/{parent}/")), "{said}");
+        let output = run(&[&options[..], &["busybox", "cat", "/proc/self/cgroup"]].concat()).ok();
+        assert!(output.contains(&format!(":/{parent}/")), "{output}");
 
-        // The client passes signals on, and ends as the program does.
+        // The client forwards signals, and exits with the container's exit code.
         let trap = "trap 'exit 22' TERM; echo ready; while :; do sleep 0.1; done";
         let mut client = api.command(&api.client);
         let mut running = Followed::start(client.args(["run", "--rm", "busybox", "sh", "-c", trap])).unwrap();
@@ -67,7 +67,7 @@ fn the_docker_cli_runs_programs_in_containers() {
 }
 
 #[test]
-fn the_docker_cli_has_terminals() {
+fn docker_cli_terminal_supports_resize_detach_and_reattach() {
     each_client("cli-tty", |_, _, api| {
         let mut client = api.command(&api.client);
         client.args(["run", "-it", "--name", "cli-tty", "--detach-keys", "ctrl-x,x", "busybox"]);
@@ -75,7 +75,7 @@ fn the_docker_cli_has_terminals() {
         terminal.expect("/ # ").unwrap();
         sized(&mut terminal, "30 100");
         resized(&mut terminal, 41, 101);
-        // Left, it goes on; and is there for who comes back.
+        // After a detach, the container keeps running and can be attached to again.
         terminal.send("\u{18}x").unwrap();
         assert_eq!(terminal.finish().unwrap(), 0);
         assert_eq!(inspect(api, "{{.State.Running}}", "cli-tty"), "true");
@@ -97,15 +97,15 @@ fn the_docker_cli_has_terminals() {
     });
 }
 
-/// Gives the window another size until the program has that one. Docker's client tells the first size, and only then begins to
-/// listen for others: one in between is lost.
+/// Resizes the window until the container sees the new size. The Docker CLI sends the initial size before it starts watching for changes,
+/// so a resize in between is lost.
 #[track_caller]
 fn resized(terminal: &mut Terminal, rows: u16, columns: u16) {
     terminal
         .send(&format!("until [ \"$(stty size)\" = '{rows} {columns}' ]; do sleep 0.1; done; echo now '{rows}'\n"))
         .unwrap();
     wait_until(Duration::from_secs(60), "the other size", || {
-        // The same again would be no change.
+        // Change the size first: setting the same size again would have no effect.
         terminal.resize(rows + 1, columns).unwrap();
         terminal.resize(rows, columns).unwrap();
         let screen = terminal.screen();
@@ -115,20 +115,20 @@ fn resized(terminal: &mut Terminal, rows: u16, columns: u16) {
     terminal.expect("/ # ").unwrap();
 }
 
-/// Asks the program at the terminal for its size until it has that one: it is told after the window has it.
+/// Polls the terminal size in the container until it matches: the new size arrives there with a delay.
 #[track_caller]
-fn sized(terminal: &mut Terminal, wanted: &str) {
+fn sized(terminal: &mut Terminal, expected: &str) {
     terminal
-        .send(&format!("until [ \"$(stty size)\" = '{wanted}' ]; do sleep 0.1; done; echo it is '{wanted}'\n"))
+        .send(&format!("until [ \"$(stty size)\" = '{expected}' ]; do sleep 0.1; done; echo it is '{expected}'\n"))
         .unwrap();
-    terminal.expect(&format!("it is {wanted}")).unwrap();
+    terminal.expect(&format!("it is {expected}")).unwrap();
     terminal.expect("/ # ").unwrap();
 }
 
 #[test]
-fn the_docker_cli_minds_containers() {
+fn docker_cli_manages_container_lifecycle_and_sees_its_events() {
     each_client("cli-life", |_, node, api| {
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         let since = node.namespace.tool(&["date", "+%s.%N"]).unwrap();
         let mut client = api.command(&api.client);
         let format = "{{.Action}} {{.Actor.Attributes.name}}";
@@ -136,8 +136,8 @@ fn the_docker_cli_minds_containers() {
         let mut events = Followed::start(&mut client).unwrap();
 
         let script = "trap 'echo bye; exit 0' TERM; echo up; while :; do sleep 0.1; done";
-        let words = ["--name", "life", "--label", "life=1", "-m", "64m", "-p", "127.0.0.1:8099:80", "-v", "life:/data"];
-        let id = docker(&[&["run", "-d"], &words[..], &["busybox", "sh", "-c", script]].concat()).ok();
+        let args = ["--name", "life", "--label", "life=1", "-m", "64m", "-p", "127.0.0.1:8099:80", "-v", "life:/data"];
+        let id = docker(&[&["run", "-d"], &args[..], &["busybox", "sh", "-c", script]].concat()).ok();
         assert_eq!((id.len(), inspect(api, "{{.Id}}", "life")), (64, id.clone()));
         let mut client = api.command(&api.client);
         let mut logs = Followed::start(client.args(["logs", "-f", "--timestamps", "life"])).unwrap();
@@ -154,7 +154,7 @@ fn the_docker_cli_minds_containers() {
         assert_eq!(docker(&["port", "life"]).ok(), "80/tcp -> 127.0.0.1:8099");
         assert!(docker(&["top", "life"]).ok().contains("sleep 0.1"));
         assert!(docker(&["top", "life", "-o", "pid,comm"]).ok().starts_with("PID"));
-        // The client shows dashes for what does not come within two seconds, and two samples are a second apart.
+        // The client shows dashes if no statistics arrive within two seconds, and the two samples are a second apart.
         wait_until(Duration::from_secs(60), "statistics in time", || {
             let format = "{{.Name}} {{.MemUsage}} {{.PIDs}}";
             let stats = docker(&["stats", "--no-stream", "--format", format, "life"]).ok();
@@ -162,7 +162,7 @@ fn the_docker_cli_minds_containers() {
         });
 
         docker(&["exec", "life", "sh", "-c", "exit 9"]).fails(9);
-        // Docker's daemon says in the program's place why there is none.
+        // Like dockerd, the API reports the exec failure on the command's stdout.
         let missing = docker(&["exec", "life", "no-such-program"]);
         assert!(missing.code == 127 && missing.stdout.contains("\"no-such-program\": executable file"), "{missing}");
         assert_eq!(docker(&["exec", "-e", "A=b", "-w", "/tmp", "life", "sh", "-c", "echo $A; pwd"]).ok(), "b\n/tmp");
@@ -187,7 +187,7 @@ fn the_docker_cli_minds_containers() {
         assert!(
             docker(&["ps", "-a", "--filter", "label=life", "--format", "{{.Status}}"]).ok().starts_with("Exited (0)")
         );
-        // Not `0s`: docker's client makes whole seconds of that.
+        // Not `0s`: the Docker CLI would round that to whole seconds.
         let until = node.namespace.tool(&["date", "+%s.%N"]).unwrap();
         let times = ["--since", since.trim(), "--until", until.trim()];
         let renamed = [&times[..], &["--filter", "event=rename", "--filter", "label=life"]].concat();
@@ -195,8 +195,8 @@ fn the_docker_cli_minds_containers() {
         docker(&["start", "life2"]).ok();
         docker(&["restart", "-t", "1", "life2"]).ok();
         wait_until(Duration::from_secs(60), "the program to say that it is up", || {
-            let said = docker(&["logs", "--tail", "1", "life2"]).ok();
-            (said == "up").then_some(()).ok_or(said)
+            let last_line = docker(&["logs", "--tail", "1", "life2"]).ok();
+            (last_line == "up").then_some(()).ok_or(last_line)
         });
         docker(&["kill", "-s", "KILL", "life2"]).ok();
         assert_eq!(docker(&["wait", "life2"]).ok(), "137");
@@ -206,28 +206,28 @@ fn the_docker_cli_minds_containers() {
         assert_eq!(docker(&["ps", "-aq", "--filter", "label=life"]).ok(), "");
         docker(&["volume", "rm", "life"]).ok();
 
-        let seen = events.until("destroy life2");
-        let seen: Vec<&str> = seen.iter().filter_map(|line| line.split_whitespace().next()).collect();
+        let received = events.until("destroy life2");
+        let received: Vec<&str> = received.iter().filter_map(|line| line.split_whitespace().next()).collect();
         for action in ["create", "start", "pause", "unpause", "rename", "die", "stop", "restart", "kill", "update"] {
-            assert!(seen.contains(&action), "no {action}: {seen:?}");
+            assert!(received.contains(&action), "no {action}: {received:?}");
         }
         events.stop();
     });
 }
 
 #[test]
-fn the_docker_cli_copies_files_and_makes_images_of_them() {
+fn docker_cli_copies_files_and_creates_images_from_containers() {
     each_client("cli-files", |lab, _, api| {
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         let directory = lab.directory().join("cli-files");
         fs::create_dir_all(directory.join("tree/below")).unwrap();
         fs::write(directory.join("tree/below/file"), "from here\n").unwrap();
-        let here = |name: &str| directory.join(name).display().to_string();
+        let host_path = |name: &str| directory.join(name).display().to_string();
 
         docker(&["create", "--name", "files", "busybox", "cat", "/tree/below/file"]).ok();
-        docker(&["cp", &here("tree"), "files:/"]).ok();
+        docker(&["cp", &host_path("tree"), "files:/"]).ok();
         assert_eq!(docker(&["start", "-a", "files"]).ok(), "from here");
-        docker(&["cp", "files:/tree/below", &here("back")]).ok();
+        docker(&["cp", "files:/tree/below", &host_path("back")]).ok();
         assert_eq!(fs::read_to_string(directory.join("back/file")).unwrap(), "from here\n");
         let packed = finish(api.command("sh").args([
             "-c",
@@ -235,7 +235,7 @@ fn the_docker_cli_copies_files_and_makes_images_of_them() {
             &api.client.display().to_string(),
         ]));
         assert_eq!(packed.ok(), "tree/\ntree/below/\ntree/below/file");
-        docker(&["cp", "files:/nowhere", &here("nowhere")]).fails_saying(1, &["/nowhere"]);
+        docker(&["cp", "files:/nowhere", &host_path("nowhere")]).fails_saying(1, &["/nowhere"]);
         assert_eq!(docker(&["diff", "files"]).ok(), "A /tree\nA /tree/below\nA /tree/below/file");
 
         let changes = ["-c", "CMD [\"cat\", \"/tree/below/file\"]", "-m", "with a file", "-a", "somebody"];
@@ -243,15 +243,15 @@ fn the_docker_cli_copies_files_and_makes_images_of_them() {
         assert_eq!(inspect(api, "{{.Id}} {{.Author}}", "made:1"), format!("{id} somebody"));
         assert_eq!(docker(&["run", "--rm", "made:1"]).ok(), "from here");
         assert!(docker(&["history", "made:1"]).ok().contains("with a file"));
-        docker(&["export", "-o", &here("export.tar"), "files"]).ok();
-        docker(&["import", "-c", "CMD cat /tree/below/file", &here("export.tar"), "made:2"]).ok();
+        docker(&["export", "-o", &host_path("export.tar"), "files"]).ok();
+        docker(&["import", "-c", "CMD cat /tree/below/file", &host_path("export.tar"), "made:2"]).ok();
         assert_eq!(docker(&["run", "--rm", "made:2"]).ok(), "from here");
 
         docker(&["rm", "files"]).ok();
-        docker(&["save", "-o", &here("saved.tar"), "made:1", "made:2"]).ok();
+        docker(&["save", "-o", &host_path("saved.tar"), "made:1", "made:2"]).ok();
         docker(&["rmi", "made:1", "made:2"]).ok();
         docker(&["run", "--rm", "--pull", "never", "made:1"]).fails_saying(125, &["made:1"]);
-        let loaded = docker(&["load", "-i", &here("saved.tar")]).ok();
+        let loaded = docker(&["load", "-i", &host_path("saved.tar")]).ok();
         assert!(loaded.contains("Loaded image: made:1") && loaded.contains("Loaded image: made:2"), "{loaded}");
         assert_eq!(docker(&["run", "--rm", "made:1"]).ok(), "from here");
         docker(&["rmi", "made:1", "made:2"]).ok();
@@ -260,10 +260,10 @@ fn the_docker_cli_copies_files_and_makes_images_of_them() {
 }
 
 #[test]
-fn the_docker_cli_shares_images() {
+fn docker_cli_pulls_tags_pushes_and_removes_images() {
     each_client("cli-images", |lab, _, api| {
-        let docker = |words: &[&str]| api.docker(words);
-        let there = format!("{}/cli/box:1", lab.registry.address);
+        let docker = |args: &[&str]| api.docker(args);
+        let reference = format!("{}/cli/box:1", lab.registry.address);
         let pulled = docker(&["pull", "busybox:1.28.3"]).ok();
         assert!(
             pulled.contains("1.28.3: Pulling from library/busybox") && pulled.contains("Digest: sha256:"),
@@ -271,15 +271,15 @@ fn the_docker_cli_shares_images() {
         );
         docker(&["pull", "-a", "busybox"]).ok();
         docker(&["pull", "busybox:nothing"]).fails_saying(1, &["busybox:nothing", "not found"]);
-        docker(&["tag", "busybox:1.28.3", &there]).ok();
-        let pushed = docker(&["push", &there]).ok();
+        docker(&["tag", "busybox:1.28.3", &reference]).ok();
+        let pushed = docker(&["push", &reference]).ok();
         assert!(pushed.contains("1: digest: sha256:"), "{pushed}");
         let format = "{{.Repository}}:{{.Tag}}";
-        assert_eq!(docker(&["images", "--format", format, "--filter", "reference=*/cli/*"]).ok(), there);
-        let removed = docker(&["rmi", &there]).ok();
-        assert!(removed.contains(&format!("Untagged: {there}")), "{removed}");
-        assert_eq!(docker(&["run", "--rm", &there, "cat", "/etc/busybox-tag"]).ok(), "1.28.3");
-        docker(&["rmi", &there]).ok();
+        assert_eq!(docker(&["images", "--format", format, "--filter", "reference=*/cli/*"]).ok(), reference);
+        let removed = docker(&["rmi", &reference]).ok();
+        assert!(removed.contains(&format!("Untagged: {reference}")), "{removed}");
+        assert_eq!(docker(&["run", "--rm", &reference, "cat", "/etc/busybox-tag"]).ok(), "1.28.3");
+        docker(&["rmi", &reference]).ok();
         docker(&["rmi", "nobody:has"]).fails_saying(1, &["No such image: nobody:has"]);
 
         let context = lab.directory().join("cli-build");
@@ -298,7 +298,7 @@ fn the_docker_cli_shares_images() {
 }
 
 #[test]
-fn a_silent_build_ends_with_its_client() {
+fn api_build_without_output_is_cancelled_when_client_disconnects() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "cli-left").unwrap();
     let seconds = 20_000_000 + std::process::id();
@@ -316,15 +316,15 @@ fn a_silent_build_ends_with_its_client() {
 }
 
 #[test]
-fn a_pull_lets_the_registry_go_with_its_client() {
+fn api_pull_closes_registry_connection_when_client_is_killed() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "cli-gone").unwrap();
     let (address, registry) = listen(&lab, 5004);
     let client = start(api.command(&api.client).args(["pull", &format!("{address}/app:1")])).unwrap();
-    let (mut connection, _) = first_question(&registry);
+    let (mut connection, _) = first_request(&registry);
     connection.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n").unwrap();
     kill(Pid::from_raw(i32::try_from(client.pid()).unwrap()), Signal::SIGKILL).unwrap();
-    // An answer that goes on, as a silent one would be given up by itself.
+    // Keep sending data, because a stalled response would time out anyway.
     wait_until(Duration::from_secs(60), "nobody to take more", || match connection.write_all(b" ") {
         Ok(()) => Err("it is taken".to_owned()),
         Err(_) => Ok(()),
@@ -333,9 +333,9 @@ fn a_pull_lets_the_registry_go_with_its_client() {
 }
 
 #[test]
-fn the_docker_cli_manages_networks_volumes_and_the_machine() {
+fn docker_cli_runs_network_volume_and_system_commands() {
     each_client("cli-other", |_, _, api| {
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         docker(&["network", "create", "--subnet", "10.66.0.0/24", "--label", "other", "other"]).ok();
         docker(&["volume", "create", "--label", "other", "other"]).ok();
         docker(&["run", "-d", "--name", "other-a", "--network", "other", "-v", "other:/v", "busybox", "sleep", "1000"])

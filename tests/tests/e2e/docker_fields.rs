@@ -1,4 +1,4 @@
-//! What libraries ask docker's API for, and docker's own command line has no flags for, or none in older releases.
+//! Docker API fields that libraries use, but for which the Docker CLI (or its older releases) has no flags.
 
 use std::fs;
 
@@ -8,15 +8,15 @@ use skep_tests::api::Api;
 
 use crate::strange_clients::curl;
 
-/// Sends `body` to an address, which does what is asked.
+/// Posts `body` to an API path and asserts success.
 #[track_caller]
 fn post(api: &Api, address: &str, body: &Value) {
-    let (status, said) = curl(api, &["-d", &body.to_string(), address]);
-    assert!((200..300).contains(&status), "{address}: {status} {said}");
+    let (status, response) = curl(api, &["-d", &body.to_string(), address]);
+    assert!((200..300).contains(&status), "{address}: {status} {response}");
 }
 
 #[test]
-fn an_update_limits_block_devices_and_lets_them_go() {
+fn api_container_update_sets_and_clears_block_device_limits() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "fields-io").unwrap();
     api.docker(&["run", "-d", "--name", "fields-io", "busybox", "sleep", "1000"]).ok();
@@ -27,9 +27,9 @@ fn an_update_limits_block_devices_and_lets_them_go() {
     let limit = |devices: Value| {
         post(&api, "/containers/fields-io/update", &json!({"BlkioDeviceReadBps": devices}));
         let script = "cd /sys/fs/cgroup; cat io.max blkio/blkio.throttle.read_bps_device 2>/dev/null";
-        let kept = api.docker(&["exec", "fields-io", "sh", "-c", script]).stdout;
-        let shown = api.docker(&["inspect", "-f", "{{json .HostConfig.BlkioDeviceReadBps}}", "fields-io"]).ok();
-        (kept.contains(&format!("{number} ")), shown)
+        let cgroup_limits = api.docker(&["exec", "fields-io", "sh", "-c", script]).stdout;
+        let inspected = api.docker(&["inspect", "-f", "{{json .HostConfig.BlkioDeviceReadBps}}", "fields-io"]).ok();
+        (cgroup_limits.contains(&format!("{number} ")), inspected)
     };
     let limited = (true, format!("[{{\"Path\":\"{path}\",\"Rate\":1048576}}]"));
     assert_eq!(limit(json!([{"Path": path, "Rate": 1_048_576}])), limited);
@@ -39,7 +39,7 @@ fn an_update_limits_block_devices_and_lets_them_go() {
 }
 
 #[test]
-fn an_interface_is_as_it_was_asked_for() {
+fn api_endpoint_link_local_ips_and_driver_opts_are_applied() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "fields-net").unwrap();
     api.docker(&["pull", "-q", "busybox"]).ok();
@@ -58,17 +58,23 @@ fn an_interface_is_as_it_was_asked_for() {
     post(&api, "/containers/create?name=fields-net", &body);
     api.docker(&["start", "fields-net"]).ok();
     let script = "ip addr show lan0; cat /proc/sys/net/ipv4/conf/lan0/log_martians";
-    let said = api.docker(&["exec", "fields-net", "sh", "-c", script]).ok();
-    assert!(said.contains("169.254.34.68/16") && said.contains("fe80::3468/64") && said.ends_with("\n1"), "{said}");
-    let told = curl(&api, &["/containers/fields-net/json"]).1;
-    let told = &serde_json::from_str::<Value>(&told).unwrap()["NetworkSettings"]["Networks"]["fields-net"];
-    assert_eq!((&told["IPAMConfig"], &told["DriverOpts"]), (&endpoint["IPAMConfig"], &endpoint["DriverOpts"]));
+    let output = api.docker(&["exec", "fields-net", "sh", "-c", script]).ok();
+    assert!(
+        output.contains("169.254.34.68/16") && output.contains("fe80::3468/64") && output.ends_with("\n1"),
+        "{output}"
+    );
+    let inspected = curl(&api, &["/containers/fields-net/json"]).1;
+    let inspected = &serde_json::from_str::<Value>(&inspected).unwrap()["NetworkSettings"]["Networks"]["fields-net"];
+    assert_eq!(
+        (&inspected["IPAMConfig"], &inspected["DriverOpts"]),
+        (&endpoint["IPAMConfig"], &endpoint["DriverOpts"])
+    );
     api.docker(&["rm", "-f", "fields-net"]).ok();
     api.docker(&["network", "rm", "fields-net"]).ok();
 }
 
 #[test]
-fn a_network_may_be_without_ipv4() {
+fn api_creates_ipv6_only_network() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "fields-six").unwrap();
     post(&api, "/networks/create", &json!({"Name": "fields-six", "EnableIPv4": false, "EnableIPv6": true}));
@@ -77,8 +83,11 @@ fn a_network_may_be_without_ipv4() {
     }
     let script = "ping -6 -c 1 -W 2 fields-six-a >/dev/null && ip addr show eth0 | grep 'inet ' || echo none";
     assert_eq!(api.docker(&["exec", "fields-six-b", "sh", "-c", script]).ok(), "none");
-    let told: Value = serde_json::from_str(&curl(&api, &["/networks/fields-six"]).1).unwrap();
-    assert_eq!((&told["EnableIPv4"], told["IPAM"]["Config"].as_array().map(Vec::len)), (&json!(false), Some(1)));
+    let inspected: Value = serde_json::from_str(&curl(&api, &["/networks/fields-six"]).1).unwrap();
+    assert_eq!(
+        (&inspected["EnableIPv4"], inspected["IPAM"]["Config"].as_array().map(Vec::len)),
+        (&json!(false), Some(1))
+    );
     let addresses = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.GlobalIPv6Address}}{{end}}";
     assert!(api.docker(&["inspect", "-f", addresses, "fields-six-a"]).ok().starts_with(" fd"));
     api.docker(&["rm", "-f", "fields-six-a", "fields-six-b"]).ok();

@@ -1,4 +1,4 @@
-//! What docker's own command line asks registries for, and what it clears away.
+//! Tests of the Docker CLI's registry and prune commands.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::archives::serve_search;
 use crate::images::rogue;
 
 #[test]
-fn the_docker_cli_logs_in_and_searches() {
+fn docker_cli_logs_in_to_and_searches_registry() {
     let lab = Lab::new(1).unwrap();
     let mut api = Api::serve(lab.node(1), "cli-login").unwrap();
     let _registry = rogue(&lab, 5004, Fault::Basic("someone".to_owned(), "a secret".to_owned()));
@@ -18,7 +18,7 @@ fn the_docker_cli_logs_in_and_searches() {
     let image = format!("{server}/library/busybox");
     for client in Api::clients() {
         api.client = client;
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         docker(&["pull", &image]).fails(1);
         docker(&["login", "-u", "someone", "-p", "wrong", &server]).fails_saying(1, &["unauthorized"]);
         assert!(docker(&["login", "-u", "someone", "-p", "a secret", &server]).ok().contains("Login Succeeded"));
@@ -37,8 +37,8 @@ fn the_docker_cli_logs_in_and_searches() {
 }
 
 #[test]
-fn the_docker_cli_clears_away_what_nobody_uses() {
-    // It clears away what is others', too.
+fn docker_cli_prunes_only_unused_objects() {
+    // Use a private lab: pruning would also remove other tests' objects.
     let lab = Lab::new(1).unwrap();
     let mut api = Api::serve(lab.node(1), "cli-prune").unwrap();
     let context = lab.directory().join("cli-prune");
@@ -46,14 +46,14 @@ fn the_docker_cli_clears_away_what_nobody_uses() {
     fs::write(context.join("Dockerfile"), "FROM busybox\nRUN echo word >/word\n").unwrap();
     for client in Api::clients() {
         api.client = client;
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         docker(&["run", "--name", "made", "-v", "/data", "busybox", "touch", "/made"]).ok();
         let volume = docker(&["inspect", "-f", "{{range .Mounts}}{{.Name}}{{end}}", "made"]).ok();
         let nameless = docker(&["commit", "made"]).ok();
         let pruned = |kind: &str| {
-            let said = docker(&[kind, "prune", "-f"]).ok();
-            assert!(kind == "network" || said.contains("Total reclaimed space: "), "{said}");
-            said
+            let output = docker(&[kind, "prune", "-f"]).ok();
+            assert!(kind == "network" || output.contains("Total reclaimed space: "), "{output}");
+            output
         };
         assert!(!pruned("volume").contains(&volume), "it is in use");
         docker(&["rm", "made"]).ok();
@@ -63,10 +63,10 @@ fn the_docker_cli_clears_away_what_nobody_uses() {
         docker(&["network", "create", "unused"]).ok();
         assert_eq!(pruned("network"), "Deleted Networks:\nunused");
 
-        // Without BuildKit's plugin, both are the client's own.
-        let legacy = |words: &[&str]| {
+        // Without the BuildKit plugin, both commands are built into the client.
+        let legacy = |args: &[&str]| {
             let mut command = api.command(&api.client);
-            finish(command.env("DOCKER_BUILDKIT", "0").args(words).current_dir(&context)).ok()
+            finish(command.env("DOCKER_BUILDKIT", "0").args(args).current_dir(&context)).ok()
         };
         legacy(&["build", "--isolation", "chroot", "-t", "built", "."]);
         assert!(legacy(&["builder", "prune", "-f"]).contains("buildah"));

@@ -1,4 +1,4 @@
-//! What docker's own command line does to a swarm as such: its keys, its certificate, its settings, and who manages it.
+//! Swarm administration with the Docker CLI: keys, certificate, settings and manager roles.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -11,23 +11,23 @@ use crate::docker_swarm::{change, serve};
 use crate::keys::restart;
 
 #[test]
-fn the_docker_cli_turns_a_swarms_keys() {
+fn docker_cli_rotates_swarm_keys_and_changes_node_roles() {
     let lab = Lab::without_images(2).unwrap();
     let apis = serve(&lab);
     let [one, two] = &apis[..] else { panic!("two nodes") };
-    let own = lab.node(1).address.to_string();
-    let said = one.docker(&["swarm", "init", "--autolock", "--advertise-addr", &own]).ok();
+    let advertise_addr = lab.node(1).address.to_string();
+    let output = one.docker(&["swarm", "init", "--autolock", "--advertise-addr", &advertise_addr]).ok();
     let key = one.docker(&["swarm", "unlock-key", "-q"]).ok();
-    assert!(key.starts_with("SWMKEY-1-") && said.contains(&key), "{said}");
+    assert!(key.starts_with("SWMKEY-1-") && output.contains(&key), "{output}");
 
     join(&lab, one, two);
     assert_eq!(change(one, &["node", "promote", "node2"]), "Node node2 promoted to a manager in the swarm.");
     wait_manages(two, "true");
     assert_eq!(change(two, &["swarm", "update", "--task-history-limit", "3"]), "Swarm updated.");
-    // It leaves the settings out where the leader takes its time.
+    // `info` omits the swarm settings when the leader is slow to respond.
     wait_until(Duration::from_secs(60), "the new limit", || {
-        let told = one.docker(&["info"]).ok();
-        told.contains("Task History Retention Limit: 3").then_some(()).ok_or(told)
+        let info = one.docker(&["info"]).ok();
+        info.contains("Task History Retention Limit: 3").then_some(()).ok_or(info)
     });
     replace_root(one, two);
     assert_eq!(change(one, &["node", "demote", "node2"]), "Manager node2 demoted in the swarm.");
@@ -44,26 +44,27 @@ fn the_docker_cli_turns_a_swarms_keys() {
     assert_eq!(change(one, &["swarm", "update", "--autolock=false"]), "Swarm updated.");
 }
 
-/// By a token that is newer than the one that the swarm began with.
+/// Joins with a rotated join token.
 fn join(lab: &Lab, manager: &Api, worker: &Api) {
-    let token = |words: &[&str]| manager.docker(&[&["swarm", "join-token", "-q"], words].concat()).ok();
+    let token = |args: &[&str]| manager.docker(&[&["swarm", "join-token", "-q"], args].concat()).ok();
     let before = token(&["worker"]);
     let after = token(&["--rotate", "worker"]);
     assert!(before != after && token(&["worker"]) == after, "{before} {after}");
-    let (own, there) = (lab.node(2).address.to_string(), format!("{}:2377", lab.node(1).address));
-    let said = worker.docker(&["swarm", "join", "--token", &after, "--advertise-addr", &own, &there]).ok();
-    assert_eq!(said, "This node joined a swarm as a worker.");
+    let (advertise_addr, manager_addr) = (lab.node(2).address.to_string(), format!("{}:2377", lab.node(1).address));
+    let output =
+        worker.docker(&["swarm", "join", "--token", &after, "--advertise-addr", &advertise_addr, &manager_addr]).ok();
+    assert_eq!(output, "This node joined a swarm as a worker.");
 }
 
 #[track_caller]
 fn wait_manages(api: &Api, expected: &str) {
     wait_until(Duration::from_secs(60), "another role", || {
-        let told = api.docker(&["info", "-f", "{{.Swarm.ControlAvailable}}"]);
-        (told.stdout.trim() == expected).then_some(()).ok_or(told.to_string())
+        let info = api.docker(&["info", "-f", "{{.Swarm.ControlAvailable}}"]);
+        (info.stdout.trim() == expected).then_some(()).ok_or(info.to_string())
     });
 }
 
-/// The swarm's certificate is another one when every node has gone over to it.
+/// The swarm's root certificate changes once every node has switched to the new one.
 fn replace_root(one: &Api, two: &Api) {
     let before = two.docker(&["swarm", "ca"]).ok();
     assert!(before.starts_with("-----BEGIN CERTIFICATE-----"), "{before}");

@@ -1,11 +1,11 @@
-//! Libraries that take skep for a docker daemon. What each does is a program of its own, in `tests/clients`.
+//! Client libraries that use skep as a Docker daemon. Each has its own test program in `tests/clients`.
 
 use std::process::Command;
 
 use skep_tests::Lab;
 use skep_tests::api::{Api, client, finish, script};
 
-/// Debian's, by which Debian's libraries are found.
+/// Debian's Python, which finds Debian's libraries.
 const PYTHON: &str = "/usr/bin/python3";
 
 fn succeeds(name: &str, language: &str, file: &str, prepare: impl Fn(&mut Command)) {
@@ -14,7 +14,7 @@ fn succeeds(name: &str, language: &str, file: &str, prepare: impl Fn(&mut Comman
     succeeds_with(&lab, &api, [language, file, name], prepare);
 }
 
-/// Runs a program of `tests/clients`, which says at last that all went well.
+/// Runs a program from `tests/clients`, whose final output reports success.
 fn succeeds_with(lab: &Lab, api: &Api, [language, file, name]: [&str; 3], prepare: impl Fn(&mut Command)) {
     let mut command = api.command(language);
     command.arg(script(file)).arg(lab.registry.address.to_string()).arg(name);
@@ -22,7 +22,7 @@ fn succeeds_with(lab: &Lab, api: &Api, [language, file, name]: [&str; 3], prepar
     assert!(finish(&mut command).ok().ends_with("ok"));
 }
 
-/// What they do to a swarm that the node behind `api` manages.
+/// Runs the libraries' tests against the swarm that the node behind `api` manages.
 pub(crate) fn drive_swarm(lab: &Lab, api: &Api) {
     succeeds_with(lab, api, [PYTHON, "docker_py.py", "py-old"], |_| ());
     if skep_tests::api::is_test_all() {
@@ -38,7 +38,7 @@ fn drive_swarm_with_current_libraries(lab: &Lab, api: &Api) {
 }
 
 #[test]
-fn docker_py_of_debian() {
+fn debian_docker_py_works_against_api() {
     succeeds("py-old", PYTHON, "docker_py.py", |_| ());
 }
 
@@ -47,16 +47,16 @@ mod extended {
     use super::*;
 
     #[test]
-    fn docker_py_of_today() {
+    fn latest_docker_py_works_against_api() {
         let libraries = client("python").unwrap();
         succeeds("py-new", PYTHON, "docker_py.py", |command| _ = command.env("PYTHONPATH", &libraries));
     }
 
     #[test]
-    fn testcontainers() {
+    fn python_testcontainers_works_against_api() {
         let libraries = client("python").unwrap();
         succeeds("tc", PYTHON, "testcontainers_py.py", |command| {
-            // What else removes its containers is an image that the lab has not.
+            // Disable the Ryuk container reaper, whose image is not in the lab.
             command
                 .env("PYTHONPATH", &libraries)
                 .env("TESTCONTAINERS_RYUK_DISABLED", "true")
@@ -66,7 +66,7 @@ mod extended {
     }
 
     #[test]
-    fn dockerode() {
+    fn dockerode_works_against_api() {
         let modules = client("node/node_modules").unwrap();
         succeeds("dockerode", "node", "dockerode.js", |command| _ = command.env("NODE_PATH", &modules));
     }

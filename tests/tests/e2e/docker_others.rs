@@ -1,4 +1,4 @@
-//! What of docker's own command line is left: what it does by itself, through the socket all the same, and what skep has not.
+//! The remaining Docker CLI commands: client-side ones that still use the socket, and ones that skep does not support.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,16 +8,16 @@ use skep_tests::Lab;
 use skep_tests::api::Api;
 
 #[test]
-fn the_docker_cli_finds_skep_by_its_contexts() {
+fn docker_cli_reaches_skep_through_contexts_and_dial_stdio() {
     let lab = Lab::shared(1);
     let mut api = Api::serve(lab.node(1), "cli-context").unwrap();
-    let place = format!("host=unix://{}", api.socket.display());
+    let endpoint = format!("host=unix://{}", api.socket.display());
     for client in Api::clients() {
         api.client = client;
         let file = lab.directory().join("cli-context.tar");
         let exported = file.display().to_string();
-        let docker = |words: &[&str]| api.docker(&[&["context"], words].concat());
-        docker(&["create", "hive", "--description", "bees", "--docker", &place]).ok();
+        let docker = |args: &[&str]| api.docker(&[&["context"], args].concat());
+        docker(&["create", "hive", "--description", "bees", "--docker", &endpoint]).ok();
         assert!(docker(&["ls", "--format", "{{.Name}}"]).ok().contains("hive"));
         assert_eq!(api.docker(&["--context", "hive", "version", "-f", "{{.Server.Os}}"]).ok(), "linux");
         docker(&["export", "hive", &exported]).ok();
@@ -29,22 +29,22 @@ fn the_docker_cli_finds_skep_by_its_contexts() {
         docker(&["rm", "hive", "other"]).ok();
         fs::remove_file(file).unwrap();
 
-        // As it does for clients that come by ssh.
+        // `dial-stdio` is how clients connect over ssh.
         let mut command = api.command(&api.client);
         let mut proxy =
             command.args(["system", "dial-stdio"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut typed = proxy.stdin.take().unwrap();
         typed.write_all(b"GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n").unwrap();
-        let mut said = String::new();
-        proxy.stdout.take().unwrap().read_to_string(&mut said).unwrap();
-        assert!(said.starts_with("HTTP/1.1 200 OK") && said.ends_with("OK"), "{said}");
+        let mut response = String::new();
+        proxy.stdout.take().unwrap().read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("OK"), "{response}");
         drop(typed);
         proxy.wait().unwrap();
     }
 }
 
 #[test]
-fn the_docker_cli_is_told_of_what_there_is_not() {
+fn docker_cli_plugin_and_checkpoint_commands_fail_as_unsupported() {
     let lab = Lab::shared(1);
     let mut api = Api::serve(lab.node(1), "cli-absent").unwrap();
     let plugin = lab.directory().join("cli-absent");
@@ -54,7 +54,7 @@ fn the_docker_cli_is_told_of_what_there_is_not() {
     let plugin = plugin.display().to_string();
     for client in Api::clients() {
         api.client = client;
-        for words in [
+        for args in [
             &["create", "bee", &plugin][..],
             &["install", "--grant-all-permissions", "bee"],
             &["enable", "bee"],
@@ -63,13 +63,13 @@ fn the_docker_cli_is_told_of_what_there_is_not() {
             &["push", "bee"],
             &["rm", "bee"],
         ] {
-            api.docker(&[&["plugin"], words].concat()).fails_saying(1, &["skep has no plugins"]);
+            api.docker(&[&["plugin"], args].concat()).fails_saying(1, &["skep has no plugins"]);
         }
         for verb in ["inspect", "upgrade"] {
             api.docker(&["plugin", verb, "bee"]).fails_saying(1, &["plugin", "bee"]);
         }
-        for words in [&["create", "bee", "1"][..], &["ls", "bee"], &["rm", "bee", "1"]] {
-            api.docker(&[&["checkpoint"], words].concat()).fails_saying(1, &["experimental"]);
+        for args in [&["create", "bee", "1"][..], &["ls", "bee"], &["rm", "bee", "1"]] {
+            api.docker(&[&["checkpoint"], args].concat()).fails_saying(1, &["experimental"]);
         }
     }
 }
@@ -79,15 +79,15 @@ mod extended {
     use super::*;
 
     #[test]
-    fn newer_docker_clis_have_more_words() {
+    fn commands_added_in_newer_docker_cli_work() {
         let lab = Lab::shared(1);
         let mut api = Api::serve(lab.node(1), "cli-newer").unwrap();
         let file = lab.directory().join("cli-newer.yaml");
         fs::write(&file, "services:\n  web:\n    image: ${WORD:-nginx}\n").unwrap();
         let file = file.display().to_string();
-        // Debian's has none of these.
+        // Debian's client has none of these commands.
         api.client = skep_tests::api::newest("docker");
-        let docker = |words: &[&str]| api.docker(words);
+        let docker = |args: &[&str]| api.docker(args);
         assert_eq!(docker(&["context", "show"]).ok(), "default");
         assert!(docker(&["stack", "config", "-c", &file]).ok().contains("image: nginx"));
         docker(&["volume", "create", "cli-newer"]).ok();
@@ -97,16 +97,16 @@ mod extended {
     }
 
     #[test]
-    fn the_docker_cli_makes_lists_of_images() {
+    fn docker_cli_creates_manifest_lists() {
         let lab = Lab::shared(1);
         let mut api = Api::serve(lab.node(1), "cli-manifest").unwrap();
         let [image, list] = ["box:1", "list:1"].map(|name| format!("{}/cli-manifest/{name}", lab.registry.address));
         api.docker(&["pull", "-q", "busybox"]).ok();
         api.docker(&["tag", "busybox", &image]).ok();
         api.docker(&["push", "-q", &image]).ok();
-        // Debian's knows no images of OCI's types.
+        // Debian's client does not support OCI media types.
         api.client = skep_tests::api::newest("docker");
-        let docker = |words: &[&str]| api.docker(&[&["manifest"], words].concat());
+        let docker = |args: &[&str]| api.docker(&[&["manifest"], args].concat());
         docker(&["create", "--insecure", &list, &image]).ok();
         docker(&["annotate", "--os", "linux", "--arch", "arm64", &list, &image]).ok();
         docker(&["push", "--insecure", &list]).ok();

@@ -17,18 +17,18 @@ use skep_tests::{Finished, Lab, Node, swarm, wait_until};
 const MOUNT: &str = "/var/run/docker.sock:/var/run/docker.sock:ro";
 
 /// Asks the API through the socket that a container has.
-fn ask(node: &Node, container: &str, path: &str) -> Result<String, String> {
+fn request_via_socket(node: &Node, container: &str, path: &str) -> Result<String, String> {
     let pid = node.skep(&["inspect", "-f", "{{.State.Pid}}", container]).ok();
     let socket = format!("/proc/{pid}/root/var/run/docker.sock");
-    let answer = Connection::open(socket.as_ref()).and_then(|mut api| api.ask("GET", path, ""));
-    answer.map(|answer| answer.text()).map_err(|error| error.to_string())
+    let response = Connection::open(socket.as_ref()).and_then(|mut api| api.ask("GET", path, ""));
+    response.map(|response| response.text()).map_err(|error| error.to_string())
 }
 
 /// The node's processes that have this argument.
 fn processes(node: &Node, argument: &str) -> Vec<i32> {
     let all = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let wanted = [argument.to_owned(), node.root.display().to_string()];
-    all.filter(|pid| wanted.iter().all(|word| words(*pid, "cmdline").contains(word))).collect()
+    let expected = [argument.to_owned(), node.root.display().to_string()];
+    all.filter(|pid| expected.iter().all(|arg| words(*pid, "cmdline").contains(arg))).collect()
 }
 
 /// Runs skep where `/var/lib` and `/run/docker.sock` are the test's own, after `prepare`.
@@ -44,19 +44,19 @@ fn a_container_gets_an_api_socket_that_outlives_every_api_process() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "docker").unwrap();
-    let own = format!("{}:/var/run/docker.sock", api.socket.display());
-    for (name, mount) in [("plain", MOUNT), ("own", &own)] {
+    let explicit_mount = format!("{}:/var/run/docker.sock", api.socket.display());
+    for (name, mount) in [("plain", MOUNT), ("own", &explicit_mount)] {
         node.skep(&["run", "-d", "--init", "--name", name, "-v", mount, "busybox", "sleep", "1000"]).ok();
     }
     drop(api);
     for name in ["plain", "own"] {
-        assert!(ask(node, name, "/containers/json").unwrap().contains("/plain"));
+        assert!(request_via_socket(node, name, "/containers/json").unwrap().contains("/plain"));
         processes(node, "--listen-stdin")
             .into_iter()
             .for_each(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap());
-        wait_until(Duration::from_secs(20), "another API process", || ask(node, name, "/_ping"));
+        wait_until(Duration::from_secs(20), "another API process", || request_via_socket(node, name, "/_ping"));
         node.skep(&["restart", name]).ok();
-        assert_eq!(ask(node, name, "/_ping").unwrap(), "OK");
+        assert_eq!(request_via_socket(node, name, "/_ping").unwrap(), "OK");
     }
     node.skep(&["stop", "plain", "own"]).ok();
     node.skep(&["cp", "plain:/etc/passwd", "-"]).ok();
@@ -76,8 +76,10 @@ fn a_task_on_a_worker_keeps_its_socket_when_the_agent_is_killed() {
     swarm::wait_running(lab.node(1), "spy", 2);
     let container = swarm::container_of(lab.node(2), "spy");
     lab.node(2).kill_agent();
-    assert_eq!(ask(lab.node(2), &container, "/_ping").unwrap(), "OK");
-    assert!(ask(lab.node(1), &swarm::container_of(lab.node(1), "spy"), "/services").unwrap().contains("spy"));
+    assert_eq!(request_via_socket(lab.node(2), &container, "/_ping").unwrap(), "OK");
+    assert!(
+        request_via_socket(lab.node(1), &swarm::container_of(lab.node(1), "spy"), "/services").unwrap().contains("spy")
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A swarm that is made and driven by nothing but docker's own command line, from each of its nodes, and libraries.
+//! A swarm created and managed only through the Docker CLI, from each of its nodes, and through client libraries.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use skep_tests::{Lab, wait_until};
 
 use crate::docker_libraries::drive_swarm;
 
-/// Both clients that the machine may have, each on nodes of its own.
+/// Serves the API on every node, and spreads the installed Docker CLIs over the nodes.
 pub(crate) fn serve(lab: &Lab) -> Vec<Api> {
     let clients = Api::clients();
     let mut apis: Vec<Api> = lab.nodes.iter().map(|node| Api::serve(node, "cli").unwrap()).collect();
@@ -18,20 +18,20 @@ pub(crate) fn serve(lab: &Lab) -> Vec<Api> {
     apis
 }
 
-/// What docker's client says to a command that changes a node or the swarm. It reads that first, and is refused where the
-/// managers have noted something there meanwhile: then it is to read it again.
+/// Runs a Docker CLI command that updates a node or the swarm, and returns its output. The CLI reads the object first, so the command is
+/// retried if the managers changed the object in between.
 #[track_caller]
-pub(crate) fn change(api: &Api, words: &[&str]) -> String {
-    let said = wait_until(Duration::from_secs(60), "what nobody else changes", || match api.docker(words) {
+pub(crate) fn change(api: &Api, args: &[&str]) -> String {
+    let result = wait_until(Duration::from_secs(60), "what nobody else changes", || match api.docker(args) {
         refused if refused.stderr.contains("update out of sequence") => Err(refused.to_string()),
-        said => Ok(said),
+        result => Ok(result),
     });
-    said.ok()
+    result.ok()
 }
 
 #[test]
-fn the_docker_cli_drives_a_swarm_from_each_node() {
-    // Nothing is to move, and the first leader to remain it.
+fn docker_cli_manages_swarm_from_each_node() {
+    // Longer timeouts, so that no task moves and the leader does not change.
     let lab = Lab::new(3).unwrap().patient();
     let apis = serve(&lab);
     let [one, two, three] = &apis[..] else { panic!("three nodes") };
@@ -54,14 +54,15 @@ fn the_docker_cli_drives_a_swarm_from_each_node() {
 }
 
 fn form(lab: &Lab, apis: &[Api]) {
-    let said = apis[0].docker(&["swarm", "init", "--advertise-addr", &lab.node(1).address.to_string()]).ok();
-    assert!(said.contains("docker swarm join --token SWMTKN-1-"), "{said}");
+    let output = apis[0].docker(&["swarm", "init", "--advertise-addr", &lab.node(1).address.to_string()]).ok();
+    assert!(output.contains("docker swarm join --token SWMTKN-1-"), "{output}");
     let token = apis[0].docker(&["swarm", "join-token", "-q", "manager"]).ok();
-    let there = format!("{}:2377", lab.node(1).address);
+    let manager_addr = format!("{}:2377", lab.node(1).address);
     for (api, node) in apis.iter().zip(&lab.nodes).skip(1) {
-        let own = node.address.to_string();
-        let said = api.docker(&["swarm", "join", "--token", &token, "--advertise-addr", &own, &there]).ok();
-        assert_eq!(said, "This node joined a swarm as a manager.");
+        let advertise_addr = node.address.to_string();
+        let output =
+            api.docker(&["swarm", "join", "--token", &token, "--advertise-addr", &advertise_addr, &manager_addr]).ok();
+        assert_eq!(output, "This node joined a swarm as a manager.");
     }
     wait_until(Duration::from_secs(60), "all nodes to be ready", || {
         let listed = apis[1].docker(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
@@ -75,12 +76,12 @@ fn form(lab: &Lab, apis: &[Api]) {
 
 fn services(lab: &Lab, one: &Api, two: &Api) {
     one.docker(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
-    let words = ["--name", "web", "--replicas", "2", "--network", "app", "-p", "8080:80", "-e", "A=b", "nginx"];
-    let created = two.docker(&[&["service", "create"], &words[..]].concat()).ok();
+    let args = ["--name", "web", "--replicas", "2", "--network", "app", "-p", "8080:80", "-e", "A=b", "nginx"];
+    let created = two.docker(&[&["service", "create"], &args[..]].concat()).ok();
     // Newer clients name the service by its id.
     assert!(created.lines().last().is_some_and(|line| line.ends_with(" converged")), "{created}");
     wait_mesh(lab, 8080, "nginx:latest");
-    // As shepherd finds out that an update has changed nothing.
+    // This is how Shepherd detects that an update changed nothing.
     two.docker(&["service", "update", "-d", "web"]).ok();
     let before = ["service", "inspect", "-f", "{{.PreviousSpec.TaskTemplate.ContainerSpec.Image}}", "web"];
     assert!(two.docker(&before).ok().starts_with("nginx"));
@@ -95,23 +96,23 @@ fn services(lab: &Lab, one: &Api, two: &Api) {
     let listed =
         two.docker(&["service", "ps", "--filter", "desired-state=running", "--format", "{{.Name}} {{.Node}}", "web"]);
     assert_eq!(listed.ok().lines().count(), 3);
-    let there = one.docker(&["node", "ps", "--format", "{{.Name}}", "node1", "node2", "node3"]).ok();
-    assert!(there.lines().any(|line| line.trim_end() == "web.1"), "{there}");
+    let node_tasks = one.docker(&["node", "ps", "--format", "{{.Name}}", "node1", "node2", "node3"]).ok();
+    assert!(node_tasks.lines().any(|line| line.trim_end() == "web.1"), "{node_tasks}");
     one.docker(&["service", "rollback", "web"]).ok();
     wait_running(lab.node(1), "web", 2);
     assert!(two.docker(&["service", "inspect", "--pretty", "web"]).ok().contains("Replicas:\t2"));
     wait_until(Duration::from_secs(60), "the access log of a visit to the first task", || {
         fetch(lab.node(1), lab.node(1), 8080, "/")?;
-        let said = one.docker(&["service", "logs", "web"]).ok();
-        said.contains("web.1.").then_some(()).ok_or(said)
+        let output = one.docker(&["service", "logs", "web"]).ok();
+        output.contains("web.1.").then_some(()).ok_or(output)
     });
-    let asked = ["run", "--rm", "--network", "app", "busybox", "wget", "-q", "-O", "-", "http://web/"];
-    assert!(two.docker(&asked).ok().contains("Welcome to nginx!"));
+    let fetch_args = ["run", "--rm", "--network", "app", "busybox", "wget", "-q", "-O", "-", "http://web/"];
+    assert!(two.docker(&fetch_args).ok().contains("Welcome to nginx!"));
     let job = ["service", "create", "--name", "job", "--mode", "replicated-job", "busybox", "echo", "done"];
     assert!(one.docker(&job).ok().contains("job complete"));
     wait_until(Duration::from_secs(60), "the job to be done", || {
-        let said = two.docker(&["service", "logs", "--raw", "job"]);
-        (said.stdout == "done\n").then_some(()).ok_or(said.to_string())
+        let output = two.docker(&["service", "logs", "--raw", "job"]);
+        (output.stdout == "done\n").then_some(()).ok_or(output.to_string())
     });
     let task = two.docker(&["service", "ps", "-q", "job"]).ok();
     assert_eq!(one.docker(&["service", "logs", "--raw", &task]).ok(), "done");
@@ -127,8 +128,8 @@ fn both_command_lines_agree(lab: &Lab, api: &Api) {
     }
     let names = ["service", "ls", "--format", "{{.Name}}"];
     let defaults = ["service", "inspect", "-f", "{{.Spec.UpdateConfig.Order}}", "idle2"];
-    for words in [&names[..], &defaults[..]] {
-        assert_eq!(node.skep(words).ok(), api.docker(words).ok());
+    for args in [&names[..], &defaults[..]] {
+        assert_eq!(node.skep(args).ok(), api.docker(args).ok());
     }
     api.docker(&["service", "rm", "idle10", "idle2"]).ok();
     let tasks = node.skep(&["service", "ps", "--format", "table {{.Name}}", "web"]).ok();
@@ -139,14 +140,14 @@ fn both_command_lines_agree(lab: &Lab, api: &Api) {
     api.docker(&["rm", "-f", "guest"]).ok();
 }
 
-/// Ansible makes a network anew that is not told as it was asked for.
+/// Ansible recreates a network whose reported settings differ from the requested ones.
 fn attachable_bridge(api: &Api) {
     api.docker(&["network", "create", "--attachable", "own"]).ok();
     assert_eq!(api.docker(&["network", "inspect", "-f", "{{.Attachable}}", "own"]).ok(), "true");
     api.docker(&["network", "rm", "own"]).ok();
 }
 
-/// The client looks for it among the swarm's.
+/// The client looks up the `host` network among the swarm's networks.
 fn hosts_network(api: &Api) {
     let networks = || api.docker(&["service", "inspect", "-f", "{{json .Spec.TaskTemplate.Networks}}", "bare"]).ok();
     api.docker(&["service", "create", "-d", "--name", "bare", "--replicas", "0", "--network", "host", "busybox"]).ok();
@@ -156,15 +157,15 @@ fn hosts_network(api: &Api) {
     api.docker(&["service", "rm", "bare"]).ok();
 }
 
-/// Files have what docker takes, and does nothing about.
+/// Stack files contain settings that Docker accepts and ignores.
 fn unheeded_settings(api: &Api) {
     let file = "{version: '3.8', networks: {host: {external: true}}, services: {a: {image: busybox, networks: [host], \
                 deploy: {mode: global, rollback_config: {failure_action: rollback}, placement: \
                 {constraints: [node.id==none], max_replicas_per_node: 1, preferences: [{spread: node.role}]}}}}}";
     let deploy = "echo \"$1\" | \"$0\" stack deploy -c - idle 2>&1";
-    for words in ["Creating service idle_a", "max_replicas_per_node is left out"] {
-        let said = finish(api.command("sh").args(["-c", deploy, &api.client.display().to_string(), file])).ok();
-        assert!(said.contains(words), "{said}");
+    for expected in ["Creating service idle_a", "max_replicas_per_node is left out"] {
+        let output = finish(api.command("sh").args(["-c", deploy, &api.client.display().to_string(), file])).ok();
+        assert!(output.contains(expected), "{output}");
     }
     api.docker(&["stack", "rm", "idle"]).ok();
 }
@@ -182,14 +183,14 @@ fn secrets_and_configs(api: &Api) {
 
 /// Deploying again changes only what differs.
 fn stack(lab: &Lab, api: &Api) {
-    let deploy = |who: &str| {
+    let deploy = |who_value: &str| {
         let mut command = api.command(&api.client);
-        command.args(["stack", "deploy", "-c"]).arg(script("stack/stack.yaml")).arg("app").env("WHO", who);
+        command.args(["stack", "deploy", "-c"]).arg(script("stack/stack.yaml")).arg("app").env("WHO", who_value);
         finish(&mut command).ok()
     };
-    let said = deploy("us");
+    let output = deploy("us");
     for line in ["Creating network app_front", "Creating secret app_password", "Creating service app_worker"] {
-        assert!(said.contains(line), "{said}");
+        assert!(output.contains(line), "{output}");
     }
     wait_running(lab.node(1), "app_worker", 3);
     let tasks = || {
@@ -200,14 +201,14 @@ fn stack(lab: &Lab, api: &Api) {
     wait_mesh(lab, 8081, "nginx:alpine");
     let page = lab.node(1).get(lab.node(2).at(8081), "/page.html").unwrap();
     assert_eq!(page.text(), "A page of the stack.\n");
-    let said = deploy("them");
-    assert!(said.contains("Updating service app_web") && said.contains("Updating service app_worker"), "{said}");
+    let output = deploy("them");
+    assert!(output.contains("Updating service app_web") && output.contains("Updating service app_worker"), "{output}");
     wait_until(Duration::from_secs(60), "the worker with another word", || {
-        let said = api.docker(&["service", "logs", "--raw", "app_worker"]);
-        let count = said.stdout.lines().filter(|line| line.starts_with("for them at node")).count();
-        (count == 3 && said.stdout.contains("a secret word")).then_some(()).ok_or(said.to_string())
+        let output = api.docker(&["service", "logs", "--raw", "app_worker"]);
+        let count = output.stdout.lines().filter(|line| line.starts_with("for them at node")).count();
+        (count == 3 && output.stdout.contains("a secret word")).then_some(()).ok_or(output.to_string())
     });
-    // Its program speaks before its node tells that it runs.
+    // A task writes output before its node reports it as running.
     wait_running(lab.node(1), "app_worker", 3);
     assert_eq!(tasks(), web, "what has not changed runs on");
     assert_eq!(
@@ -218,12 +219,12 @@ fn stack(lab: &Lab, api: &Api) {
     assert_eq!(api.docker(&["stack", "ls", "--format", "{{.Name}} {{.Services}}"]).ok(), "app 2");
     api.docker(&["stack", "rm", "app"]).ok();
     wait_until(Duration::from_secs(60), "the stack to be gone", || {
-        let left = api.docker(&["network", "ls", "-q", "--filter", "label=com.docker.stack.namespace=app"]);
-        left.stdout.is_empty().then_some(()).ok_or(left.to_string())
+        let remaining = api.docker(&["network", "ls", "-q", "--filter", "label=com.docker.stack.namespace=app"]);
+        remaining.stdout.is_empty().then_some(()).ok_or(remaining.to_string())
     });
 }
 
-/// The client waits for each node of which it is told a task.
+/// The client waits for every node for which the API lists a task.
 fn beside_a_drained_node(lab: &Lab, api: &Api) {
     api.docker(&["service", "create", "-d", "--name", "each", "--mode", "global", "nginx"]).ok();
     wait_running(lab.node(1), "each", 3);

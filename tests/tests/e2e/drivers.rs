@@ -1,4 +1,4 @@
-//! Log drivers: files that rotate, and receivers of which each is played by the test.
+//! Log drivers: rotating files, and remote collectors that the test mocks.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -15,7 +15,7 @@ use skep_tests::program::stop_listening;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, sweep, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `run` with a log driver, its options, further flags, and a shell command.
 fn run(node: &Node, driver: &str, options: &[&str], flags: &[&str], script: &str) -> skep_tests::Finished {
@@ -28,14 +28,14 @@ fn directory_of(node: &Node, name: &str) -> PathBuf {
     node.root.join("containers").join(node.skep(&["inspect", "-f", "{{.Id}}", name]).ok())
 }
 
-/// The process that keeps a container's log, where that is not the shim.
+/// The separate process that writes a container's log, when the shim does not.
 fn keeper(node: &Node, name: &str) -> Pid {
     let id = node.skep(&["inspect", "-f", "{{.Id}}", name]).ok();
     let keeps = |pid: &i32| {
         let words = words(*pid, "cmdline");
-        words.get(1).is_some_and(|word| word == "__log") && words.contains(&id)
+        words.get(1).is_some_and(|arg| arg == "__log") && words.contains(&id)
     };
-    wait_until(PATIENCE, "somebody to keep the log", || {
+    wait_until(TIMEOUT, "somebody to keep the log", || {
         sweep::pids().into_iter().find(keeps).map(Pid::from_raw).ok_or("there is nobody".to_owned())
     })
 }
@@ -51,7 +51,7 @@ fn assert_counts(text: &str, first: usize) {
 }
 
 #[test]
-fn a_log_that_rotates_is_read_as_one() {
+fn logs_reads_and_follows_across_rotated_files() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let count = "i=0; while [ $i -lt 3000 ]; do echo $i; i=$((i+1)); done";
@@ -87,7 +87,7 @@ fn a_log_that_rotates_is_read_as_one() {
 }
 
 #[test]
-fn a_container_need_not_wait_for_its_log() {
+fn non_blocking_log_mode_does_not_stall_container() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "until [ -e /go ]; do sleep 0.1; done; head -c 3000000 /dev/zero | tr '\\0' x | fold -w 1000; \
@@ -97,23 +97,23 @@ fn a_container_need_not_wait_for_its_log() {
     let keeper = keeper(node, "hasty");
     kill(keeper, Signal::SIGSTOP).unwrap();
     node.skep(&["exec", "hasty", "touch", "/go"]).ok();
-    wait_until(PATIENCE, "all to be said", || {
-        let there = node.skep(&["exec", "hasty", "ls", "/done"]);
-        (there.code == 0).then_some(()).ok_or(there.to_string())
+    wait_until(TIMEOUT, "all to be said", || {
+        let done = node.skep(&["exec", "hasty", "ls", "/done"]);
+        (done.code == 0).then_some(()).ok_or(done.to_string())
     });
     kill(keeper, Signal::SIGCONT).unwrap();
-    let said = |words: &str| {
-        wait_until(PATIENCE, words, || {
-            let said = node.skep(&["logs", "hasty"]);
-            let found = said.stderr.contains(words) || said.stdout.trim_end().ends_with(words);
-            found.then_some(said.clone()).ok_or_else(|| said.stderr.clone())
+    let logged = |expected: &str| {
+        wait_until(TIMEOUT, expected, || {
+            let logged = node.skep(&["logs", "hasty"]);
+            let found = logged.stderr.contains(expected) || logged.stdout.trim_end().ends_with(expected);
+            found.then_some(logged.clone()).ok_or_else(|| logged.stderr.clone())
         })
     };
-    said("lines are missing here: they came faster than the log took them");
-    let before = said("more").stdout.lines().count();
-    // Who is killed has a successor.
+    logged("lines are missing here: they came faster than the log took them");
+    let before = logged("more").stdout.lines().count();
+    // A killed log process is restarted.
     kill(keeper, Signal::SIGKILL).unwrap();
-    wait_until(PATIENCE, "the log to go on", || {
+    wait_until(TIMEOUT, "the log to go on", || {
         let now = node.skep(&["logs", "hasty"]).ok().lines().count();
         (now > before + 20).then_some(()).ok_or(format!("{before} lines, then {now}"))
     });
@@ -128,10 +128,10 @@ fn listen(node: &Node, port: u16) -> (TcpListener, u16) {
 }
 
 #[test]
-fn syslog_gets_what_is_said_and_what_was_said_without_it() {
+fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    // One that the kernel gives to nobody while there is no server.
+    // Use a non-ephemeral port, which the kernel will not hand out while the server is down.
     let (listener, port) = listen(node, 514);
     let address = format!("syslog-address=tcp://127.0.0.1:{port}");
     let options = [&address, "syslog-format=rfc5424", "syslog-facility=local0", "tag={{.Name}}/{{.ImageName}}"];
@@ -150,10 +150,10 @@ fn syslog_gets_what_is_said_and_what_was_said_without_it() {
     connection.shutdown(Shutdown::Both).unwrap();
     drop(connection);
     node.skep(&["exec", "speaker", "touch", "/go"]).ok();
-    // What `logs` shows does not wait for the server.
-    wait_until(PATIENCE, "the third line", || {
-        let said = node.skep(&["logs", "speaker"]).stdout;
-        (said == "one\nthree\n").then_some(()).ok_or(said)
+    // `logs` shows new lines even while the server is down.
+    wait_until(TIMEOUT, "the third line", || {
+        let output = node.skep(&["logs", "speaker"]).stdout;
+        (output == "one\nthree\n").then_some(()).ok_or(output)
     });
     let (listener, _) = listen(node, port);
     let connection = listener.accept().unwrap().0;
@@ -164,21 +164,21 @@ fn syslog_gets_what_is_said_and_what_was_said_without_it() {
 
     let refused = run(node, "syslog", &[&address], &["--rm"], "true");
     refused.fails_saying(125, &["failed to initialize logging driver: dial tcp 127.0.0.1"]);
-    // A datagram is sent whether somebody listens or not; without a copy there is nothing to read.
+    // A datagram is sent even without a listener; without a local copy, `logs` has nothing to read.
     let socket = node.namespace.inside(|| Ok(UdpSocket::bind("127.0.0.1:0")?)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let address = format!("syslog-address=udp://{}", socket.local_addr().unwrap());
     run(node, "syslog", &[&address, "cache-disabled=true"], &["--name", "brief"], "echo hello").ok();
     let mut datagram = [0; 1000];
     let length = socket.recv(&mut datagram).unwrap();
-    let said = String::from_utf8_lossy(&datagram[..length]).into_owned();
-    assert!(said.starts_with("<30>") && said.ends_with("]: hello\n"), "{said}");
+    let output = String::from_utf8_lossy(&datagram[..length]).into_owned();
+    assert!(output.starts_with("<30>") && output.ends_with("]: hello\n"), "{output}");
     node.skep(&["logs", "brief"]).fails_saying(1, &["configured logging driver does not support reading"]);
     node.skep(&["rm", "brief"]).ok();
 }
 
 #[test]
-fn fluentd_and_gelf_get_what_is_said() {
+fn fluentd_and_gelf_drivers_deliver_container_output() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     for (driver, options, expected) in [
@@ -199,16 +199,16 @@ fn fluentd_and_gelf_get_what_is_said() {
 }
 
 #[test]
-fn journald_gets_dockers_fields() {
+fn journald_driver_sends_docker_fields() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let directory = lab.directory().join("journal");
     fs::create_dir_all(directory.join("journal")).unwrap();
     node.skep(&["pull", "busybox"]).ok();
     let socket = UnixDatagram::bind(directory.join("journal/socket")).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    // In a mount namespace of its own, it is where the journal's is. The directory is there where systemd runs.
-    let made = fs::create_dir("/run/systemd").is_ok();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // A private mount namespace puts the mock socket at journald's path. The directory already exists if systemd runs.
+    let created_dir = fs::create_dir("/run/systemd").is_ok();
     let skep = node.command(&["run", "--name", "noted", "--log-driver", "journald", "--log-opt", "labels=tier"]);
     let mut command = Command::new("/usr/bin/unshare");
     command
@@ -219,12 +219,12 @@ fn journald_gets_dockers_fields() {
         .args(["--label", "tier=web", "busybox", "sh", "-c", "echo hello >&2"])
         .env_clear()
         .envs(skep.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let said = command.output().unwrap();
-    if made {
-        // Somebody else may have found a use for it.
+    let result = command.output().unwrap();
+    if created_dir {
+        // Another process may have started using the directory.
         fs::remove_dir("/run/systemd").ok();
     }
-    assert_eq!((said.status.code(), said.stderr), (Some(0), b"hello\n".to_vec()));
+    assert_eq!((result.status.code(), result.stderr), (Some(0), b"hello\n".to_vec()));
     let mut datagram = [0; 4096];
     let length = socket.recv(&mut datagram).unwrap();
     let fields = String::from_utf8_lossy(&datagram[..length]).into_owned();
@@ -236,31 +236,31 @@ fn journald_gets_dockers_fields() {
 }
 
 #[test]
-fn what_no_driver_knows_is_refused_before_anything_is_made() {
+fn unknown_log_driver_or_option_is_rejected_before_creation() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let listed = node.skep(&["info", "-f", "{{join .Plugins.Log \" \"}}"]).ok();
     assert_eq!(listed, "fluentd gelf journald json-file local syslog");
     swarm::init(node);
-    for (driver, option, words) in [
+    for (driver, option, expected) in [
         ("nope", "a=b", "logger: no log driver named 'nope' is registered"),
         ("syslog", "max-size=1m", "unknown log opt 'max-size' for syslog log driver"),
         ("json-file", "tag={{.Nope}}", "Nope"),
         ("gelf", "tag=a", "gelf-address is a required parameter"),
     ] {
         let flags = ["--log-driver", driver, "--log-opt", option, "busybox"];
-        node.skep(&[&["create"], &flags[..]].concat()).fails_saying(125, &[words]);
-        node.skep(&[&["service", "create", "-d"], &flags[..]].concat()).fails_saying(1, &[words]);
+        node.skep(&[&["create"], &flags[..]].concat()).fails_saying(125, &[expected]);
+        node.skep(&[&["service", "create", "-d"], &flags[..]].concat()).fails_saying(1, &[expected]);
     }
     assert_eq!(node.skep(&["ps", "-aq"]).ok() + &node.skep(&["service", "ls", "-q"]).ok(), "");
-    // A task's log goes the same way as a container's.
+    // Tasks use the same log drivers as containers.
     let options = ["--log-driver", "local", "--log-opt", "max-size=1m", "busybox"];
     let command = ["sh", "-c", "echo hello; sleep 1000"];
     node.skep(&[&["service", "create", "-d", "--name", "said"], &options[..], &command].concat()).ok();
     wait_running(node, "said", 1);
-    wait_until(PATIENCE, "the task's log", || {
-        let said = node.skep(&["service", "logs", "--raw", "said"]);
-        (said.stdout == "hello\n").then_some(()).ok_or(said.to_string())
+    wait_until(TIMEOUT, "the task's log", || {
+        let logs = node.skep(&["service", "logs", "--raw", "said"]);
+        (logs.stdout == "hello\n").then_some(()).ok_or(logs.to_string())
     });
     assert!(directory_of(node, &swarm::container_of(node, "said")).join("container.log").exists());
 }

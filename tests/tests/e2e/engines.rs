@@ -1,4 +1,4 @@
-//! Debian's container engines with skep in the place of runc.
+//! Debian's container engines, with skep instead of runc.
 
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use skep_tests::{Finished, program, skep, wait_until};
 
 use crate::oci::{Bench, remove_cgroup};
 
-/// The runtime, by the name under which it is one.
+/// A symlink with the name under which skep acts as an OCI runtime.
 fn runtime(bench: &Bench) -> PathBuf {
     let link = bench.path("skep-oci");
     symlink(skep::binary().unwrap(), &link).unwrap();
@@ -22,7 +22,7 @@ struct Podman {
 }
 
 impl Podman {
-    fn run(&self, words: &[&str]) -> Finished {
+    fn run(&self, args: &[&str]) -> Finished {
         let mut command = Command::new("podman");
         for (flag, name) in [("--root", "storage"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
             command.arg(flag).arg(self.bench.path(name));
@@ -36,7 +36,7 @@ impl Podman {
             "file",
             "--runtime",
         ]);
-        self.bench.finish(command.arg(&self.runtime).args(words).env("TMPDIR", self.bench.directory.path()))
+        self.bench.finish(command.arg(&self.runtime).args(args).env("TMPDIR", self.bench.directory.path()))
     }
 }
 
@@ -47,7 +47,7 @@ impl Drop for Podman {
     }
 }
 
-/// A containerd of the test's own.
+/// A private containerd for one test.
 struct Containerd {
     bench: Bench,
     runtime: PathBuf,
@@ -69,21 +69,21 @@ impl Containerd {
         command.arg("--config").arg(bench.path("config.toml")).stdout(Stdio::null()).stderr(log);
         let containerd = Self { runtime: runtime(&bench), daemon: command.spawn().unwrap(), bench };
         wait_until(Duration::from_secs(60), "containerd to answer", || match containerd.ctr(&["version"]) {
-            answered if answered.code == 0 => Ok(()),
+            result if result.code == 0 => Ok(()),
             refused => Err(refused.to_string()),
         });
         containerd
     }
 
-    fn ctr(&self, words: &[&str]) -> Finished {
-        self.bench.finish(Command::new("ctr").arg("--address").arg(self.bench.path("sock")).args(words))
+    fn ctr(&self, args: &[&str]) -> Finished {
+        self.bench.finish(Command::new("ctr").arg("--address").arg(self.bench.path("sock")).args(args))
     }
 
-    /// Runs a container of the bench's files.
-    fn run(&self, how: &str, words: &[&str]) -> Finished {
+    /// Runs a container on the fixture's root file system.
+    fn run(&self, mode_flag: &str, args: &[&str]) -> Finished {
         let (runtime, rootfs) = (self.runtime.to_str().unwrap(), self.bench.path("rootfs"));
-        let flags = ["run", how, "--runc-binary", runtime, "--rootfs", rootfs.to_str().unwrap()];
-        self.ctr(&[&flags[..], words].concat())
+        let flags = ["run", mode_flag, "--runc-binary", runtime, "--rootfs", rootfs.to_str().unwrap()];
+        self.ctr(&[&flags[..], args].concat())
     }
 }
 
@@ -101,7 +101,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn podman_runs_containers_by_it() {
+    fn podman_runs_containers_with_skep_as_oci_runtime() {
         let bench = Bench::new();
         let (archive, rootfs) = (bench.path("box.tar"), bench.path("rootfs"));
         program::tool(&["tar", "-C", rootfs.to_str().unwrap(), "-cf", archive.to_str().unwrap(), "."]).unwrap();
@@ -128,16 +128,16 @@ mod extended {
     }
 
     #[test]
-    fn containerd_runs_containers_by_it() {
+    fn containerd_runs_containers_with_skep_as_oci_runtime() {
         let containerd = Containerd::start();
         assert_eq!(containerd.run("--rm", &["once", "echo", "hello"]).ok(), "hello");
         assert_eq!(containerd.run("--rm", &["once", "sh", "-c", "exit 3"]).code, 3);
         containerd.run("--rm", &["once", "nope"]).fails_saying(1, &["executable file not found"]);
         containerd.run("--detach", &["one", "sleep", "1000"]).ok();
         assert_eq!(containerd.ctr(&["tasks", "exec", "--exec-id", "x", "one", "echo", "in"]).ok(), "in");
-        let status = |wanted: &str| {
-            wait_until(Duration::from_secs(60), wanted, || match containerd.ctr(&["tasks", "ls"]).ok() {
-                listed if listed.contains(wanted) => Ok(()),
+        let status = |expected: &str| {
+            wait_until(Duration::from_secs(60), expected, || match containerd.ctr(&["tasks", "ls"]).ok() {
+                listed if listed.contains(expected) => Ok(()),
                 listed => Err(listed),
             });
         };

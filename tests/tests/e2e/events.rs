@@ -1,4 +1,4 @@
-//! What happened, and what happens: on one machine without anybody who minds it, and in a swarm whoever leads it.
+//! Past and live events: on a single host without a daemon, and in a swarm across leader changes.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use skep_tests::program::Followed;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
 
-/// A command on `node` that goes on.
-fn followed(node: &Node, words: &[&str]) -> Followed {
-    Followed::start(&mut node.command(words)).unwrap()
+/// Starts a long-running command on `node`.
+fn followed(node: &Node, args: &[&str]) -> Followed {
+    Followed::start(&mut node.command(args)).unwrap()
 }
 
 fn now(node: &Node) -> String {
@@ -16,7 +16,7 @@ fn now(node: &Node) -> String {
 }
 
 #[test]
-fn a_machine_tells_what_happened_to_whoever_asks_then_or_later() {
+fn host_events_are_streamed_live_and_replayed_with_filters() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let since = now(node);
@@ -35,29 +35,30 @@ fn a_machine_tells_what_happened_to_whoever_asks_then_or_later() {
     node.skep(&["wait", "told"]).ok();
     node.skep(&["rm", "told"]).ok();
     node.skep(&["volume", "rm", "told"]).ok();
-    let lives = [
+    let expected_actions = [
         &["create", "attach", "start", "die", "rename", "start", "die", "destroy", "create", "start"][..],
         &["exec_create: sh -c exit 4", "exec_start: sh -c exit 4", "exec_die", "pause", "unpause", "kill", "die"],
         &["destroy"],
     ];
-    let lives = lives.concat();
-    assert_eq!(live.next(lives.len()), lives);
+    let expected_actions = expected_actions.concat();
+    assert_eq!(live.next(expected_actions.len()), expected_actions);
     live.stop();
 
-    let past = |filters: &[&str], format: &str| -> Vec<String> {
-        let mut words = vec!["events", "--since", &since, "--until", "0s", "--format", format];
-        filters.iter().for_each(|filter| words.extend(["-f", filter]));
-        node.skep(&words).ok().lines().map(str::to_owned).collect()
+    let past_events = |filters: &[&str], format: &str| -> Vec<String> {
+        let mut args = vec!["events", "--since", &since, "--until", "0s", "--format", format];
+        filters.iter().for_each(|filter| args.extend(["-f", filter]));
+        node.skep(&args).ok().lines().map(str::to_owned).collect()
     };
     let code = "{{.Action}} {{.Actor.Attributes.exitCode}}";
-    assert_eq!(past(&["container=told", "event=die"], code), ["die 3", "die 3", "die 137"]);
-    assert_eq!(past(&["container=told", "event=exec_die"], code), ["exec_die 4"]);
-    assert_eq!(past(&["label=tier=front", "event=create"], "{{.From}} {{.Scope}}"), ["busybox local"]);
+    assert_eq!(past_events(&["container=told", "event=die"], code), ["die 3", "die 3", "die 137"]);
+    assert_eq!(past_events(&["container=told", "event=exec_die"], code), ["exec_die 4"]);
+    assert_eq!(past_events(&["label=tier=front", "event=create"], "{{.From}} {{.Scope}}"), ["busybox local"]);
     let volume = ["create", "mount", "unmount", "mount", "unmount", "destroy"];
-    assert_eq!(past(&["volume=told"], "{{.Action}}"), volume);
-    let id = &past(&["container=told", "event=create"], "{{.ID}}")[0];
+    assert_eq!(past_events(&["volume=told"], "{{.Action}}"), volume);
+    let id = &past_events(&["container=told", "event=create"], "{{.ID}}")[0];
     let on_network = format!("container={id}");
-    let connected = past(&["type=network", &format!("label={on_network}")], "{{.Action}} {{.Actor.Attributes.name}}");
+    let connected =
+        past_events(&["type=network", &format!("label={on_network}")], "{{.Action}} {{.Actor.Attributes.name}}");
     assert_eq!(connected, ["connect bridge", "disconnect bridge", "connect bridge", "disconnect bridge"]);
     let lines = node.skep(&["events", "--since", &since, "--until", "0s", "-f", "container=told", "-f", "event=oom"]);
     assert_eq!(lines.ok(), "");
@@ -73,7 +74,7 @@ fn a_machine_tells_what_happened_to_whoever_asks_then_or_later() {
 }
 
 #[test]
-fn a_swarm_tells_what_happens_whoever_leads_and_whoever_is_lost() {
+fn swarm_events_survive_leader_change_and_node_loss() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 3);
@@ -84,24 +85,27 @@ fn a_swarm_tells_what_happens_whoever_leads_and_whoever_is_lost() {
     let create = ["service", "create", "-d", "--name", "web", "--constraint", "node.hostname==node3", "busybox"];
     two.skep(&[&create[..], &["sh", "-c", script]].concat()).ok();
     wait_running(two, "web", 1);
-    let seen = objects.until("service create").join("\n");
-    assert!(seen.contains(" network create ") && seen.contains("(name=app)") && seen.contains("(name=web)"), "{seen}");
+    let received = objects.until("service create").join("\n");
+    assert!(
+        received.contains(" network create ") && received.contains("(name=app)") && received.contains("(name=web)"),
+        "{received}"
+    );
 
     let format = "{{.Type}} {{.Action}} {{.Actor.Attributes.node}} {{.Actor.Attributes.exitCode}}";
     let mut tasks = followed(two, &["service", "events", "--since", &since, "--format", format, "web"]);
     assert!(!tasks.until("container start node3").is_empty());
-    // So does everything together, to who is on another node.
+    // The combined stream on another node has the event too.
     let mut all = followed(two, &["events", "--swarm", "--since", &since, "--format", format]);
     all.until("container start node3");
-    // Neither is anything lost with the leader, nor told twice.
+    // A leader change neither loses nor duplicates events.
     one.kill_agent();
     wait_until(Duration::from_secs(60), "another leader to serve a write", || {
         let updated = two.skep(&["service", "update", "-d", "--replicas", "2", "web"]);
         (updated.code == 0).then_some(()).ok_or(updated.to_string())
     });
-    let seen = objects.until("replicas.new=2");
-    assert_eq!(seen.iter().filter(|line| line.contains("replicas.old=1")).count(), 1, "{seen:#?}");
-    assert!(!seen.iter().any(|line| line.contains("service create")), "{seen:#?}");
+    let received = objects.until("replicas.new=2");
+    assert_eq!(received.iter().filter(|line| line.contains("replicas.old=1")).count(), 1, "{received:#?}");
+    assert!(!received.iter().any(|line| line.contains("service create")), "{received:#?}");
     tasks.until("container start node3");
     one.start_agent().unwrap();
     two.skep(&["service", "scale", "-d", "web=1"]).ok();
@@ -110,18 +114,18 @@ fn a_swarm_tells_what_happens_whoever_leads_and_whoever_is_lost() {
 
     wait_until(Duration::from_secs(60), "a majority without node3", || {
         let listed = two.skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).ok();
-        let there = listed.lines().filter(|line| line.ends_with("Reachable") || line.ends_with("Leader")).count();
-        (there == 3).then_some(()).ok_or(listed)
+        let reachable = listed.lines().filter(|line| line.ends_with("Reachable") || line.ends_with("Leader")).count();
+        (reachable == 3).then_some(()).ok_or(listed)
     });
     let mut nodes = followed(two, &["node", "events", "--since", &since, "node3"]);
     nodes.until("container start");
     three.partition().unwrap();
     let lost = nodes.until("state.new=down");
     assert!(lost.last().unwrap().contains("node update"), "{lost:#?}");
-    // What is known is told all the same, with a word of what is not.
-    let past = two.skep(&["service", "events", "--since", &since, "--until", "0s", "web"]);
-    assert!(past.stderr.contains("WARNING: incomplete events: node node3 is down"), "{past}");
-    assert!(past.ok().contains("container start"));
+    // The available events are still listed, with a warning about the missing ones.
+    let replayed = two.skep(&["service", "events", "--since", &since, "--until", "0s", "web"]);
+    assert!(replayed.stderr.contains("WARNING: incomplete events: node node3 is down"), "{replayed}");
+    assert!(replayed.ok().contains("container start"));
     three.heal().unwrap();
     for followed in [objects, tasks, all, nodes] {
         followed.stop();
@@ -129,7 +133,7 @@ fn a_swarm_tells_what_happens_whoever_leads_and_whoever_is_lost() {
 }
 
 #[test]
-fn one_stream_tells_all_that_happens_in_a_swarm_and_why() {
+fn events_swarm_flag_streams_object_task_and_container_events() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
@@ -138,11 +142,11 @@ fn one_stream_tells_all_that_happens_in_a_swarm_and_why() {
     let mut events = followed(one, &["events", "--swarm", "--since", &since]);
     events.until("network create");
     one.skep(&["service", "create", "-d", "--name", "web", "--replicas", "2", "busybox", "sleep", "1000"]).ok();
-    let seen = events.until("service converge");
-    assert!(seen.last().unwrap().contains("(name=web, seconds="), "{seen:#?}");
-    assert_eq!(seen.iter().filter(|line| line.contains(" container start ")).count(), 2, "{seen:#?}");
+    let received = events.until("service converge");
+    assert!(received.last().unwrap().contains("(name=web, seconds="), "{received:#?}");
+    assert_eq!(received.iter().filter(|line| line.contains(" container start ")).count(), 2, "{received:#?}");
     one.skep(&["service", "create", "-d", "--name", "lost", "busybox:nothing"]).ok();
-    let seen = events.until("task rejected");
-    assert!(seen.last().unwrap().contains("error="), "{seen:#?}");
+    let received = events.until("task rejected");
+    assert!(received.last().unwrap().contains("error="), "{received:#?}");
     events.stop();
 }

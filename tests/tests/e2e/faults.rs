@@ -1,4 +1,4 @@
-//! What has to stay up when parts of a swarm do not: agents, leaders, cables, everything.
+//! Swarm availability when agents, leaders, network links or everything fails.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
@@ -18,8 +18,8 @@ use skep_tests::swarm::{self, containers, running, wait_mesh, wait_running, wait
 use skep_tests::{Lab, Node, slow, sweep, wait_until};
 
 #[test]
-fn a_worker_loses_its_agent_and_then_its_cable() {
-    // Its tasks are given to others soon after its agent has gone: there is to be time to look before.
+fn worker_tasks_survive_agent_loss_and_move_after_partition() {
+    // Longer timeouts: tasks are rescheduled soon after their agent dies, and the test has to check them before that.
     let lab = Lab::new(3).unwrap().patient();
     let (one, three) = (lab.node(1), lab.node(3));
     swarm::form(&lab, 1);
@@ -30,7 +30,7 @@ fn a_worker_loses_its_agent_and_then_its_cable() {
     let pid = |name: &str| three.skep(&["inspect", "--format", "{{.State.Pid}}", name]).ok();
     let process = pid(&before[0]);
 
-    // Without its agent: containers, their traffic and their names go on; a new agent adopts them.
+    // Without the agent, containers, traffic and DNS keep working; a new agent adopts them.
     three.kill_agent();
     assert_eq!(containers(three), before);
     for _ in 0..6 {
@@ -43,19 +43,19 @@ fn a_worker_loses_its_agent_and_then_its_cable() {
     assert_eq!(pid(&before[0]), process);
     wait_mesh(&lab, 8080, &welcome("latest"));
 
-    // Without its cable: the tasks run elsewhere; when it is back, the old ones go.
+    // During a partition the tasks run elsewhere; when the node returns, its old containers stop.
     three.partition().unwrap();
     wait_status(one, "node3", "Down");
     wait_until(Duration::from_secs(30), "the doctor to miss no node that is down", || {
-        let said = one.skep(&["network", "doctor"]).stdout;
-        (said.contains("node1:") && !said.contains("does not answer")).then_some(()).ok_or(said)
+        let report = one.skep(&["network", "doctor"]).stdout;
+        (report.contains("node1:") && !report.contains("does not answer")).then_some(()).ok_or(report)
     });
-    let elsewhere = || {
+    let rescheduled = || {
         let nodes: BTreeSet<String> = running(one, "web").into_iter().map(|task| task.node).collect();
         let enough = running(one, "web").len() == 3 && !nodes.contains("node3");
         enough.then_some(()).ok_or(format!("{nodes:?}"))
     };
-    wait_until(Duration::from_secs(40), "the tasks to run elsewhere", elsewhere);
+    wait_until(Duration::from_secs(40), "the tasks to run elsewhere", rescheduled);
     assert_eq!(containers(three), before, "a node that is cut off keeps what it has");
     wait_until(Duration::from_secs(60), "the others to answer in its place", || {
         (0..6).try_for_each(|_| {
@@ -66,16 +66,16 @@ fn a_worker_loses_its_agent_and_then_its_cable() {
     three.heal().unwrap();
     wait_status(one, "node3", "Ready");
     wait_until(Duration::from_secs(40), "the old tasks to go", || {
-        let left = containers(three);
-        left.iter().all(|name| !before.contains(name)).then_some(()).ok_or(format!("{left:?}"))
+        let remaining = containers(three);
+        remaining.iter().all(|name| !before.contains(name)).then_some(()).ok_or(format!("{remaining:?}"))
     });
     wait_mesh(&lab, 8080, &welcome("latest"));
     wait_running(one, "web", 3);
 }
 
-/// What has changed while a node was cut off is known there, too, once it is back.
+/// A node learns the changes made during its partition once it reconnects.
 #[test]
-fn a_node_that_comes_back_knows_no_names_and_addresses_of_before() {
+fn node_has_no_stale_dns_records_after_partition_heals() {
     let lab = Lab::new(3).unwrap();
     let (one, three) = (lab.node(1), lab.node(3));
     swarm::form(&lab, 1);
@@ -91,7 +91,7 @@ fn a_node_that_comes_back_knows_no_names_and_addresses_of_before() {
     three.heal().unwrap();
     wait_status(one, "node3", "Ready");
     wait_running(one, "client", 3);
-    let known = |node: &Node| -> Result<Vec<Ipv4Addr>, String> {
+    let resolved = |node: &Node| -> Result<Vec<Ipv4Addr>, String> {
         let names = containers(node);
         let client = names.iter().find(|name| name.starts_with("client.")).ok_or("no client runs")?;
         for _ in 0..4 {
@@ -103,23 +103,23 @@ fn a_node_that_comes_back_knows_no_names_and_addresses_of_before() {
         Ok(swarm::lookup(node, client, "tasks.web"))
     };
     let expected = wait_until(Duration::from_secs(20), "the manager's own node to know the new tasks", || {
-        known(one).and_then(|known| if known.len() == 2 { Ok(known) } else { Err(format!("{known:?}")) })
+        resolved(one).and_then(|resolved| if resolved.len() == 2 { Ok(resolved) } else { Err(format!("{resolved:?}")) })
     });
     for node in &lab.nodes {
         wait_until(Duration::from_secs(20), &format!("{} to know the same", node.name), || {
-            let known = known(node)?;
-            (known == expected).then_some(()).ok_or(format!("{known:?} instead of {expected:?}"))
+            let resolved = resolved(node)?;
+            (resolved == expected).then_some(()).ok_or(format!("{resolved:?} instead of {expected:?}"))
         });
     }
     one.skep(&["service", "rm", "web", "client"]).ok();
 }
 
 #[test]
-fn a_manager_that_loses_its_own_cable_moves_nothing() {
+fn partitioned_sole_manager_reschedules_no_tasks() {
     let lab = Lab::new(3).unwrap();
     let one = lab.node(1);
     swarm::init(one);
-    // After six of them, the first of the others would be given up: it is to be back long before.
+    // After six heartbeats the first worker would be marked down; the manager has to be back long before that.
     one.skep(&["swarm", "update", "--dispatcher-heartbeat", "30s"]).ok();
     for node in &lab.nodes[1..] {
         swarm::join(one, node, "worker").ok();
@@ -144,11 +144,11 @@ fn a_manager_that_loses_its_own_cable_moves_nothing() {
 }
 
 #[test]
-fn a_task_that_is_the_only_one_does_not_outlive_its_agent_for_long() {
+fn single_task_stops_by_lease_expiry_after_agent_dies() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
-    let there = "node.hostname==node2";
+    let constraint = "node.hostname==node2";
     let create = [
         "service",
         "create",
@@ -159,29 +159,29 @@ fn a_task_that_is_the_only_one_does_not_outlive_its_agent_for_long() {
         "--stop-grace-period",
         "1s",
         "--constraint",
-        there,
+        constraint,
         "busybox",
         "sleep",
         "1000",
     ];
     one.skep(&create).ok();
     wait_running(one, "only", 1);
-    one.skep(&["service", "update", "-d", "--constraint-rm", there, "only"]).ok();
+    one.skep(&["service", "update", "-d", "--constraint-rm", constraint, "only"]).ok();
     let before = swarm::container_of(two, "only");
     two.kill_agent();
-    let elsewhere = || containers(one).into_iter().any(|name| name.starts_with("only."));
-    // Nobody on its node could stop it.
+    let rescheduled = || containers(one).into_iter().any(|name| name.starts_with("only."));
+    // No agent is left on its node to stop it.
     wait_until(Duration::from_secs(40), "the container to stop by itself", || {
-        assert!(!elsewhere(), "there are two");
-        let left = containers(two);
-        (!left.contains(&before)).then_some(()).ok_or(format!("{left:?}"))
+        assert!(!rescheduled(), "there are two");
+        let remaining = containers(two);
+        (!remaining.contains(&before)).then_some(()).ok_or(format!("{remaining:?}"))
     });
-    let said = two.skep(&["inspect", "--format", "{{.State.Error}}", &before]).ok();
-    assert!(said.contains("nobody has said in time that it may go on"), "{said}");
+    let error = two.skep(&["inspect", "--format", "{{.State.Error}}", &before]).ok();
+    assert!(error.contains("nobody has said in time that it may go on"), "{error}");
 }
 
 #[test]
-fn managers_die_one_by_one_and_all_at_once() {
+fn swarm_recovers_from_loss_of_leader_quorum_and_all_managers() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 3);
@@ -204,7 +204,7 @@ fn managers_die_one_by_one_and_all_at_once() {
     wait_running(two, "web", 3);
     wait_mesh(&lab, 8080, &welcome("latest"));
 
-    // The leader: another serves writes.
+    // Kill the leader: another manager serves writes.
     one.kill_agent();
     wait_until(Duration::from_secs(40), "another leader to serve a write", || {
         let scaled = two.skep(&["service", "scale", "-d", "web=4"]);
@@ -215,12 +215,12 @@ fn managers_die_one_by_one_and_all_at_once() {
     let status = two.skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).ok();
     assert!(status.contains(" Leader") && !status.contains("node1 Leader"), "{status}");
 
-    // The majority: an answer, never a hang (which would end the test), and the containers go on.
+    // Kill the majority: writes fail instead of hanging (which would fail the test), and containers keep running.
     two.kill_agent();
     three.skep(&["service", "scale", "-d", "web=5"]).fails_saying(1, &["leader"]);
     assert!(swarm::fetch(three, three, 8080, "/").unwrap().contains(&welcome("latest")));
 
-    // All of them, and all of them again: everything is as it was.
+    // Kill all managers and restart them: the state is unchanged.
     three.kill_agent();
     for node in &lab.nodes {
         node.start_agent().unwrap();
@@ -246,47 +246,47 @@ fn managers_die_one_by_one_and_all_at_once() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn manager_rejects_wrong_tokens_foreign_nodes_and_plaintext_clients() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::init(one);
-    let there = format!("{}:2377", one.address);
+    let manager_addr = format!("{}:2377", one.address);
     let token = one.skep(&["swarm", "join-token", "-q", "worker"]).ok();
     let mut wrong = token.clone();
     let last = if wrong.pop() == Some('0') { '1' } else { '0' };
     wrong.push(last);
-    two.skep(&["swarm", "join", "--token", &wrong, &there]).fails_saying(1, &["token"]);
-    // The token of another swarm names another authority.
+    two.skep(&["swarm", "join", "--token", &wrong, &manager_addr]).fails_saying(1, &["token"]);
+    // Another swarm's token names a different CA.
     swarm::init(three);
     let foreign = three.skep(&["swarm", "join-token", "-q", "worker"]).ok();
-    two.skep(&["swarm", "join", "--token", &foreign, &there]).fails_saying(1, &["fingerprint"]);
+    two.skep(&["swarm", "join", "--token", &foreign, &manager_addr]).fails_saying(1, &["fingerprint"]);
     let mut foreign_digest = foreign.clone();
     foreign_digest.replace_range(59.., &token[59..]);
-    two.skep(&["swarm", "join", "--token", &foreign_digest, &there]).fails_saying(1, &["fingerprint"]);
+    two.skep(&["swarm", "join", "--token", &foreign_digest, &manager_addr]).fails_saying(1, &["fingerprint"]);
     two.skep(&["swarm", "join", "--token", &token, &format!("{}:2399", one.address)]).fails_saying(1, &["2399"]);
     assert!(two.skep(&["info"]).ok().contains("inactive"), "a refused node is in no swarm");
 
-    // Plain text gets nowhere: no answer that is not an alert or an end.
+    // A plaintext client gets only a TLS alert or EOF.
     let address = one.at(2377);
-    let said = one.namespace.inside(move || {
+    let reply = one.namespace.inside(move || {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(slow(Duration::from_secs(5))))?;
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
-        let mut said = Vec::new();
-        stream.read_to_end(&mut said).ok();
-        Ok(said)
+        let mut reply = Vec::new();
+        stream.read_to_end(&mut reply).ok();
+        Ok(reply)
     });
-    let said = said.unwrap();
-    assert!(said.is_empty() || said[0] == 0x15, "a plain-text client was answered: {said:?}");
-    // A swarm of its own certificates gets nowhere either: node3 cannot even see node1's services.
+    let reply = reply.unwrap();
+    assert!(reply.is_empty() || reply[0] == 0x15, "a plain-text client was answered: {reply:?}");
+    // A swarm with different certificates has no access either: node3 cannot even see node1's services.
     one.skep(&["service", "create", "-d", "--name", "secret", "nginx"]).ok();
     assert_eq!(three.skep(&["service", "ls", "-q"]).ok(), "");
     assert_eq!(one.skep(&["node", "ls", "-q"]).ok().lines().count(), 1);
-    two.skep(&["swarm", "join", "--token", &token, &there]).ok();
+    two.skep(&["swarm", "join", "--token", &token, &manager_addr]).ok();
     wait_status(one, "node2", "Ready");
 }
 
-/// A running demo; whatever the end of the test, it is asked to clean up.
+/// A running demo, which is signalled to clean up however the test ends.
 struct Demo {
     process: Child,
     directory: tempfile::TempDir,
@@ -309,8 +309,8 @@ impl Demo {
         fs::read_to_string(self.directory.path().join("output")).unwrap()
     }
 
-    /// The number of its lab, once it holds one, by the file that is locked for it; and that file, locked until both
-    /// of us have closed it: else the next lab has the number, and its processes, as soon as the demo has ended.
+    /// The demo's lab number, found from its lock file once it holds one, and a duplicate of that descriptor. The duplicate keeps the lock
+    /// after the demo exits; otherwise another lab could reuse the number and start processes under it.
     fn lab(&self) -> Option<(u32, OwnedFd)> {
         let files = fs::read_dir(format!("/proc/{}/fd", self.process.id())).ok()?;
         files.flatten().find_map(|file| {
@@ -318,41 +318,41 @@ impl Demo {
             let number = path.strip_prefix(sweep::BASE).ok()?.to_str()?.strip_suffix(".lock")?.parse().ok()?;
             let demo = pidfd_open(rustix::process::Pid::from_raw(self.pid())?, PidfdFlags::empty()).ok()?;
             let lock = pidfd_getfd(demo, file.file_name().to_str()?.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
-            // It also opens those of other labs, to see whether their numbers are free.
+            // The demo also opens other labs' lock files, to check whether their numbers are free.
             flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()?;
             Some((number, lock))
         })
     }
 
-    /// Interrupts it once `is_time` holds for its lab's directory, and looks at what is left.
-    fn interrupted_when(mut self, what: &str, is_time: impl Fn(&Self, &Path) -> bool) {
-        let (number, directory, _lock) = wait_until(Duration::from_secs(90), what, || {
+    /// Interrupts the demo once `is_time` holds for its lab's directory, and checks for leftovers.
+    fn interrupted_when(mut self, description: &str, is_time: impl Fn(&Self, &Path) -> bool) {
+        let (number, directory, _lock) = wait_until(Duration::from_secs(90), description, || {
             let (number, lock) = self.lab().ok_or_else(|| self.output())?;
             let directory = Path::new(sweep::BASE).join(number.to_string());
             if is_time(&self, &directory) { Ok((number, directory, lock)) } else { Err(self.output()) }
         });
-        let begun = |pid: i32| {
+        let start_time = |pid: i32| {
             let line = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
             line.rsplit(')').next()?.split(' ').nth(20).map(ToOwned::to_owned)
         };
-        let held = sweep::held_namespaces(&directory);
+        let namespaces = sweep::held_namespaces(&directory);
         let of_lab = || sweep::processes_of(number, &directory, &HashSet::new());
-        let mut before = sweep::processes_of(number, &directory, &held);
+        let mut before = sweep::processes_of(number, &directory, &namespaces);
         before.retain(|pid| *pid != self.pid());
-        let before: Vec<(i32, Option<String>)> = before.into_iter().map(|pid| (pid, begun(pid))).collect();
+        let before: Vec<(i32, Option<String>)> = before.into_iter().map(|pid| (pid, start_time(pid))).collect();
         assert!(!before.is_empty(), "at least the registry runs");
         kill(Pid::from_raw(self.pid()), Signal::SIGINT).unwrap();
         let status = self.process.wait().unwrap();
         assert_eq!(status.code(), Some(130), "{}", self.output());
         assert!(!directory.exists());
         assert_eq!(sweep::mounts_below(&directory), Vec::<PathBuf>::new());
-        // A process that was killed may still be on its way out, and its number be another's by then.
+        // A killed process may still be exiting, or its PID may have been reused.
         wait_until(Duration::from_secs(60), "its processes to be gone", || {
-            let mut left: Vec<i32> = of_lab();
-            left.extend(
-                before.iter().filter(|(pid, time)| time.is_some() && begun(*pid) == *time).map(|(pid, _)| *pid),
+            let mut remaining: Vec<i32> = of_lab();
+            remaining.extend(
+                before.iter().filter(|(pid, time)| time.is_some() && start_time(*pid) == *time).map(|(pid, _)| *pid),
             );
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
         });
         for hierarchy in sweep::hierarchies() {
             let cgroup = hierarchy.join(sweep::cgroup_name(number));
@@ -363,7 +363,7 @@ impl Demo {
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        // After a wait that found the end, its number may be another's.
+        // Once the process has been reaped, its PID may be reused.
         if matches!(self.process.try_wait(), Ok(None)) {
             kill(Pid::from_raw(self.pid()), Signal::SIGTERM).ok();
             self.process.wait().ok();
@@ -372,7 +372,7 @@ impl Drop for Demo {
 }
 
 #[test]
-fn an_interrupted_demo_leaves_nothing() {
+fn interrupted_demo_cleans_up_its_lab() {
     Demo::start().interrupted_when("the demo to have a service", |demo, directory| {
         let output = demo.output();
         assert!(!output.contains("== ") || output.contains(&directory.display().to_string()), "{output}");
@@ -381,7 +381,7 @@ fn an_interrupted_demo_leaves_nothing() {
 }
 
 #[test]
-fn a_demo_interrupted_while_it_sets_up_leaves_nothing() {
+fn demo_interrupted_during_setup_cleans_up_its_lab() {
     Demo::start().interrupted_when("the demo to fill its registry", |_, directory| {
         // The first layer of the first image.
         directory.join("registry/data/docker/registry/v2/blobs").exists()
@@ -389,7 +389,7 @@ fn a_demo_interrupted_while_it_sets_up_leaves_nothing() {
 }
 
 #[test]
-fn a_task_whose_shim_is_killed_is_replaced() {
+fn task_is_replaced_when_its_shim_is_killed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -401,7 +401,7 @@ fn a_task_whose_shim_is_killed_is_replaced() {
     let shim = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap().trim().parse().unwrap();
     assert!(skep_tests::leaks::belongs(shim, &node.run_root));
     kill(Pid::from_raw(shim), Signal::SIGKILL).unwrap();
-    // Only the managers are asked: whoever looks at containers would heal it.
+    // Query only the managers: a container command would itself repair the state.
     wait_until(Duration::from_secs(60), "another task to run", || {
         let states = node.skep(&["service", "ps", "--format", "{{.CurrentState}}", "s"]).ok();
         (states.contains("Failed") && states.contains("Running")).then_some(()).ok_or(states)

@@ -90,8 +90,8 @@ fn proc_file(pid: i32, name: &str) -> String {
 }
 
 #[track_caller]
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    wait_until(LIMIT, what, || condition().then_some(()).ok_or(String::new()));
+fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    wait_until(LIMIT, description, || condition().then_some(()).ok_or(String::new()));
 }
 
 fn form_swarm(lab: &Lab) {

@@ -1,4 +1,4 @@
-//! What other programs' rules do to containers and to managers.
+//! How other programs' firewall rules affect containers and managers.
 
 mod extended;
 
@@ -8,17 +8,17 @@ use skep_tests::images::tutorial::welcome;
 use skep_tests::{Lab, http, swarm, wait_until};
 
 #[test]
-fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
+fn flushed_nftables_rules_are_restored_by_any_next_command() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "web", "-p", "8080:80", "nginx:alpine"]).ok();
-    let there = node.at(8080);
-    let get = || lab.switch.inside(move || http::get(there, "/")).map(|page| page.text());
+    let published = node.at(8080);
+    let get = || lab.switch.inside(move || http::get(published, "/")).map(|page| page.text());
     wait_until(Duration::from_secs(30), "the published port", || match get() {
         Ok(page) if page.contains(&welcome("alpine")) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    // The administrator's own rules see the port that the client has asked for.
+    // The administrator's rules can match the original destination port.
     let rule = "type filter hook forward priority -1; meta l4proto tcp ct original proto-dst { 8080 } reject";
     node.namespace.tool(&["nft", &format!("table ip admin {{ chain forward {{ {rule}; }}; }}")]).unwrap();
     assert!(get().is_err());
@@ -33,7 +33,7 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
     assert!(get().is_err());
     node.skep(&["ps"]).ok();
     get().unwrap();
-    // An agent needs no command for it, nor a swarm, and finds what no command does.
+    // An agent repairs without a command or a swarm, and also detects damage that commands do not check for.
     node.namespace.tool(&["ip", "route", "flush", "dev", "skep0"]).unwrap();
     node.start_agent().unwrap();
     wait_until(Duration::from_secs(30), "the route", || get().map(drop).map_err(|error| format!("{error:?}")));
@@ -46,13 +46,13 @@ fn flushed_rules_are_back_with_the_next_command_of_any_kind() {
 }
 
 #[test]
-fn what_iptables_legacy_keeps_back_is_said_with_the_first_container() {
+fn iptables_legacy_forward_drop_warns_on_first_container_only() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let remedy = ["iptables-legacy", "-P", "FORWARD", "ACCEPT"];
     node.namespace.tool(&["iptables-legacy", "-P", "FORWARD", "DROP"]).unwrap();
     let registry = format!("http://{}/v2/", lab.registry.address);
-    // The first process of a container, which `wget` would be without an init, does not end by the signal of `timeout`.
+    // Without an init, `wget` would be PID 1 and would ignore the signal from `timeout`.
     let get = ["wget", "-q", "-O", "-", &registry];
     let run =
         |seconds: &str| node.skep(&[&["run", "--rm", "--init", "busybox", "timeout", seconds][..], &get].concat());
@@ -66,7 +66,7 @@ fn what_iptables_legacy_keeps_back_is_said_with_the_first_container() {
 }
 
 #[test]
-fn a_leader_whose_port_is_closed_gives_way_and_no_task_moves() {
+fn leader_with_firewalled_port_steps_down_and_no_task_moves() {
     let lab = Lab::new(3).unwrap();
     swarm::form(&lab, 3);
     let (leader, other) = (lab.node(1), lab.node(2));

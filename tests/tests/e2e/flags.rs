@@ -1,4 +1,4 @@
-//! Flags of `run`, many at a time: what each does, seen inside of the container or in what is left of it outside.
+//! Tests of many `run` flags at a time, checked inside the container or from its effects on the host.
 
 use std::fs;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_tests::{Lab, wait_until};
 
 #[test]
-fn files_and_words_reach_the_container() {
+fn run_flags_and_env_and_label_files_are_applied() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let directory = lab.directory().join("flags");
@@ -21,7 +21,7 @@ fn files_and_words_reach_the_container() {
     let mut run = vec!["run", "-d", "--name", "flagged", "--env-file", &variables, "--label-file", &labels];
     run.extend(["--cidfile", &cidfile, "--annotation", "org.example/a=b", "--mac-address", "02:42:ac:11:77:99"]);
     run.extend(["--dns-option", "ndots:3", "--cgroupns", "host", "--device-cgroup-rule", "c 1:11 w"]);
-    // What docker takes on Linux, and is as it is.
+    // Flags that Docker accepts on Linux, and that change nothing.
     run.extend(["--isolation", "default", "--volume-driver", "local", "--kernel-memory", "4m"]);
     run.extend(["--disable-content-trust", "busybox", "sleep", "1000"]);
     let started = node.skep(&run);
@@ -32,28 +32,28 @@ fn files_and_words_reach_the_container() {
     assert_eq!(fs::read_to_string(&cidfile).unwrap(), id);
     node.skep(&run).fails_saying(125, &["container ID file found", &cidfile]);
 
-    // The log of the kernel, of which no container has a device.
+    // The kernel log device, to which no container has access by default.
     let write = "mknod /kmsg c 1 11; echo -n 2>/dev/null >/kmsg && echo open || echo closed";
     let script = format!(
         "echo $A $B; ip link show eth0 | grep -o '02:42:[0-9a-f:]*'; grep -o ndots:3 /etc/resolv.conf; {write}; \
          grep -q {id} /proc/self/cgroup"
     );
-    let more = file("more", "B=3\n");
-    let said = node.skep(&["exec", "--env-file", &more, "flagged", "sh", "-c", &script]).ok();
-    assert_eq!(said, "1 2 3\n02:42:ac:11:77:99\nndots:3\nopen");
-    let without = format!("{write}; cut -d: -f3 /proc/self/cgroup | sort -u");
-    assert_eq!(node.skep(&["run", "--rm", "busybox", "sh", "-c", &without]).ok(), "closed\n/");
+    let exec_env_file = file("more", "B=3\n");
+    let output = node.skep(&["exec", "--env-file", &exec_env_file, "flagged", "sh", "-c", &script]).ok();
+    assert_eq!(output, "1 2 3\n02:42:ac:11:77:99\nndots:3\nopen");
+    let default_script = format!("{write}; cut -d: -f3 /proc/self/cgroup | sort -u");
+    assert_eq!(node.skep(&["run", "--rm", "busybox", "sh", "-c", &default_script]).ok(), "closed\n/");
 
     let format = "{{json .Config.Labels}} {{json .HostConfig.Annotations}}";
-    let shown = node.skep(&["inspect", "--format", format, "flagged"]).ok();
-    assert_eq!(shown, r#"{"bare":"","tier":"front"} {"org.example/a":"b"}"#);
+    let inspected = node.skep(&["inspect", "--format", format, "flagged"]).ok();
+    assert_eq!(inspected, r#"{"bare":"","tier":"front"} {"org.example/a":"b"}"#);
     let listed = |filter: &str| node.skep(&["ps", "-q", "--no-trunc", "-f", "name=flagged", "-f", filter]).ok();
     assert_eq!(listed("isolation=default"), id);
     node.skep(&["rm", "-f", "flagged"]).ok();
 }
 
 #[test]
-fn an_images_health_check_is_left_out_or_begins_at_a_pace_of_its_own() {
+fn image_health_check_can_be_disabled_or_given_start_interval() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["create", "--name", "checked-base", "busybox"]).ok();
@@ -68,8 +68,8 @@ fn an_images_health_check_is_left_out_or_begins_at_a_pace_of_its_own() {
         let health = node.skep(&["inspect", "-f", "{{.State.Health.Status}}", "eager"]).ok();
         (health == "healthy").then_some(()).ok_or(health)
     });
-    let without = ["ps", "-f", "name=^(unchecked|eager)$", "-f", "health=none", "--format", "{{.Names}}"];
-    assert_eq!(node.skep(&without).ok(), "unchecked");
+    let list_unchecked = ["ps", "-f", "name=^(unchecked|eager)$", "-f", "health=none", "--format", "{{.Names}}"];
+    assert_eq!(node.skep(&list_unchecked).ok(), "unchecked");
     node.skep(&["rm", "-f", "unchecked", "eager", "checked-base"]).ok();
     node.skep(&["rmi", "checked"]).ok();
 }

@@ -1,4 +1,4 @@
-//! Everything a person reads, word for word: help, tables, inspect, refusals. The pages are in `tests/golden`.
+//! Golden tests of all user-facing output: help, tables, inspect and errors. The expected pages are in `tests/golden`.
 
 use std::time::Duration;
 
@@ -6,32 +6,32 @@ use skep_tests::golden::Page;
 use skep_tests::swarm::{wait_running, wait_status};
 use skep_tests::{Lab, program, wait_until};
 
-/// The names below `Commands:` in what `--help` prints.
+/// The names listed under `Commands:` in the output of `--help`.
 pub(crate) fn commands(help: &str) -> Vec<String> {
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    // What is indented further goes on with the line before.
+    // A line with deeper indentation continues the previous one.
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !["", "help"].contains(name)).map(str::to_owned).collect()
 }
 
 #[test]
-fn help() {
+fn help_output_matches_golden_file() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     let mut page = Page::new(&lab, node);
     let mut paths: Vec<Vec<String>> = vec![Vec::new()];
     while let Some(path) = paths.pop() {
-        let mut words: Vec<&str> = path.iter().map(String::as_str).collect();
-        words.push("--help");
-        // Help says what the environment holds.
-        let mut command = node.command(&words);
+        let mut args: Vec<&str> = path.iter().map(String::as_str).collect();
+        args.push("--help");
+        // Unset these variables, because the help prints their values.
+        let mut command = node.command(&args);
         for name in ["SKEP_ROOT", "SKEP_RUN_ROOT", "SKEP_CGROUP_PARENT"] {
             command.env_remove(name);
         }
-        let mut said = program::run(&mut command).unwrap();
-        said.command = format!("# skep {}", program::shown_words(&words));
-        page.note(&said);
-        for name in commands(&said.stdout).into_iter().rev() {
+        let mut output = program::run(&mut command).unwrap();
+        output.command = format!("# skep {}", program::shown_words(&args));
+        page.note(&output);
+        for name in commands(&output.stdout).into_iter().rev() {
             paths.push([path.clone(), vec![name]].concat());
         }
     }
@@ -39,11 +39,11 @@ fn help() {
 }
 
 #[test]
-fn one_machine() {
+fn single_host_command_output_matches_golden_file() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut page = Page::new(&lab, node);
-    for words in [
+    for args in [
         &["ps"][..],
         &["images"],
         &["network", "ls", "--format", "{{.Name}} {{.Driver}} {{.Scope}}"],
@@ -70,7 +70,7 @@ fn one_machine() {
         &["volume", "ls", "--format", "{{.Name}} {{.Driver}} {{.Labels}} {{.Mountpoint}}"],
         &["volume", "inspect", "nope"],
     ] {
-        page.run(words);
+        page.run(args);
     }
     let everything = [
         "run",
@@ -147,7 +147,7 @@ fn one_machine() {
         "1000",
     ];
     page.run(&everything);
-    for words in [
+    for args in [
         &["run", "-d", "--name", "plain", "busybox", "sleep", "1000"][..],
         &["create", "--name", "made", "--network", "none", "--entrypoint", "/bin/true", "busybox"],
         &["run", "--name", "ended", "--network", "host", "busybox", "sh", "-c", "echo out; echo err >&2; exit 3"],
@@ -207,9 +207,9 @@ fn one_machine() {
         &["stats", "--no-stream", "nope"],
         &["top", "made"],
     ] {
-        page.run(words);
+        page.run(args);
     }
-    for words in [
+    for args in [
         &["run", "--rm", "-p", "eighty:80", "busybox"][..],
         &["run", "--rm", "-m", "1m", "busybox"],
         &["run", "--rm", "-m", "lots", "busybox"],
@@ -242,13 +242,13 @@ fn one_machine() {
         &["rmi", "busybox"],
         &["ps", "-a"],
     ] {
-        page.run(words);
+        page.run(args);
     }
     page.compare("one-machine");
 }
 
 #[test]
-fn a_swarm() {
+fn swarm_command_output_matches_golden_file() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut page = Page::new(&lab, node);
@@ -259,7 +259,7 @@ fn a_swarm() {
         (!listed.stdout.is_empty()).then_some(()).ok_or(listed.to_string())
     });
     wait_status(node, "node1", "Ready");
-    for words in [
+    for args in [
         &["swarm", "init", "--advertise-addr", &address][..],
         &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}} {{.TLSStatus}}"],
         &["node", "update", "--label-add", "zone=a", "node1"],
@@ -273,7 +273,7 @@ fn a_swarm() {
         &["network", "inspect", "wide"],
         &["network", "ls", "--no-trunc", "-f", "driver=overlay"],
     ] {
-        page.run(words);
+        page.run(args);
     }
     let everything = [
         "service",
@@ -384,7 +384,7 @@ fn a_swarm() {
         "sleep",
         "1000",
     ]);
-    for words in [
+    for args in [
         &["service", "ls"][..],
         &["service", "ls", "--format", "json", "-f", "name=web"],
         &["service", "ls", "-q", "-f", "mode=global"],
@@ -424,7 +424,7 @@ fn a_swarm() {
         &["swarm", "leave"],
         &["swarm", "leave", "--force"],
     ] {
-        page.run(words);
+        page.run(args);
     }
     page.compare("a-swarm");
 }

@@ -42,22 +42,22 @@ fn ids(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn pull_and_list_in_dockers_words() {
+fn image_pull_and_list_output_matches_docker() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let image = tutorial::busybox("1.28.3", Format::Docker).unwrap();
-    let said = node.skep(&["pull", "busybox:1.28.3"]).ok();
-    for words in [
+    let output = node.skep(&["pull", "busybox:1.28.3"]).ok();
+    for expected in [
         "1.28.3: Pulling from library/busybox",
         "Pull complete",
         &format!("Digest: {}", image.digest()),
         "Status: Downloaded newer image for busybox:1.28.3",
         "docker.io/library/busybox:1.28.3",
     ] {
-        assert!(said.contains(words), "no {words:?} in:\n{said}");
+        assert!(output.contains(expected), "no {expected:?} in:\n{output}");
     }
-    let again = node.skep(&["pull", "busybox:1.28.3"]).ok();
-    assert!(again.contains("Status: Image is up to date for busybox:1.28.3"), "{again}");
+    let second_pull = node.skep(&["pull", "busybox:1.28.3"]).ok();
+    assert!(second_pull.contains("Status: Image is up to date for busybox:1.28.3"), "{second_pull}");
     assert_eq!(node.skep(&["pull", "-q", "nginx"]).ok(), "docker.io/library/nginx:latest");
 
     let listed = node.skep(&["images"]).ok();
@@ -78,12 +78,12 @@ fn pull_and_list_in_dockers_words() {
     assert!(removed.contains(&format!("Deleted: sha256:{id}")), "{removed}");
     node.skep(&["rmi", "nginx"]).ok();
     assert_eq!(ids(node), Vec::<String>::new());
-    let left = files_larger_than(&node.root.join("images"), 100_000);
-    assert_eq!(left, Vec::<String>::new(), "removed images still use the disk");
+    let leftovers = files_larger_than(&node.root.join("images"), 100_000);
+    assert_eq!(leftovers, Vec::<String>::new(), "removed images still use the disk");
 }
 
 #[test]
-fn references_are_read_as_docker_reads_them() {
+fn pull_accepts_all_docker_image_reference_forms() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let digest = tutorial::busybox("1.28.3", Format::Docker).unwrap().digest().to_owned();
@@ -101,7 +101,7 @@ fn references_are_read_as_docker_reads_them() {
 }
 
 #[test]
-fn layers_whiteouts_and_both_packings() {
+fn image_layers_apply_whiteouts_and_opaque_dirs_in_both_formats() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     for tag in ["latest", "alpine"] {
@@ -118,10 +118,10 @@ fn layers_whiteouts_and_both_packings() {
 }
 
 #[test]
-fn an_image_is_for_the_platform_that_its_index_says() {
+fn image_platform_is_taken_from_index_rather_than_config() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
-    // Its configuration names this machine's.
+    // The image's config names the host's platform.
     let mut image = tutorial::busybox("listed", Format::Oci).unwrap();
     let Manifest { media_type, blob } = &image.manifests[0];
     let media_types = (*media_type, "application/vnd.oci.image.index.v1+json");
@@ -138,9 +138,9 @@ fn an_image_is_for_the_platform_that_its_index_says() {
     assert_eq!(run("linux/s390x", "never").ok(), "listed");
     run("linux/mips64", "never").fails_saying(125, &["does not match the specified platform (linux/mips64)"]);
     let warned = |image: &str, platform: &str| {
-        let said = node.skep(&["pull", "-q", "--platform", platform, image]);
-        assert_eq!(said.code, 0, "{said}");
-        said.stderr.contains("does not match the specified platform")
+        let pulled = node.skep(&["pull", "-q", "--platform", platform, image]);
+        assert_eq!(pulled.code, 0, "{pulled}");
+        pulled.stderr.contains("does not match the specified platform")
     };
     assert!(!warned("busybox:listed", "linux/s390x"));
     assert!(warned("busybox:1.28.3", "linux/s390x"));
@@ -148,7 +148,7 @@ fn an_image_is_for_the_platform_that_its_index_says() {
 }
 
 #[test]
-fn pulls_at_the_same_time_and_killed_ones() {
+fn concurrent_pulls_succeed_and_killed_pull_leaves_no_partial_image() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let pulls: Vec<_> = (0..3).map(|_| node.spawn(&["pull", "nginx:alpine"]).unwrap()).collect();
@@ -162,8 +162,8 @@ fn pulls_at_the_same_time_and_killed_ones() {
     let reference = format!("{}:5001/library/busybox", lab.gateway());
     let pull = node.spawn(&["pull", &reference]).unwrap();
     wait_until(Duration::from_secs(60), "the layer to be on its way", || {
-        let asked = registry.requests();
-        asked.iter().any(|line| line.contains("/blobs/")).then_some(()).ok_or(format!("{asked:?}"))
+        let received = registry.requests();
+        received.iter().any(|line| line.contains("/blobs/")).then_some(()).ok_or(format!("{received:?}"))
     });
     kill(Pid::from_raw(i32::try_from(pull.pid()).unwrap()), Signal::SIGKILL).unwrap();
     pull.finish(Duration::from_secs(60)).unwrap().fails(137);
@@ -173,12 +173,12 @@ fn pulls_at_the_same_time_and_killed_ones() {
     let reference = format!("{}:5002/library/busybox", lab.gateway());
     assert_eq!(node.skep(&["run", "--rm", &reference, "cat", "/etc/busybox-tag"]).ok(), "latest");
     node.skep(&["rmi", &reference]).ok();
-    let left = files_larger_than(&node.root.join("images"), 100_000);
-    assert_eq!(left, Vec::<String>::new(), "the killed pull left something behind");
+    let leftovers = files_larger_than(&node.root.join("images"), 100_000);
+    assert_eq!(leftovers, Vec::<String>::new(), "the killed pull left something behind");
 }
 
 #[test]
-fn progress_is_shown_on_a_terminal() {
+fn pull_draws_progress_on_a_terminal() {
     let lab = Lab::new(1).unwrap();
     let command = lab.node(1).command(&["pull", "nginx"]);
     let mut terminal = Terminal::start(&command, 30, 120).unwrap();
@@ -189,7 +189,7 @@ fn progress_is_shown_on_a_terminal() {
 }
 
 #[test]
-fn mirrors_come_first_and_may_be_down() {
+fn pull_tries_mirrors_first_and_falls_back_to_registry() {
     let lab = Lab::shared(1);
     let mut node = lab.node(1).clone();
     let gateway = lab.gateway();
@@ -208,18 +208,18 @@ fn mirrors_come_first_and_may_be_down() {
     .unwrap();
     node.skep(&["pull", "busybox"]).ok();
     assert!(mirror.requests().iter().any(|line| line.contains("/blobs/")), "the mirror was not asked");
-    // The mirror has no nginx: the registry behind it is asked.
+    // The mirror has no nginx, so the pull falls back to the registry.
     node.skep(&["pull", "nginx"]).ok();
     let listed = node.skep(&["images", "--format", "{{.Repository}}:{{.Tag}}"]).ok();
     assert!(listed.contains("busybox:latest") && listed.contains("nginx:latest"), "{listed}");
 }
 
 #[test]
-fn registries_are_asked_by_way_of_a_proxy_where_the_environment_names_one() {
+fn pull_honours_proxy_environment_variables() {
     let lab = Lab::new(1).unwrap();
     let proxy = rogue(&lab, 5008, Fault::None);
     let (gateway, address) = (lab.gateway().to_string(), format!("http://{}:5008", lab.gateway()));
-    // Where nobody listens.
+    // Nothing listens on this port.
     let reference = format!("{gateway}:5009/library/busybox");
     let pull = |variables: &[(&str, &str)]| {
         let mut node = lab.node(1).clone();
@@ -229,13 +229,13 @@ fn registries_are_asked_by_way_of_a_proxy_where_the_environment_names_one() {
     pull(&[("HTTP_PROXY", address.as_str()), ("NO_PROXY", gateway.as_str())]).fails(1);
     assert_eq!(proxy.requests(), Vec::<String>::new());
     pull(&[("HTTP_PROXY", address.as_str())]).ok();
-    let asked = proxy.requests();
-    let place = format!("GET http://{gateway}:5009/v2/library/busybox/blobs/");
-    assert!(asked.iter().any(|line| line.starts_with(&place)), "{asked:#?}");
+    let proxied = proxy.requests();
+    let blob_prefix = format!("GET http://{gateway}:5009/v2/library/busybox/blobs/");
+    assert!(proxied.iter().any(|line| line.starts_with(&blob_prefix)), "{proxied:#?}");
 }
 
 #[test]
-fn credentials_for_basic_and_bearer() {
+fn registry_login_works_with_basic_and_bearer_auth() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let pair = || ("someone".to_owned(), "a secret".to_owned());
@@ -246,18 +246,18 @@ fn credentials_for_basic_and_bearer() {
         node.skep(&["pull", &reference]).fails_saying(1, &[&server]);
         node.skep(&["login", "-u", "someone", "-p", "wrong", &server]).fails_saying(1, &["unauthorized"]);
         node.skep(&["pull", &reference]).fails(1);
-        let said = node.skep(&["login", "-u", "someone", "-p", "a secret", &server]).ok();
-        assert!(said.contains("Login Succeeded"), "{fault:?}: {said}");
+        let output = node.skep(&["login", "-u", "someone", "-p", "a secret", &server]).ok();
+        assert!(output.contains("Login Succeeded"), "{fault:?}: {output}");
         let config = fs::read_to_string(node.home.join(".docker/config.json")).unwrap();
         assert!(config.contains(&server) && !config.contains("a secret"), "{config}");
         node.skep(&["pull", &reference]).ok();
         node.skep(&["rmi", &reference]).ok();
-        let again = node.skep(&["login", &server]);
+        let relogin = node.skep(&["login", &server]);
         assert!(
-            again.stderr.starts_with("Authenticating with existing credentials... [Username: someone]\n"),
-            "{again}"
+            relogin.stderr.starts_with("Authenticating with existing credentials... [Username: someone]\n"),
+            "{relogin}"
         );
-        assert_eq!(again.ok(), "Login Succeeded");
+        assert_eq!(relogin.ok(), "Login Succeeded");
         node.skep(&["logout", &server]).ok();
         node.skep(&["login", &server]).fails_saying(1, &["cannot perform an interactive login"]);
         node.skep(&["pull", &reference]).fails(1);
@@ -265,7 +265,7 @@ fn credentials_for_basic_and_bearer() {
 }
 
 #[test]
-fn credentials_of_podman_are_read() {
+fn pull_uses_credentials_from_podman_auth_json() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _registry = rogue(&lab, 5006, Fault::Basic("someone".to_owned(), "a secret".to_owned()));
@@ -274,7 +274,7 @@ fn credentials_of_podman_are_read() {
     node.skep(&["pull", &reference]).fails_saying(1, &[&server]);
     let directory = node.home.join(".config/containers");
     fs::create_dir_all(&directory).unwrap();
-    // Those of a name space, as podman can have them; those of another are of no use.
+    // Podman can scope credentials to a namespace; those of another namespace do not apply.
     for (space, code) in [("other", 1), ("library", 0)] {
         let auths = json!({"auths": {format!("{server}/{space}"): {"auth": "c29tZW9uZTphIHNlY3JldA=="}}});
         fs::write(directory.join("auth.json"), auths.to_string()).unwrap();
@@ -283,7 +283,7 @@ fn credentials_of_podman_are_read() {
 }
 
 #[test]
-fn credentials_are_kept_by_the_program_that_docker_s_file_names() {
+fn login_stores_credentials_in_helper_named_by_docker_config() {
     let lab = Lab::new(1).unwrap();
     let mut node = lab.node(1).clone();
     let _registry = rogue(&lab, 5007, Fault::Basic("someone".to_owned(), "a secret".to_owned()));
@@ -298,7 +298,7 @@ fn credentials_are_kept_by_the_program_that_docker_s_file_names() {
     node.skep(&login).fails_saying(1, &["docker-credential-lab cannot store credentials: it is not in PATH"]);
 
     let programs = lab.directory().join("programs");
-    let (kept, asked) = (programs.join("kept"), programs.join("asked"));
+    let (stored, call_log) = (programs.join("kept"), programs.join("asked"));
     let text = format!(
         r#"case $1 in
 store) exec /bin/cat >{0} ;;
@@ -307,8 +307,8 @@ get) echo >>{1}; /bin/grep -sF "\"$(/bin/cat)\"" {0} && exit ;;
 esac
 echo credentials not found in native keychain
 exit 1"#,
-        kept.display(),
-        asked.display()
+        stored.display(),
+        call_log.display()
     );
     program::script(&programs.join("docker-credential-lab"), &text).unwrap();
     node.environment.push(("PATH".to_owned(), programs.display().to_string()));
@@ -317,18 +317,18 @@ exit 1"#,
     assert!(!done.stderr.contains("unencrypted"), "{done}");
     assert_eq!(done.ok(), "Login Succeeded");
     let account = json!({"ServerURL": server, "Username": "someone", "Secret": "a secret"});
-    assert_eq!(serde_json::from_slice::<Value>(&fs::read(&kept).unwrap()).unwrap(), account);
+    assert_eq!(serde_json::from_slice::<Value>(&fs::read(&stored).unwrap()).unwrap(), account);
     let config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     assert_eq!(config, json!({"credsStore": "lab", "auths": {server.clone(): {}}}));
-    fs::remove_file(&asked).unwrap();
+    fs::remove_file(&call_log).unwrap();
     node.skep(&["pull", &reference]).ok();
-    assert_eq!(fs::read(&asked).unwrap(), b"\n", "once, however many ways lead to the registry");
+    assert_eq!(fs::read(&call_log).unwrap(), b"\n", "once, however many ways lead to the registry");
     assert_eq!(node.skep(&["logout", &server]).ok(), format!("Removing login credentials for {server}"));
-    assert!(!kept.exists());
+    assert!(!stored.exists());
     node.skep(&["pull", &reference]).fails(1);
 }
 
-/// Who signs images as cosign does.
+/// Signs images as cosign does.
 struct Signer(EcdsaKeyPair);
 
 impl Signer {
@@ -338,9 +338,9 @@ impl Signer {
         Signer(EcdsaKeyPair::from_pkcs8(kind, secret.as_ref(), &random).unwrap())
     }
 
-    /// What a policy says of images that it has to have signed, whatever their tags.
+    /// The policy requirement that images are signed with this key, whatever their tags.
     fn requirement(&self) -> Value {
-        // A key on P-256 follows, as SubjectPublicKeyInfo has it.
+        // The SubjectPublicKeyInfo prefix of a P-256 key.
         let mut der = STANDARD.decode("MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgA=").unwrap();
         der.extend_from_slice(self.0.public_key().as_ref());
         let pem = format!("-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n", STANDARD.encode(der));
@@ -348,7 +348,7 @@ impl Signer {
         json!({"type": "sigstoreSigned", "keyData": STANDARD.encode(pem), "signedIdentity": identity})
     }
 
-    /// What is pushed beside an image.
+    /// The signature artifact to push alongside an image.
     fn sign(&self, image: &Image) -> Image {
         let payload = json!({"critical": {
             "type": "cosign container image signature",
@@ -383,7 +383,7 @@ impl Signer {
 }
 
 #[test]
-fn an_image_is_pulled_only_as_the_policy_allows() {
+fn pull_enforces_signature_policy() {
     let lab = Lab::shared(1);
     let mut image = tutorial::busybox("latest", Format::OciIndex).unwrap();
     "strict/app".clone_into(&mut image.repository);
@@ -392,8 +392,8 @@ fn an_image_is_pulled_only_as_the_policy_allows() {
     node.home = lab.directory().join("strict");
     let directory = node.home.join(".config/containers");
     fs::create_dir_all(directory.join("registries.d")).unwrap();
-    let everywhere = "default-docker:\n  use-sigstore-attachments: true\n";
-    fs::write(directory.join("registries.d/lab.yaml"), everywhere).unwrap();
+    let default_config = "default-docker:\n  use-sigstore-attachments: true\n";
+    fs::write(directory.join("registries.d/lab.yaml"), default_config).unwrap();
     let demand = |requirement: Value| {
         let policy =
             json!({"default": [{"type": "reject"}], "transports": {"docker": {"docker.io/strict": [requirement]}}});
@@ -415,7 +415,7 @@ fn an_image_is_pulled_only_as_the_policy_allows() {
     demand(json!({"type": "reject"}));
     pull().fails_saying(1, &["strict/app:latest may not be pulled"]);
     node.skep(&["pull", "busybox"]).fails_saying(1, &["busybox:latest may not be pulled", "default"]);
-    // Nobody asks for what is here.
+    // The policy is not checked for images that are already local.
     assert_eq!(node.skep(&["run", "--rm", "strict/app", "echo", "here"]).ok(), "here");
     fs::write(directory.join("policy.json"), "{").unwrap();
     pull().fails_saying(1, &["policy.json is malformed", "line 1"]);

@@ -58,9 +58,9 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     let host = Host::new(&lab, 1).unwrap();
     stub_tools(&host, &["firewall-cmd", "semanage", "restorecon"], "");
     host.sh("mount -t tmpfs fs /sys/fs && mkdir /sys/fs/selinux && touch /sys/fs/selinux/enforce").ok();
-    let calls = |words: &str| {
+    let calls = |args: &str| {
         let done = host.sh(&format!(
-            "rm -f /run/calls; PATH=/run/stubs:$PATH '{}' system {words}",
+            "rm -f /run/calls; PATH=/run/stubs:$PATH '{}' system {args}",
             skep::binary().unwrap().display()
         ));
         assert_eq!(done.code, 0, "{done}");
@@ -105,7 +105,7 @@ fn configure_roots(host: &Host) -> String {
 }
 
 #[test]
-fn the_installer_fails_beside_an_agent_with_another_data_root() {
+fn system_install_fails_while_agent_uses_another_data_root() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     swarm::init(&host.node);
@@ -144,8 +144,7 @@ fn optional_steps_warn_with_a_remedy_and_a_dead_docker_socket_is_replaced() {
     settings.lock().unwrap();
     let docker = UnixListener::bind(host.path("/run/docker.sock")).unwrap();
     let binary = skep::binary().unwrap();
-    let system =
-        |words: &str| host.sh(&format!("PATH=/run/stubs:$PATH '{}' system {words} 2>&1", binary.display())).ok();
+    let system = |args: &str| host.sh(&format!("PATH=/run/stubs:$PATH '{}' system {args} 2>&1", binary.display())).ok();
 
     let output = system("install --docker --no-firewall");
     for remedy in
@@ -287,7 +286,7 @@ fn uninstall_keeps_the_data_and_purge_leaves_nothing() {
 }
 
 #[test]
-fn the_script_installs_only_what_it_has_verified() {
+fn install_script_installs_only_verified_releases() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let release = lab.directory().join("release");

@@ -109,7 +109,7 @@ mod before_upgrade {
         use super::super::*;
 
         #[test]
-        fn a_join_to_an_earlier_release_says_that_nothing_was_checked() {
+        fn join_to_earlier_release_warns_that_checks_were_skipped() {
             let lab = Lab::without_images(2).unwrap();
             let one = lab.node(1).clone().with_binary(skep_tests::releases::THIRD.binary().unwrap());
             swarm::init(&one);

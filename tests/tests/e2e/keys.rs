@@ -1,4 +1,4 @@
-//! The swarm's keys, certificates and tokens, as a person handles them.
+//! Managing the swarm's keys, certificates and tokens through the CLI.
 
 use std::fs::File;
 
@@ -25,14 +25,14 @@ pub(crate) fn restart(node: &Node) {
 }
 
 #[test]
-fn a_locked_manager_asks_for_its_key() {
+fn autolocked_manager_requires_unlock_key_after_restart() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
-    let not_there = node.skep(&["swarm", "unlock"]);
-    assert_eq!((not_there.code, not_there.stderr.trim()), (1, "Error: This node is not part of a swarm"));
-    let said = node.skep(&["swarm", "init", "--autolock", "--advertise-addr", &node.address.to_string()]).ok();
-    assert!(said.contains("To unlock a swarm manager after it restarts, run the `skep swarm unlock`"), "{said}");
-    let key = said.lines().find_map(|line| line.strip_prefix("    SWMKEY-1-")).unwrap();
+    let without_swarm = node.skep(&["swarm", "unlock"]);
+    assert_eq!((without_swarm.code, without_swarm.stderr.trim()), (1, "Error: This node is not part of a swarm"));
+    let output = node.skep(&["swarm", "init", "--autolock", "--advertise-addr", &node.address.to_string()]).ok();
+    assert!(output.contains("To unlock a swarm manager after it restarts, run the `skep swarm unlock`"), "{output}");
+    let key = output.lines().find_map(|line| line.strip_prefix("    SWMKEY-1-")).unwrap();
     let key = format!("SWMKEY-1-{key}");
     assert_eq!(node.skep(&["swarm", "unlock-key", "-q"]).ok(), key);
     node.skep(&["swarm", "unlock"]).fails_saying(1, &["Error: swarm is not locked"]);
@@ -41,15 +41,15 @@ fn a_locked_manager_asks_for_its_key() {
     assert!(node.skep(&["info"]).ok().contains("\n Swarm: locked\n"));
     let locked = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep swarm unlock\" to \
                   unlock it.";
-    for words in [&["node", "ls"][..], &["service", "ls"], &["swarm", "unlock-key"], &["swarm", "join-token", "worker"]]
+    for args in [&["node", "ls"][..], &["service", "ls"], &["swarm", "unlock-key"], &["swarm", "join-token", "worker"]]
     {
-        node.skep(words).fails_saying(1, &[locked]);
+        node.skep(args).fails_saying(1, &[locked]);
     }
     unlock(&lab, node, "SWMKEY-1-wrong").fails_saying(1, &["swarm could not be unlocked: invalid key provided"]);
     assert_eq!(unlock(&lab, node, &key).ok(), "");
     wait_status(node, &node.name, "Ready");
 
-    // A person types it, and sees nothing of it.
+    // A key typed at a terminal is not echoed.
     let rotated = node.skep(&["swarm", "unlock-key", "--rotate"]).ok();
     assert!(rotated.starts_with("Successfully rotated manager unlock key.\nTo unlock a swarm manager"), "{rotated}");
     let new = node.skep(&["swarm", "unlock-key", "--quiet"]).ok();
@@ -66,15 +66,15 @@ fn a_locked_manager_asks_for_its_key() {
     node.skep(&["swarm", "unlock-key", "--rotate"]).fails_saying(1, &["autolock is not turned on"]);
     restart(node);
     wait_status(node, &node.name, "Ready");
-    let said = node.skep(&["swarm", "update", "--autolock"]).ok();
-    assert!(said.starts_with("Swarm updated.\nTo unlock a swarm manager after it restarts"), "{said}");
+    let output = node.skep(&["swarm", "update", "--autolock"]).ok();
+    assert!(output.starts_with("Swarm updated.\nTo unlock a swarm manager after it restarts"), "{output}");
     node.skep(&["swarm", "leave", "--force"]).ok();
     swarm::init(node);
 }
 
-/// The root certificate that `swarm ca` prints, and a swarm whose nodes all go over to another one.
+/// `swarm ca` prints the root certificate, and a rotation moves all nodes to a new one.
 #[test]
-fn the_root_certificate_is_replaced() {
+fn swarm_ca_rotate_replaces_root_certificate_on_all_nodes() {
     let lab = Lab::without_images(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -84,17 +84,17 @@ fn the_root_certificate_is_replaced() {
     assert!(before.starts_with("-----BEGIN CERTIFICATE-----") && before.ends_with("-----END CERTIFICATE-----"));
     let old_token = one.skep(&["swarm", "join-token", "-q", "worker"]).ok();
 
-    let said = one.skep(&["swarm", "ca", "--rotate"]).ok();
+    let output = one.skep(&["swarm", "ca", "--rotate"]).ok();
     let after = one.skep(&["swarm", "ca"]).ok();
     assert_ne!(before, after);
-    assert!(said.starts_with("desired root digest: sha256:"), "{said}");
-    for words in ["  rotated TLS certificates: 2/2 nodes", "  rotated CA certificates: 2/2 nodes", &after] {
-        assert!(said.contains(words), "no {words:?} in:\n{said}");
+    assert!(output.starts_with("desired root digest: sha256:"), "{output}");
+    for expected in ["  rotated TLS certificates: 2/2 nodes", "  rotated CA certificates: 2/2 nodes", &after] {
+        assert!(output.contains(expected), "no {expected:?} in:\n{output}");
     }
     assert_eq!(one.skep(&tls).ok(), "node1 Ready\nnode2 Ready");
     assert_ne!(one.skep(&["swarm", "join-token", "-q", "worker"]).ok(), old_token);
 
-    // A node that is away is waited for, and named.
+    // The rotation waits for a node that is down, and reports which one.
     lab.node(2).kill_agent();
     assert_eq!(one.skep(&["swarm", "ca", "--rotate", "--detach"]).ok(), "");
     wait_until(std::time::Duration::from_secs(30), "node2 to be the last", || {
@@ -103,30 +103,31 @@ fn the_root_certificate_is_replaced() {
     });
     lab.node(2).start_agent().unwrap();
     wait_until(std::time::Duration::from_secs(60), "the next root", || {
-        let shown = one.skep(&["swarm", "ca"]);
-        (shown.stdout.trim() != after).then_some(()).ok_or(shown.to_string())
+        let current_ca = one.skep(&["swarm", "ca"]);
+        (current_ca.stdout.trim() != after).then_some(()).ok_or(current_ca.to_string())
     });
     one.skep(&["swarm", "ca", "--cert-expiry", "48h"]).fails_saying(1, &["requires the `--rotate` flag"]);
-    let nobody = "protocol=cfssl,url=https://127.0.0.1:1/sign";
-    one.skep(&["swarm", "ca", "--rotate", "--external-ca", nobody]).fails_saying(1, &["requires the `--ca-cert` flag"]);
-    one.skep(&["swarm", "update", "--external-ca", nobody]).ok();
-    let told = one.skep(&["info"]).ok();
-    assert!(told.contains("   External CAs:\n     cfssl: https://127.0.0.1:1/sign\n"), "{told}");
+    let unreachable_ca = "protocol=cfssl,url=https://127.0.0.1:1/sign";
+    one.skep(&["swarm", "ca", "--rotate", "--external-ca", unreachable_ca])
+        .fails_saying(1, &["requires the `--ca-cert` flag"]);
+    one.skep(&["swarm", "update", "--external-ca", unreachable_ca]).ok();
+    let info = one.skep(&["info"]).ok();
+    assert!(info.contains("   External CAs:\n     cfssl: https://127.0.0.1:1/sign\n"), "{info}");
 }
 
 #[test]
-fn a_join_token_has_limits_and_a_list() {
+fn join_tokens_with_expiry_and_use_limit_work_and_are_listed() {
     let lab = Lab::without_images(3).unwrap();
     let one = lab.node(1);
     swarm::init(one);
-    let said = one.skep(&["swarm", "join-token", "worker", "--expires", "1h", "--uses", "1"]).ok();
-    assert!(said.starts_with("To add a worker to this swarm, run the following command:"), "{said}");
-    let token = said.split_whitespace().find(|word| word.starts_with("SWMTKN-1-")).unwrap();
+    let output = one.skep(&["swarm", "join-token", "worker", "--expires", "1h", "--uses", "1"]).ok();
+    assert!(output.starts_with("To add a worker to this swarm, run the following command:"), "{output}");
+    let token = output.split_whitespace().find(|field| field.starts_with("SWMTKN-1-")).unwrap();
     assert_ne!(one.skep(&["swarm", "join-token", "-q", "worker"]).ok(), token);
     let listed = one.skep(&["swarm", "join-token", "ls"]).ok();
-    let words: Vec<&str> = listed.split_whitespace().collect();
-    assert_eq!(words[..5], ["ID", "ROLE", "EXPIRES", "USES", "LEFT"], "{listed}");
-    assert_eq!((words[6], *words.last().unwrap()), ("worker", "1"), "{listed}");
+    let fields: Vec<&str> = listed.split_whitespace().collect();
+    assert_eq!(fields[..5], ["ID", "ROLE", "EXPIRES", "USES", "LEFT"], "{listed}");
+    assert_eq!((fields[6], *fields.last().unwrap()), ("worker", "1"), "{listed}");
     let join =
         |node: &Node, token: &str| node.skep(&["swarm", "join", "--token", token, &format!("{}:2377", one.address)]);
     assert_eq!(join(lab.node(2), token).ok(), "This node joined a swarm as a worker.");

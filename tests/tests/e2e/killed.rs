@@ -1,4 +1,4 @@
-//! `kill -9` before each step of a command and of the shim that it starts: the next command reads or repairs what is left.
+//! `kill -9` before each step of a command and of the shim that it starts: the next command reads or repairs the leftover state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use skep_tests::program::{Finished, start};
 use skep_tests::{Lab, Node, wait_until};
 
-/// The system calls after which the disk, the kernel or another process knows more than before.
+/// The system calls that change state on disk, in the kernel or in another process.
 const STEPS: &str = "rename,renameat,renameat2,fsync,fdatasync,mkdir,mkdirat,rmdir,unlink,unlinkat,symlink,symlinkat,\
                      mount,umount2,pivot_root,setns,clone,clone3,sendmsg";
 const NAME: &str = "victim";
 
-/// `skep` with `arguments`, and all that it starts, to the end of the last of them; and what strace has written down meanwhile.
+/// Runs `skep` with `arguments` under strace until all its descendants have exited, and also returns the trace.
 pub(crate) fn traced(node: &Node, options: &[&str], arguments: &[&str]) -> (Finished, String) {
     let log = node.home.join("strace");
     let mut strace = Command::new("/usr/bin/strace");
@@ -23,25 +23,25 @@ pub(crate) fn traced(node: &Node, options: &[&str], arguments: &[&str]) -> (Fini
     (running.finish(Duration::from_secs(60)).unwrap(), fs::read_to_string(log).unwrap())
 }
 
-/// How often each system call was made by the process that made it most often.
+/// For each system call, the highest count in any one process.
 fn counted(log: &str) -> BTreeMap<String, u32> {
     let mut calls: BTreeMap<(&str, &str), u32> = BTreeMap::new();
     for line in log.lines() {
-        let mut words = line.split_whitespace();
-        if let (Some(pid), Some((call, _))) = (words.next(), words.next().and_then(|word| word.split_once('('))) {
+        let mut fields = line.split_whitespace();
+        if let (Some(pid), Some((call, _))) = (fields.next(), fields.next().and_then(|field| field.split_once('('))) {
             *calls.entry((call, pid)).or_default() += 1;
         }
     }
-    let mut most = BTreeMap::new();
+    let mut max_counts = BTreeMap::new();
     for ((call, _), count) in calls {
-        let before = most.entry(call.to_owned()).or_default();
+        let before = max_counts.entry(call.to_owned()).or_default();
         *before = count.max(*before);
     }
-    most
+    max_counts
 }
 
-/// Has `command` do its work again and again, each time with another process killed before another step: the first, the
-/// second, the fourth and so on of its kind. The command `before` makes what it needs.
+/// Runs `command` repeatedly, each time killing a process before a different step: the first, second, fourth and so on of each system call.
+/// The command `before` sets up its preconditions.
 fn walk(node: &Node, before: &[&str], command: &[&str]) {
     let prepare = || {
         if !before.is_empty() {
@@ -53,8 +53,8 @@ fn walk(node: &Node, before: &[&str], command: &[&str]) {
     finished.ok();
     assert_works(node, "nobody was killed");
     let mut kills = 0;
-    for (call, most) in counted(&log) {
-        for time in successors(Some(1), |time| Some(time * 2)).take_while(|time| *time <= most) {
+    for (call, max_count) in counted(&log) {
+        for time in successors(Some(1), |time| Some(time * 2)).take_while(|time| *time <= max_count) {
             prepare();
             let kill = format!("inject={call}:signal=KILL:when={time}");
             let (finished, log) = traced(node, &["-e", &format!("trace={call}"), "-e", &kill], command);
@@ -64,29 +64,30 @@ fn walk(node: &Node, before: &[&str], command: &[&str]) {
     }
     assert!(kills > 0, "nobody was killed in {command:?}");
     wait_until(Duration::from_secs(30), "everything to be gone", || {
-        let left = node.leftovers();
-        left.is_empty().then_some(()).ok_or(format!("{command:?} has left {left:#?}"))
+        let leftovers = node.leftovers();
+        leftovers.is_empty().then_some(()).ok_or(format!("{command:?} has left {leftovers:#?}"))
     });
 }
 
-/// Whatever `happened`, containers are listed, the one that it was about is removed, and another one has its name.
-fn assert_works(node: &Node, happened: &str) {
+/// Asserts that containers can be listed, the test's container can be removed, and its name can be reused. `context` is added to failure
+/// messages.
+fn assert_works(node: &Node, context: &str) {
     node.skep(&["ps", "-a"]).ok();
     let removed = node.skep(&["rm", "-f", "-v", NAME]);
-    assert!(removed.code == 0 || removed.stderr.contains("No such container"), "{removed}\n{happened}");
+    assert!(removed.code == 0 || removed.stderr.contains("No such container"), "{removed}\n{context}");
     let run = node.skep(&["run", "--rm", "--name", NAME, "busybox", "echo", "fine"]);
-    assert!(run.code == 0 && run.stdout == "fine\n", "{run}\n{happened}");
+    assert!(run.code == 0 && run.stdout == "fine\n", "{run}\n{context}");
 }
 
 #[test]
-fn a_command_may_be_killed_before_each_of_its_steps() {
+fn state_recovers_when_command_is_killed_before_any_step() {
     let lab = Lab::new(3).unwrap();
     let create = ["create", "--name", NAME, "-v", "/data", "-p", "8080:80", "busybox", "true"];
     let run = ["run", "-d", "--name", NAME, "-v", "/data", "busybox", "sleep", "1000"];
     lab.nodes.iter().for_each(|node| _ = node.skep(&["pull", "-q", "busybox"]).ok());
     std::thread::scope(|scope| {
         scope.spawn(|| walk(lab.node(1), &["rmi", "-f", "busybox"], &["pull", "-q", "busybox"]));
-        // With all that the shim does until its container is gone.
+        // This includes all of the shim's steps until its container exits.
         scope.spawn(|| walk(lab.node(2), &create, &["start", NAME]));
         scope.spawn(|| {
             let node = lab.node(3);

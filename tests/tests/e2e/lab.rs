@@ -1,4 +1,4 @@
-//! The lab itself: nodes reach one another and the registry, a cut cable cuts, and nothing is left behind.
+//! Tests of the lab itself: nodes reach each other and the registry, partitions work, and nothing is leaked.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use skep_tests::images::tutorial;
 use skep_tests::{Lab, program, registry, sweep, wait_until};
 
 #[test]
-fn nodes_reach_each_other_unless_cut_off() {
+fn lab_nodes_reach_each_other_unless_partitioned() {
     let lab = Lab::without_images(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
-    let there = two.address.to_string();
-    let ping = ["ping", "-c", "1", "-W", "1", &there];
+    let peer_address = two.address.to_string();
+    let ping = ["ping", "-c", "1", "-W", "1", &peer_address];
     let reach = || program::run(one.namespace.command().arg("busybox").args(ping)).unwrap();
     reach().ok();
     assert_eq!(one.namespace.tool(&["hostname"]).unwrap(), "node1");
@@ -21,17 +21,17 @@ fn nodes_reach_each_other_unless_cut_off() {
 }
 
 #[test]
-fn the_registry_holds_the_images_of_the_tutorial() {
+fn lab_registry_holds_tutorial_images() {
     let lab = Lab::new(1).unwrap();
     for image in tutorial::all().unwrap() {
         let address = lab.registry.address;
-        let held = registry::digest_of(&lab.node(1).namespace, address, &image.repository, &image.tag);
-        assert_eq!(held.unwrap(), image.digest(), "{}", image.reference());
+        let stored_digest = registry::digest_of(&lab.node(1).namespace, address, &image.repository, &image.tag);
+        assert_eq!(stored_digest.unwrap(), image.digest(), "{}", image.reference());
     }
 }
 
 #[test]
-fn what_a_container_left_behind_is_seen() {
+fn lab_leak_check_detects_container_leftovers() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     assert_eq!(node.leftovers(), Vec::<String>::new());
@@ -45,17 +45,18 @@ fn what_a_container_left_behind_is_seen() {
     let sleeper = program::start(&mut sleeper).unwrap();
     let file = format!("file {}", records.join("c.json").display());
     let process = format!("process {} ", sleeper.pid());
-    // While a process becomes another program, /proc shows neither its words nor its environment.
+    // During an exec, /proc shows neither the command line nor the environment of a process.
     wait_until(Duration::from_secs(5), "all of it to be seen", || {
-        let left = node.leftovers();
-        let is_seen = |wanted: &&str| left.iter().any(|found| found.starts_with(wanted));
-        let missing = ["link skv0123456789ab", "table ip skep", &file, &process].into_iter().find(|it| !is_seen(it));
-        missing.map_or(Ok(()), |missing| Err(format!("not {missing}: {left:#?}")))
+        let leftovers = node.leftovers();
+        let is_reported = |prefix: &&str| leftovers.iter().any(|found| found.starts_with(prefix));
+        let missing =
+            ["link skv0123456789ab", "table ip skep", &file, &process].into_iter().find(|it| !is_reported(it));
+        missing.map_or(Ok(()), |missing| Err(format!("not {missing}: {leftovers:#?}")))
     });
 }
 
 #[test]
-fn a_dropped_lab_leaves_nothing() {
+fn dropping_lab_removes_its_processes_mounts_and_files() {
     let lab = Lab::without_images(1).unwrap();
     let directory = lab.directory().to_owned();
     assert!(!sweep::mounts_below(&directory).is_empty());

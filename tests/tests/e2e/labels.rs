@@ -20,9 +20,9 @@ fn label_binary() -> bool {
     enabled
 }
 
-/// On other machines nothing is labelled, and what asks for a label changes nothing.
+/// On hosts without SELinux nothing is labelled, and label options have no effect.
 #[test]
-fn containers_reach_the_files_that_are_labelled_for_them() {
+fn selinux_containers_access_only_files_labelled_for_them() {
     let enabled = label_binary();
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
@@ -42,7 +42,7 @@ fn containers_reach_the_files_that_are_labelled_for_them() {
     assert_eq!(reads("", &[]).code == 0, !enabled);
     reads("", &["--security-opt", "label=disable"]).ok();
     reads("", &["--privileged"]).ok();
-    // For every container, and then for the one that asked last.
+    // `:z` labels the files for all containers; `:Z` only for the last container that used it.
     reads(":z", &[]).ok();
     reads("", &[]).ok();
     reads(":ro,Z", &[]).ok();
@@ -55,8 +55,8 @@ fn containers_reach_the_files_that_are_labelled_for_them() {
     if enabled {
         let label = one.skep(&label).ok();
         assert!(label.starts_with("system_u:system_r:container_t:s0:c"), "{label}");
-        let shown = one.skep(&["inspect", "-f", "{{.ProcessLabel}}", "app"]).ok();
-        assert_eq!(label.trim_end_matches('\0'), shown.trim());
+        let inspected = one.skep(&["inspect", "-f", "{{.ProcessLabel}}", "app"]).ok();
+        assert_eq!(label.trim_end_matches('\0'), inspected.trim());
     }
     one.skep(&["exec", "app", "sh", "-c", "echo x > /kept/x && echo x > /dev/shm/x && echo x > /x"]).ok();
     one.skep(&["run", "--rm", "-v", "kept:/kept", "busybox", "cat", "/kept/x"]).ok();
@@ -228,7 +228,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_stack_relabels_its_binds_and_a_denied_task_says_why() {
+    fn stack_relabels_bind_mounts_and_task_reports_selinux_denial() {
         let lab = confined_lab();
         let node = lab.node(1);
         swarm::init(node);
@@ -347,7 +347,7 @@ mod in_vm {
             config["hooks"]["startContainer"] = json!([{"path": "/bin/sh", "args": ["sh", "-c", "cat >/state"]}]);
         });
         bench.script(&format!("set -e; {USE_MOUNTS}; grep created /state"));
-        bench.place("labelled");
+        bench.set_cgroup_path("labelled");
         finish(&mut bench.command(&["run", "labelled"])).ok();
     }
 }

@@ -1,4 +1,4 @@
-//! The use cases without the command line: the engine's example, a program of its own, does on a node what `skep` does.
+//! The engine as a library: its example program does on a node what `skep` does, without the CLI.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,10 +9,10 @@ use skep_tests::http::Connection;
 use skep_tests::program::{self, Finished, start};
 use skep_tests::{Lab, Node, skep, swarm, wait_until};
 
-/// An example program of the engine. Cargo makes them with the tests of the workspace, beside them.
+/// The path of one of the engine's examples. Cargo builds them with the workspace's tests, in a sibling directory.
 pub(crate) fn example(name: &str) -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let path = own.parent().and_then(|deps| deps.parent()).unwrap().join("examples").join(name);
+    let test_exe = std::env::current_exe().unwrap();
+    let path = test_exe.parent().and_then(|deps| deps.parent()).unwrap().join("examples").join(name);
     assert!(path.exists(), "{} is missing: run `cargo build -p skep-engine --examples`", path.display());
     path
 }
@@ -22,30 +22,30 @@ fn run(node: &Node, image: &str) -> Finished {
     let entered = node.command(&[]);
     let binary = skep::binary().unwrap();
     let mut command = Command::new(entered.get_program());
-    // What leads into the node's namespaces stays; the program after it is another.
-    command.args(entered.get_args().filter(|word| *word != binary.as_os_str())).arg(example("container")).arg(image);
+    // Keep the arguments that enter the node's namespaces, and replace the program after them.
+    command.args(entered.get_args().filter(|arg| *arg != binary.as_os_str())).arg(example("container")).arg(image);
     command.arg(&node.root).arg(&node.run_root).arg(&node.cgroup_parent).env_clear();
     start(&mut command).unwrap().finish(Duration::from_secs(120)).unwrap()
 }
 
 #[test]
-fn a_program_of_its_own_runs_containers_and_services() {
+fn engine_library_example_runs_containers_and_services() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "-q", "busybox"]).ok();
-    let said = run(node, "busybox").ok();
-    for words in ["40 120", "it says hello", "the program ended with 0", "the log begins"] {
-        assert!(said.contains(words), "no {words:?} in {said}");
+    let output = run(node, "busybox").ok();
+    for expected in ["40 120", "it says hello", "the program ended with 0", "the log begins"] {
+        assert!(output.contains(expected), "no {expected:?} in {output}");
     }
-    assert!(!said.contains("service "), "there is no swarm: {said}");
+    assert!(!output.contains("service "), "there is no swarm: {output}");
     assert_eq!(node.skep(&["ps", "-aq"]).ok(), "", "it removes its container");
 
     let info = |format: &str| node.skep(&["info", "-f", format]).ok();
     assert_eq!(info("{{eq .DockerRootDir .RootDir}} [{{.Swarm.NodeAddr}}] {{.Swarm.Managers}}"), "true [] 0");
     node.skep(&["swarm", "init", "--advertise-addr", &node.address.to_string()]).ok();
     assert_eq!(info("{{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}"), "5");
-    let said = run(node, "busybox").ok();
-    let id = said.lines().find_map(|line| line.strip_prefix("service ")).unwrap();
+    let output = run(node, "busybox").ok();
+    let id = output.lines().find_map(|line| line.strip_prefix("service ")).unwrap();
     assert_eq!(node.skep(&["service", "inspect", "-f", "{{.ID}}", "example"]).ok(), id);
     assert!(node.skep(&["service", "inspect", "-f", "json", "example"]).ok().starts_with("[{"));
     assert!(node.skep(&["info", "-f", "json"]).ok().starts_with('{'));
@@ -55,9 +55,9 @@ fn a_program_of_its_own_runs_containers_and_services() {
 #[test]
 fn the_manual_shows_the_tested_example() {
     let page = include_str!("../../../docs/library.md");
-    let (shown, _) = page.split_once("```rust\n").unwrap().1.split_once("```").unwrap();
+    let (documented, _) = page.split_once("```rust\n").unwrap().1.split_once("```").unwrap();
     let (_header, source) = include_str!("../../../cli/engine/examples/embedded.rs").split_once("\n\n").unwrap();
-    assert_eq!(shown, source);
+    assert_eq!(documented, source);
 }
 
 /// The example's `main` exits with its usage if it sees the arguments of a helper.

@@ -1,9 +1,9 @@
-//! Containers that know others by names of their own.
+//! Container links: aliases by which one container knows another.
 
 use skep_tests::Lab;
 
 #[test]
-fn a_container_knows_another_by_a_link() {
+fn container_link_provides_alias_and_environment_variables() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let address = |name: &str| {
@@ -11,14 +11,14 @@ fn a_container_knows_another_by_a_link() {
         node.skep(&["inspect", "--format", format, name]).ok()
     };
     let sleep = ["busybox", "sleep", "100000"];
-    let run = |words: &[&str]| node.skep(&[&["run", "-d"], words, &sleep].concat());
+    let run = |args: &[&str]| node.skep(&[&["run", "-d"], args, &sleep].concat());
     run(&["--link", "db"]).fails_saying(125, &["could not get container for db: No such container: db"]);
     run(&["--name", "redis", "--expose", "6379", "-e", "MODE=fast"]).ok();
     run(&["--name", "web", "--link", "redis:my-db", "-e", "MY_DB_ENV_MODE=mine"]).ok();
     let sh = |name: &str, script: &str| node.skep(&["exec", name, "sh", "-c", script]);
     let first = address("redis");
-    let said = sh("web", "echo $MY_DB_PORT_6379_TCP_ADDR $MY_DB_NAME $MY_DB_ENV_MODE").ok();
-    assert_eq!(said, format!("{first} /web/my-db mine"));
+    let output = sh("web", "echo $MY_DB_PORT_6379_TCP_ADDR $MY_DB_NAME $MY_DB_ENV_MODE").ok();
+    assert_eq!(output, format!("{first} /web/my-db mine"));
     for name in ["my-db", "redis"] {
         sh("web", &format!("ping -c 1 {name}")).ok();
     }
@@ -27,7 +27,7 @@ fn a_container_knows_another_by_a_link() {
         r#"["/redis:/web/my-db"]"#
     );
 
-    // It moves, and is still found.
+    // The link still resolves after the target's address changes.
     node.skep(&["stop", "-t", "0", "redis"]).ok();
     node.skep(&["restart", "-t", "0", "web"])
         .fails_saying(1, &["Cannot link to a non running container: /redis AS /web/my-db"]);
@@ -45,13 +45,13 @@ fn a_container_knows_another_by_a_link() {
     assert_ne!(moved, first);
     assert!(sh("web", "grep my-db /etc/hosts").ok().starts_with(&moved), "{moved}");
 
-    // Whoever is linked to it does not keep it from starting.
+    // A corrupt /etc/hosts in a linking container does not keep the target from starting.
     for spoilt in [r"printf '\377' > /etc/hosts", "head -c 2000000 /dev/zero > /etc/hosts"] {
         sh("web", spoilt).ok();
         node.skep(&["restart", "-t", "0", "redis"]).ok();
     }
 
-    // On a network with names, the name server knows it: he need not be there yet.
+    // On a network with DNS, the DNS server resolves the link, so the target need not exist yet.
     node.skep(&["network", "create", "app"]).ok();
     run(&["--name", "client", "--network", "app", "--link", "server:s"]).ok();
     sh("client", "nslookup s").fails(1);
@@ -61,8 +61,8 @@ fn a_container_knows_another_by_a_link() {
     run(&["--name", "late"]).ok();
     node.skep(&["network", "connect", "--link", "client:c", "app", "late"]).ok();
     sh("late", "ping -c 1 c").ok();
-    let shown = node.skep(&["inspect", "--format", "{{json .NetworkSettings.Networks.app.Links}}", "client"]).ok();
-    assert_eq!(shown, r#"["server:s"]"#);
+    let inspected = node.skep(&["inspect", "--format", "{{json .NetworkSettings.Networks.app.Links}}", "client"]).ok();
+    assert_eq!(inspected, r#"["server:s"]"#);
     let all = ["redis", "web", "squatter", "another", "third", "client", "server", "late"];
     node.skep(&[&["rm", "-f"][..], &all].concat()).ok();
 }

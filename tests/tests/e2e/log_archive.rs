@@ -181,7 +181,7 @@ fn the_entry_after_the_zeros_of_a_power_cut_is_read() {
 }
 
 #[test]
-fn a_damaged_file_affects_only_its_own_service() {
+fn corrupt_log_archive_file_affects_only_its_service() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);

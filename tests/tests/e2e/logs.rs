@@ -1,4 +1,4 @@
-//! The output of a service, from all nodes, whoever leads.
+//! `service logs` from all nodes, across leader changes.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, wait_until};
 
 #[test]
-fn logs_are_followed_beyond_a_leader_and_tell_what_is_missing() {
+fn service_logs_follow_survives_leader_loss_and_missing_node_is_reported() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 3);
@@ -23,7 +23,7 @@ fn logs_are_followed_beyond_a_leader_and_tell_what_is_missing() {
         assert_eq!(lines.next().unwrap(), format!("line {number}"));
     }
     one.kill_agent();
-    // None is missing, and none comes twice.
+    // No line is lost or duplicated.
     for number in 4..=60 {
         assert_eq!(lines.next().unwrap(), format!("line {number}"));
     }
@@ -36,20 +36,20 @@ fn logs_are_followed_beyond_a_leader_and_tell_what_is_missing() {
 
     wait_until(Duration::from_secs(60), "a majority without node3", || {
         let listed = two.skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).ok();
-        let there = listed.lines().filter(|line| line.ends_with("Reachable") || line.ends_with("Leader")).count();
-        (there == 3).then_some(()).ok_or(listed)
+        let reachable = listed.lines().filter(|line| line.ends_with("Reachable") || line.ends_with("Leader")).count();
+        (reachable == 3).then_some(()).ok_or(listed)
     });
     three.partition().unwrap();
     wait_until(Duration::from_secs(60), "the missing node to be told", || {
-        let said = two.skep(&["service", "logs", "count"]);
-        let told = said.code == 1 && said.stderr.contains("incomplete log stream: node node3 ");
-        told.then_some(()).ok_or(said.to_string())
+        let output = two.skep(&["service", "logs", "count"]);
+        let is_reported = output.code == 1 && output.stderr.contains("incomplete log stream: node node3 ");
+        is_reported.then_some(()).ok_or(output.to_string())
     });
     three.heal().unwrap();
 }
 
 #[test]
-fn a_reader_that_is_slow_holds_up_nobody() {
+fn slow_service_logs_reader_does_not_block_other_readers() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -65,22 +65,22 @@ fn a_reader_that_is_slow_holds_up_nobody() {
         follow.stdout(Stdio::piped()).spawn().unwrap()
     });
     for reader in &slow {
-        // It has filled whatever lies between the container and the one who does not read.
-        let (mut read, mut same) = (String::new(), 0);
+        // Wait until all buffers between the container and the stalled reader are full.
+        let (mut read, mut unchanged_polls) = (String::new(), 0);
         wait_until(Duration::from_secs(60), "a reader that is stuck", || {
             let now = std::fs::read_to_string(format!("/proc/{}/io", reader.id())).unwrap();
-            let has_said = !now.contains("\nwchar: 0\n");
-            same = if now == read && has_said { same + 1 } else { 0 };
+            let has_written = !now.contains("\nwchar: 0\n");
+            unchanged_polls = if now == read && has_written { unchanged_polls + 1 } else { 0 };
             read = now;
-            (same == 10).then_some(()).ok_or(read.clone())
+            (unchanged_polls == 10).then_some(()).ok_or(read.clone())
         });
     }
     wait_until(Duration::from_secs(20), "what another service has said", || {
-        let said = one.skep(&["service", "logs", "--raw", "chat"]);
-        (said.stdout.trim() == "hello").then_some(()).ok_or(said.to_string())
+        let output = one.skep(&["service", "logs", "--raw", "chat"]);
+        (output.stdout.trim() == "hello").then_some(()).ok_or(output.to_string())
     });
-    let said = one.skep(&["service", "logs", "--raw", "--details", "chat"]).ok();
-    assert_eq!(said, "com.docker.swarm.service.name=chat hello");
+    let output = one.skep(&["service", "logs", "--raw", "--details", "chat"]).ok();
+    assert_eq!(output, "com.docker.swarm.service.name=chat hello");
     for (until, expected) in [("0s", "hello"), ("1h", "")] {
         assert_eq!(one.skep(&["service", "logs", "--raw", "--until", until, "chat"]).ok(), expected);
     }
@@ -91,15 +91,15 @@ fn a_reader_that_is_slow_holds_up_nobody() {
 }
 
 #[test]
-fn a_long_line_is_one_line() {
+fn service_logs_do_not_split_long_lines() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
     let script = "head -c 40000 /dev/zero | tr '\\0' x; echo; echo short; exec sleep 1000";
     node.skep(&["service", "create", "-d", "--name", "long", "busybox", "sh", "-c", script]).ok();
-    let said = wait_until(Duration::from_secs(30), "the last line", || {
-        let said = node.skep(&["service", "logs", "--raw", "long"]).stdout;
-        if said.contains("short") { Ok(said) } else { Err(format!("{} bytes", said.len())) }
+    let output = wait_until(Duration::from_secs(30), "the last line", || {
+        let output = node.skep(&["service", "logs", "--raw", "long"]).stdout;
+        if output.contains("short") { Ok(output) } else { Err(format!("{} bytes", output.len())) }
     });
-    assert_eq!(said.lines().map(str::len).collect::<Vec<_>>(), [40_000, 5]);
+    assert_eq!(output.lines().map(str::len).collect::<Vec<_>>(), [40_000, 5]);
 }

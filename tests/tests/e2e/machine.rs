@@ -1,4 +1,4 @@
-//! What `make` does to a machine: it unpacks what is missing below target/, and installs nothing.
+//! The effect of `make` on the host: it unpacks missing packages under target/, and installs nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ fn repository() -> PathBuf {
 }
 
 #[test]
-fn the_demo_lists_and_unpacks_its_own_packages_and_installs_none() {
+fn demo_dependencies_are_unpacked_and_never_installed() {
     let directory = tempfile::tempdir().unwrap();
     let stub = |name: &str, script: &str| program::script(&directory.path().join(name), script).unwrap();
     // Only curl is installed. apt would add a dependency, and remove a package.
@@ -33,7 +33,7 @@ fn the_demo_lists_and_unpacks_its_own_packages_and_installs_none() {
 }
 
 #[test]
-fn make_finds_the_programs_of_the_administrator() {
+fn makefile_adds_sbin_directories_to_path() {
     let mut command = Command::new("make");
     command.args(["--silent", "--eval", "path: ; @echo $$PATH", "path"]).current_dir(repository());
     let path = program::run(command.env("PATH", "/usr/local/bin:/usr/bin:/bin")).unwrap().ok();

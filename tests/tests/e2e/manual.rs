@@ -53,12 +53,12 @@ fn document_command(path: &[&str], page: &mut String, seen: &mut Vec<(String, St
     let mut command = Command::new(skep::binary().unwrap());
     let help = program::run(command.env_clear().args(path).arg("--help")).unwrap().ok();
     let title = ["skep"].iter().chain(path).copied().collect::<Vec<_>>().join(" ");
-    let own = if path.is_empty() { &help } else { help.split("\nGlobal Options:").next().unwrap() }.trim_end();
-    let body = own.replace(&title, "");
+    let command_help = if path.is_empty() { &help } else { help.split("\nGlobal Options:").next().unwrap() }.trim_end();
+    let body = command_help.replace(&title, "");
     page.push_str(&format!("\n## {title}\n\n"));
     match seen.iter().find(|(_, other)| *other == body) {
         Some((first, _)) => page.push_str(&format!("The same as [`{first}`](#{}).\n", anchor(first))),
-        None => page.push_str(&format!("```text\n{own}\n```\n")),
+        None => page.push_str(&format!("```text\n{command_help}\n```\n")),
     }
     seen.push((title, body));
     for name in crate::golden::commands(&help) {
@@ -83,8 +83,8 @@ fn the_command_reference_is_generated_from_the_help() {
 
 /// The fragment by which GitHub links to a heading.
 fn anchor(heading: &str) -> String {
-    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    kept.collect::<String>().to_lowercase().replace(' ', "-")
+    let allowed = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    allowed.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
 /// The manual's pages and the documents at the top level.

@@ -1,4 +1,4 @@
-//! Tasks whose containers are met by others than their agent: a user on their machine, a job that tidies up, the machine's end.
+//! Tasks whose containers are affected by something other than their agent: a local user, a prune job or a host shutdown.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ fn one_node() -> Lab {
     lab
 }
 
-/// Its program ends well when it is told to.
+/// Creates a service whose process exits with 0 on SIGTERM.
 fn create(node: &Node, name: &str, flags: &[&str]) {
     let program = ["busybox", "sh", "-c", "trap 'exit 0' TERM; touch /up; sleep 100000 & wait"];
     node.skep(&[&["service", "create", "-d", "--restart-delay", "0s", "--name", name], flags, &program].concat()).ok();
 }
 
-/// The container of a service, once its program listens for the signal.
+/// The service's container, once its process has installed the signal handler.
 fn up(node: &Node, service: &str) -> String {
     wait_running(node, service, 1);
     let container = swarm::container_of(node, service);
@@ -39,7 +39,7 @@ fn wait_state(node: &Node, service: &str, state: &str) -> String {
 }
 
 #[test]
-fn nobody_starts_a_task_again_beside_its_successor() {
+fn replaced_task_container_cannot_be_started_again() {
     let lab = one_node();
     let node = lab.node(1);
     create(node, "s", &["--single"]);
@@ -53,7 +53,7 @@ fn nobody_starts_a_task_again_beside_its_successor() {
 }
 
 #[test]
-fn a_task_that_is_stopped_with_its_machine_has_not_completed() {
+fn task_stopped_by_host_shutdown_is_failed_not_complete() {
     let lab = one_node();
     let node = lab.node(1);
     create(node, "s", &["--restart-condition", "on-failure"]);
@@ -66,7 +66,7 @@ fn a_task_that_is_stopped_with_its_machine_has_not_completed() {
 }
 
 #[test]
-fn an_unhealthy_task_has_failed_also_where_its_agent_has_missed_the_end() {
+fn unhealthy_task_is_failed_even_if_agent_missed_its_exit() {
     let lab = one_node();
     let node = lab.node(1);
     let check = ["--health-cmd", "test ! -e /sick", "--health-interval", "200ms", "--health-retries", "1"];
@@ -75,10 +75,10 @@ fn an_unhealthy_task_has_failed_also_where_its_agent_has_missed_the_end() {
     node.stop_agent();
     node.skep(&["exec", &first, "touch", "/sick"]).ok();
     wait_until(LIMIT, "it to be unhealthy", || {
-        let said = node.skep(&["inspect", "--format", "{{.State.Health.Status}}", &first]).ok();
-        (said == "unhealthy").then_some(()).ok_or(said)
+        let health = node.skep(&["inspect", "--format", "{{.State.Health.Status}}", &first]).ok();
+        (health == "unhealthy").then_some(()).ok_or(health)
     });
-    // As an agent has asked for it before its own end.
+    // As if the agent had requested the stop just before it exited.
     node.skep(&["stop", &first]).ok();
     node.start_agent().unwrap();
     swarm::wait_status(node, "node1", "Ready");
@@ -86,7 +86,7 @@ fn an_unhealthy_task_has_failed_also_where_its_agent_has_missed_the_end() {
 }
 
 #[test]
-fn a_task_that_waits_outlasts_a_prune() {
+fn task_waiting_for_dependency_survives_system_prune() {
     let lab = one_node();
     let node = lab.node(1);
     create(node, "db", &["--constraint", NOWHERE]);
@@ -98,7 +98,7 @@ fn a_task_that_waits_outlasts_a_prune() {
 }
 
 #[test]
-fn a_service_has_started_when_its_program_runs_and_not_before() {
+fn after_started_dependency_waits_until_process_is_running() {
     let lab = one_node();
     let node = lab.node(1);
     create(node, "db", &["--constraint", NOWHERE]);
@@ -113,14 +113,14 @@ fn a_service_has_started_when_its_program_runs_and_not_before() {
 }
 
 #[test]
-fn containers_are_stopped_with_their_machine_and_return_with_it() {
+fn containers_stop_at_host_shutdown_and_restart_at_boot_by_policy() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let program = ["busybox", "sh", "-c", "trap 'sleep 0.2; exit 3' USR1; touch /up; sleep 100000 & wait"];
     let policies = ["no", "unless-stopped", "on-failure"];
     for name in policies {
-        let words = ["run", "-d", "--name", name, "--restart", name, "--stop-signal", "USR1", "--network", "none"];
-        node.skep(&[&words[..], &program].concat()).ok();
+        let args = ["run", "-d", "--name", name, "--restart", name, "--stop-signal", "USR1", "--network", "none"];
+        node.skep(&[&args[..], &program].concat()).ok();
         node.skep(&["exec", name, "sh", "-c", "until test -e /up; do sleep 0.1; done"]).ok();
     }
     let all = |format: &str| policies.map(|name| node.skep(&["inspect", "--format", format, name]).ok());

@@ -1,4 +1,4 @@
-//! `migrate docker`: what Debian's docker has comes to a node, and from there to another one.
+//! `migrate docker`: moves the objects of Debian's Docker to a node, and from there to another node.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,21 +11,21 @@ use skep_tests::{Lab, Node, swarm};
 
 const IMAGE: &str = "busybox:1.28.3";
 
-/// Brings everything that `words` ask for; returns what was said.
-fn migrate(node: &Node, from: &str, words: &[&str]) -> String {
-    node.skep(&[&["migrate", "docker", "--from", from], words].concat()).ok()
+/// Runs the migration with `args` and returns its output.
+fn migrate(node: &Node, from: &str, args: &[&str]) -> String {
+    node.skep(&[&["migrate", "docker", "--from", from], args].concat()).ok()
 }
 
-/// What becomes of things, as `KIND NAME ACTION`.
-fn planned(node: &Node, from: &str, words: &[&str]) -> Vec<String> {
+/// The migration plan, as `KIND NAME ACTION` lines.
+fn planned(node: &Node, from: &str, args: &[&str]) -> Vec<String> {
     let format = "{{.Kind}} {{.Name}} {{.Action}}";
-    let said = migrate(node, from, &[&["--dry-run", "--format", format], words].concat());
-    said.lines().map(str::to_owned).collect()
+    let output = migrate(node, from, &[&["--dry-run", "--format", format], args].concat());
+    output.lines().map(str::to_owned).collect()
 }
 
 /// An image with two names, a volume with files, a network, a container that is to be started and one that runs.
 fn furnish(docker: &Dockerd) {
-    let docker = |words: &[&str]| docker.docker(words).ok();
+    let docker = |args: &[&str]| docker.docker(args).ok();
     docker(&["pull", "-q", IMAGE]);
     docker(&["tag", IMAGE, "app:1"]);
     docker(&["volume", "create", "--label", "a=b", "data"]);
@@ -34,50 +34,53 @@ fn furnish(docker: &Dockerd) {
     docker(&["run", "--rm", "--network", "none", "-v", "data:/data", IMAGE, "sh", "-c", script]);
     docker(&["network", "create", "--subnet", "172.30.5.0/24", "--label", "c=d", "app"]);
     let mounts = ["-v", "data:/data", "-v", "/scratch"];
-    let words = ["--name", "reader", "--network", "none", "--restart", "on-failure:3", "--label", "k=v"];
-    docker(&[&["create"], &words[..], &mounts, &["app:1", "cat", "/data/link"]].concat());
+    let args = ["--name", "reader", "--network", "none", "--restart", "on-failure:3", "--label", "k=v"];
+    docker(&[&["create"], &args[..], &mounts, &["app:1", "cat", "/data/link"]].concat());
     docker(&["run", "-d", "--name", "web", "--network", "app", "--ip", "172.30.5.7", IMAGE, "sleep", "100000"]);
 }
 
-/// The files of the volume `data` on a node are those of docker's.
+/// Asserts that the files of the volume `data` on a node match Docker's.
 fn compare(node: &Node) {
-    let place = node.skep(&["volume", "inspect", "-f", "{{.Mountpoint}}", "data"]).ok();
-    let status = |name: &str| fs::symlink_metadata(Path::new(&place).join(name)).unwrap();
+    let mountpoint = node.skep(&["volume", "inspect", "-f", "{{.Mountpoint}}", "data"]).ok();
+    let status = |name: &str| fs::symlink_metadata(Path::new(&mountpoint).join(name)).unwrap();
     let file = status("file");
     assert_eq!((file.uid(), file.gid(), file.mode() & 0o7777, file.nlink()), (12, 34, 0o640, 2));
-    assert_eq!(fs::read_link(Path::new(&place).join("link")).unwrap(), Path::new("file"));
+    assert_eq!(fs::read_link(Path::new(&mountpoint).join("link")).unwrap(), Path::new("file"));
     assert_eq!((status(".").mode() & 0o7777, status("sparse").len()), (0o750, 1 << 30));
     assert!(status("sparse").blocks() * 512 < 1 << 20, "{} blocks", status("sparse").blocks());
 }
 
 fn of_swarm(docker: &Dockerd, theirs: &Node, ours: &Node) {
     let from = docker.address();
-    let docker = |words: &[&str]| docker.docker(words).ok();
+    let docker = |args: &[&str]| docker.docker(args).ok();
     docker(&["swarm", "init", "--advertise-addr", &theirs.address.to_string()]);
     docker(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.77.0.0/24", "shared"]);
     docker(&["config", "create", "settings", "/etc/debian_version"]);
     docker(&["secret", "create", "key", "/etc/debian_version"]);
-    let words = ["--name", "worker", "--replicas", "2", "--network", "shared", "--config", "settings", "-e", "A=b"];
-    docker(&[&["service", "create", "-d", "--no-resolve-image"], &words[..], &[IMAGE, "sleep", "100000"]].concat());
+    let args = ["--name", "worker", "--replicas", "2", "--network", "shared", "--config", "settings", "-e", "A=b"];
+    docker(&[&["service", "create", "-d", "--no-resolve-image"], &args[..], &[IMAGE, "sleep", "100000"]].concat());
 
-    let only = ["--only", "swarm"];
-    assert!(planned(ours, &from, &only).iter().all(|line| line.ends_with(" impossible")));
+    let swarm_only = ["--only", "swarm"];
+    assert!(planned(ours, &from, &swarm_only).iter().all(|line| line.ends_with(" impossible")));
     swarm::init(ours);
-    let said = migrate(ours, &from, &[&only[..], &["--force"]].concat());
-    assert!(said.contains("skep secret create key FILE") && said.contains("skep service scale worker=2"), "{said}");
+    let output = migrate(ours, &from, &[&swarm_only[..], &["--force"]].concat());
+    assert!(
+        output.contains("skep secret create key FILE") && output.contains("skep service scale worker=2"),
+        "{output}"
+    );
     let content = ours.skep(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]).ok();
     let listed = docker(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]);
     assert_eq!(content, listed);
     let subnet = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
     assert_eq!(ours.skep(&["network", "inspect", "-f", subnet, "shared"]).ok(), "10.77.0.0/24");
     assert_eq!(ours.skep(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]).ok(), "worker 0/0");
-    assert!(planned(ours, &from, &only).iter().all(|line| !line.ends_with(" create")));
+    assert!(planned(ours, &from, &swarm_only).iter().all(|line| !line.ends_with(" create")));
 }
 
 #[test]
-fn only_a_docker_on_this_machine_is_asked() {
+fn migrate_docker_rejects_remote_or_missing_daemon_and_invalid_flags() {
     let lab = Lab::shared(1);
-    let refused = |words: &[&str]| lab.node(1).skep(&[&["migrate", "docker"], words].concat());
+    let refused = |args: &[&str]| lab.node(1).skep(&[&["migrate", "docker"], args].concat());
     refused(&["--from", "tcp://192.0.2.1:2376"]).fails_saying(1, &["run skep there"]);
     refused(&["--from", "unix:///nowhere"])
         .fails_saying(1, &["Cannot connect to the Docker daemon at unix:///nowhere"]);
@@ -90,34 +93,34 @@ mod extended {
     use super::*;
 
     #[test]
-    fn what_docker_has_is_here_and_docker_goes_on() {
+    fn migrate_docker_copies_objects_and_leaves_docker_unchanged() {
         let lab = Lab::new(2).unwrap();
         let docker = Dockerd::start(&lab, lab.node(1), &["--iptables=false"]).unwrap();
         let (node, from) = (lab.node(1), docker.address());
         furnish(&docker);
         let before = docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok();
 
-        // Nobody says yes.
-        let said = migrate(node, &from, &[]);
-        assert!(said.contains("  - volume data\n") && said.contains("[y/N]"), "{said}");
+        // The prompt is not confirmed.
+        let output = migrate(node, &from, &[]);
+        assert!(output.contains("  - volume data\n") && output.contains("[y/N]"), "{output}");
         assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
         let plan = planned(node, &from, &["--only", "images,networks,containers"]);
         let image = plan[0].strip_suffix(" create").unwrap();
         assert!(image.contains(IMAGE) && image.contains("app:1"), "{plan:?}");
-        // Its volume would be an empty one.
+        // The container cannot be migrated, because its volume would be empty.
         assert_eq!(plan[1], "network app create");
         assert!(plan.contains(&"container reader impossible".to_owned()), "{plan:?}");
 
-        let said = migrate(node, &from, &["--force", "--start"]);
+        let output = migrate(node, &from, &["--force", "--start"]);
         assert!(
-            said.contains("docker network rm app") && said.contains("docker stop web, then skep start web"),
-            "{said}"
+            output.contains("docker network rm app") && output.contains("docker stop web, then skep start web"),
+            "{output}"
         );
         compare(node);
         assert_eq!(node.skep(&["wait", "reader"]).ok(), "0");
         assert_eq!(node.skep(&["logs", "reader"]).ok(), "honey");
-        let shown: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
-        let at = |pointer: &str| shown.pointer(pointer).cloned().unwrap_or_default();
+        let inspected: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
+        let at = |pointer: &str| inspected.pointer(pointer).cloned().unwrap_or_default();
         assert_eq!((at("/0/Config/Image"), at("/0/Config/Labels/k")), ("app:1".into(), "v".into()));
         assert_eq!(at("/0/HostConfig/RestartPolicy/MaximumRetryCount"), 3);
         assert_eq!(at("/1/State/Status"), "created");
@@ -125,14 +128,14 @@ mod extended {
         assert_eq!((at("/2/IPAM/Config/0/Subnet"), at("/2/Labels/c")), ("172.30.5.0/24".into(), "d".into()));
         assert_eq!(node.skep(&["volume", "ls", "-q"]).ok().lines().count(), 2);
 
-        let again = migrate(node, &from, &["--start"]);
-        assert!(again.starts_with("This is here already:") && !again.contains("[y/N]"), "{again}");
+        let second_run = migrate(node, &from, &["--start"]);
+        assert!(second_run.starts_with("This is here already:") && !second_run.contains("[y/N]"), "{second_run}");
         assert_eq!(docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok(), before);
 
-        // What speaks as docker does is a source as any other.
+        // Any server that speaks the Docker API works as a source.
         let api = Api::serve(node, "migrate").unwrap();
         let (next, from) = (lab.node(2), format!("unix://{}", api.socket.display()));
-        // Files that have stayed where they were are there for the next one to copy.
+        // Volume files that were only referenced can still be copied by a later migration.
         migrate(next, &from, &["--only", "images,volumes,containers", "--volumes", "reference", "--force"]);
         assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
         next.skep(&["rm", "reader"]).ok();

@@ -1,4 +1,4 @@
-//! What crosses between nodes: overlays, virtual addresses, names, the routing mesh.
+//! Networking between nodes: overlays, virtual IPs, DNS and the routing mesh.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -30,7 +30,7 @@ fn wait_names(node: &Node, container: &str, name: &str, count: usize) -> Vec<Ipv
 }
 
 #[test]
-fn overlays_names_and_virtual_addresses() {
+fn overlay_provides_dns_virtual_ips_and_vxlan_traffic_between_nodes() {
     let lab = Lab::new(3).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -41,9 +41,9 @@ fn overlays_names_and_virtual_addresses() {
     for network in ["app overlay swarm", "ingress overlay swarm", "skep_gwbridge bridge local"] {
         assert!(listed.contains(network), "no {network} in:\n{listed}");
     }
-    let create = |words: &[&str]| {
+    let create = |args: &[&str]| {
         let mut all = vec!["service", "create", "-d", "--network", "app", "--name"];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         one.skep(&all).ok()
     };
     create(&["web", "--replicas", "3", "--publish", "8080:80", "nginx:alpine"]);
@@ -55,18 +55,18 @@ fn overlays_names_and_virtual_addresses() {
     let client = container_of(node, "client");
     let sh = |script: &str| node.skep(&["exec", &client, "sh", "-c", script]);
 
-    // Names: the service's one address, its tasks' addresses, none in the way of others.
+    // DNS: the service has one virtual IP, which differs from its tasks' addresses.
     let virtual_address = wait_names(node, &client, "web", 1)[0];
     assert!(inside(virtual_address, "10.20.0."), "{virtual_address}");
-    // A running task is known to the manager before every node has been told of it.
+    // The manager knows a running task before every node has been notified of it.
     let tasks = wait_names(node, &client, "tasks.web", 3);
     assert!(!tasks.contains(&virtual_address) && tasks.iter().all(|address| inside(*address, "10.20.0.")));
     // No virtual address in this mode.
     wait_names(node, &client, "listed", 2);
-    let shown = one.skep(&["service", "inspect", "--format", "{{json .Endpoint.VirtualIPs}}", "web"]).ok();
-    assert!(shown.contains(&format!("{virtual_address}/24")), "{shown}");
-    let told = one.skep(&["network", "inspect", "-v", "--format", "{{json .Services}}", "app"]).ok();
-    assert!(told.contains(&format!("\"VIP\":\"{virtual_address}\"")), "{told}");
+    let vips = one.skep(&["service", "inspect", "--format", "{{json .Endpoint.VirtualIPs}}", "web"]).ok();
+    assert!(vips.contains(&format!("{virtual_address}/24")), "{vips}");
+    let services_json = one.skep(&["network", "inspect", "-v", "--format", "{{json .Services}}", "app"]).ok();
+    assert!(services_json.contains(&format!("\"VIP\":\"{virtual_address}\"")), "{services_json}");
     sh("nslookup nobody-knows-this").fails(1);
     assert!(sh("cat /etc/resolv.conf").ok().contains("nameserver 127.0.0.11"));
 
@@ -79,10 +79,10 @@ fn overlays_names_and_virtual_addresses() {
     }
     let mut hosts = BTreeSet::new();
     wait_until(Duration::from_secs(30), "every task to be asked through the one address", || {
-        let said = sh("timeout 3 wget -q -O - http://web/host");
-        hosts.insert(said.stdout.trim().to_owned());
+        let output = sh("timeout 3 wget -q -O - http://web/host");
+        hosts.insert(output.stdout.trim().to_owned());
         hosts.remove("");
-        (hosts.len() == 3).then_some(()).ok_or(format!("{hosts:?}\n{said}"))
+        (hosts.len() == 3).then_some(()).ok_or(format!("{hosts:?}\n{output}"))
     });
     let command = node.command(&["exec", "-it", &client, "ping", "-c", "1", "web"]);
     let mut terminal = Terminal::start(&command, 24, 80).unwrap();
@@ -97,26 +97,26 @@ fn overlays_names_and_virtual_addresses() {
         "out, by the gateway bridge"
     );
 
-    // Really VXLAN: seen on the wire between the nodes.
-    let far = wait_running(one, "web", 3).into_iter().find(|task| task.node != "node2").unwrap();
-    let far = lab.nodes.iter().find(|node| node.name == far.node).unwrap();
+    // The capture between the nodes shows that the traffic is VXLAN.
+    let remote = wait_running(one, "web", 3).into_iter().find(|task| task.node != "node2").unwrap();
+    let remote = lab.nodes.iter().find(|node| node.name == remote.node).unwrap();
     let capture = lab.capture_vxlan(2).unwrap();
     for address in &tasks {
         sh(&format!("ping -c 1 {address}")).ok();
     }
-    let seen = capture.finish().unwrap();
-    assert!(seen.contains("VXLAN") && seen.contains("vni "), "{seen}");
+    let captured = capture.finish().unwrap();
+    assert!(captured.contains("VXLAN") && captured.contains("vni "), "{captured}");
     assert!(
-        seen.contains(&format!("{}.", node.address)) && seen.contains(&format!("> {}.4789", far.address)),
-        "{seen}"
+        captured.contains(&format!("{}.", node.address)) && captured.contains(&format!("> {}.4789", remote.address)),
+        "{captured}"
     );
-    assert!(!seen.contains("ARP"), "neighbours are known, not asked for:\n{seen}");
+    assert!(!captured.contains("ARP"), "neighbours are known, not asked for:\n{captured}");
 
-    // A plain container may join, for the network is attachable.
-    let answer = one.skep(&["run", "--rm", "--network", "app", "busybox", "wget", "-q", "-O", "-", "http://web/"]);
-    assert!(answer.ok().contains(&welcome("alpine")));
+    // A standalone container can join, because the network is attachable.
+    let response = one.skep(&["run", "--rm", "--network", "app", "busybox", "wget", "-q", "-O", "-", "http://web/"]);
+    assert!(response.ok().contains(&welcome("alpine")));
 
-    // Names follow the tasks.
+    // DNS records are updated when tasks change.
     one.skep(&["service", "scale", "-d", "web=1"]).ok();
     wait_names(node, &client, "tasks.web", 1);
     for _ in 0..6 {
@@ -130,7 +130,7 @@ fn overlays_names_and_virtual_addresses() {
 }
 
 #[test]
-fn the_routing_mesh() {
+fn routing_mesh_serves_published_ports_on_every_node() {
     let lab = Lab::new(3).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -140,24 +140,24 @@ fn the_routing_mesh() {
     }
     one.skep(&["service", "create", "-d", "--name", "web", "--replicas", "2", "-p", "8080:80", "nginx"]).ok();
     wait_running(one, "web", 2);
-    // Every node answers, also the one without a task, and asks all tasks in turn.
+    // Every node responds, including the one without a task, and balances over all tasks.
     swarm::wait_answers(&lab, 8080, 2);
     // From a machine outside the swarm.
-    let there = lab.node(3).at(8080);
-    let page = lab.switch.inside(move || skep_tests::http::get(there, "/")).unwrap();
+    let published = lab.node(3).at(8080);
+    let page = lab.switch.inside(move || skep_tests::http::get(published, "/")).unwrap();
     assert!(page.text().contains(&welcome("latest")));
-    // Servers see who asks, whichever node lets it in: each asks both tasks in turn, and one node has none.
+    // Servers see the client's address through any ingress node: each node alternates between both tasks, and one node has no task.
     let clients = |lab: &Lab| {
         let nodes: Vec<_> = lab.nodes.iter().map(|node| node.at(8080)).collect();
-        let asked = nodes.into_iter().flat_map(|node| [node; 2]);
-        let ask = move || {
-            asked.map(|node| Ok(skep_tests::http::get(node, "/client")?.text())).collect::<Result<BTreeSet<_>, _>>()
+        let targets = nodes.into_iter().flat_map(|node| [node; 2]);
+        let fetch_all = move || {
+            targets.map(|node| Ok(skep_tests::http::get(node, "/client")?.text())).collect::<Result<BTreeSet<_>, _>>()
         };
-        lab.switch.inside(ask).unwrap()
+        lab.switch.inside(fetch_all).unwrap()
     };
     assert_eq!(clients(&lab), BTreeSet::from([format!("{}\n", lab.gateway())]));
 
-    // Host mode: only where a task is.
+    // Host mode: the port is only open on nodes with a task.
     one.skep(&[
         "service",
         "create",
@@ -182,7 +182,7 @@ fn the_routing_mesh() {
     one.skep(&["service", "update", "--publish-add", "published=8081,target=80", "web"]).ok();
     wait_mesh(&lab, 8081, &welcome("latest"));
     wait_mesh(&lab, 8080, &welcome("latest"));
-    // As docker has it, for whoever relies on that.
+    // Docker's behaviour is available for users who rely on it.
     one.skep(&[
         "service",
         "update",
@@ -198,19 +198,19 @@ fn the_routing_mesh() {
         clients.iter().all(|client| client.starts_with("10.255.")).then_some(()).ok_or(format!("{clients:?}"))
     });
 
-    // What a user finds who looks inside with the ordinary tools.
+    // The ingress sandbox can be inspected with standard tools.
     let sandbox = one.run_root.join("netns/ingress_sbox");
     let enter = format!("--net={}", sandbox.display());
-    let look = |words: &[&str]| {
+    let in_sandbox = |args: &[&str]| {
         let mut all = vec!["nsenter", &enter];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         skep_tests::program::tool(&all).unwrap()
     };
-    assert!(look(&["ip", "-o", "-4", "address"]).contains("10.255.0."));
+    assert!(in_sandbox(&["ip", "-o", "-4", "address"]).contains("10.255.0."));
     let information = one.skep(&["info"]).ok();
-    let rules = look(&["nft", "list", "ruleset"]);
+    let rules = in_sandbox(&["nft", "list", "ruleset"]);
     if information.to_lowercase().contains("ipvs") {
-        let servers = look(&["ipvsadm", "-Ln"]);
+        let servers = in_sandbox(&["ipvsadm", "-Ln"]);
         assert!(servers.contains("rr") && servers.contains("10.255.0."), "{servers}");
     } else {
         assert!(information.contains("nftables"), "{information}");
@@ -228,43 +228,44 @@ fn the_routing_mesh() {
 }
 
 #[test]
-fn services_outside_of_the_swarms_networks() {
+fn services_run_on_host_and_bridge_networks() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
     let create = |name: &str, network: &str| {
-        let words = ["service", "create", "--detach=false", "--name", name, "--network", network];
-        one.skep(&[&words[..], &["busybox", "sleep", "100000"]].concat()).ok()
+        let args = ["service", "create", "--detach=false", "--name", name, "--network", network];
+        one.skep(&[&args[..], &["busybox", "sleep", "100000"]].concat()).ok()
     };
-    // The machine's own network: nothing has to be made for it, and nothing is waited for.
+    // The host network needs no setup, so the service waits for nothing.
     assert!(create("on-host", "host").contains("converged"));
     let addresses = one.skep(&["exec", &container_of(one, "on-host"), "ip", "-o", "address"]).ok();
     assert!(addresses.contains(&format!("{}/24", one.address)), "{addresses}");
-    let named = "name=bridge,driver-opt=com.docker.network.endpoint.ifname=lan0";
-    assert!(create("on-bridge", named).contains("converged"));
+    let network_spec = "name=bridge,driver-opt=com.docker.network.endpoint.ifname=lan0";
+    assert!(create("on-bridge", network_spec).contains("converged"));
     let container = container_of(one, "on-bridge");
     let addresses = one.skep(&["exec", &container, "ip", "-o", "address"]).ok();
     let bridge = one.skep(&["network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "bridge"]).ok();
     let subnet = bridge.rsplit_once('.').unwrap().0;
-    let own = addresses.lines().find(|line| line.contains(&format!("inet {subnet}.")));
-    assert!(own.is_some_and(|line| line.contains("lan0")), "{addresses} has no lan0 of {bridge}");
+    let bridge_line = addresses.lines().find(|line| line.contains(&format!("inet {subnet}.")));
+    assert!(bridge_line.is_some_and(|line| line.contains("lan0")), "{addresses} has no lan0 of {bridge}");
     let registry = format!("http://{}/v2/", lab.registry.address);
     one.skep(&["exec", &container, "wget", "-q", "-O", "-", &registry]).ok();
     one.skep(&["service", "rm", "on-host", "on-bridge"]).ok();
 }
 
 #[test]
-fn a_name_comes_before_the_beginning_of_another_networks_id() {
+fn network_name_takes_precedence_over_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
     let bridge = one.skep(&["network", "create", "meadow"]).ok();
     let name = &bridge[..3];
-    let is = |what: &str| one.skep(&["network", "inspect", "--format", "{{.Name}} {{.Driver}}", name]).ok() == what;
-    assert!(is("meadow bridge"));
+    let resolves_to =
+        |expected: &str| one.skep(&["network", "inspect", "--format", "{{.Name}} {{.Driver}}", name]).ok() == expected;
+    assert!(resolves_to("meadow bridge"));
     one.skep(&["run", "-d", "--name", "before", "--network", name, "busybox", "sleep", "1000"]).ok();
     one.skep(&["network", "create", "--driver", "overlay", "--attachable", name]).ok();
-    assert!(is(&format!("{name} overlay")));
+    assert!(resolves_to(&format!("{name} overlay")));
     one.skep(&["network", "create", name]).fails_saying(1, &["already exists"]);
     one.skep(&["network", "create", "--driver", "overlay", "meadow"]).fails_saying(1, &["already exists"]);
     let file = lab.directory().join("stack.yaml");
@@ -286,14 +287,14 @@ fn a_name_comes_before_the_beginning_of_another_networks_id() {
     one.skep(&["rm", "-f", "before", "after"]).ok();
     one.skep(&["network", "rm", name]).ok();
     wait_until(Duration::from_secs(20), "the overlay to be gone", || {
-        is("meadow bridge").then_some(()).ok_or("it is there".to_owned())
+        resolves_to("meadow bridge").then_some(()).ok_or("it is there".to_owned())
     });
     one.skep(&["network", "rm", name]).ok();
     one.skep(&["network", "inspect", "meadow"]).fails_saying(1, &["not found"]);
 }
 
 #[test]
-fn on_a_worker_too_a_name_comes_before_the_beginning_of_an_id() {
+fn network_name_takes_precedence_over_id_prefix_on_worker() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -304,7 +305,7 @@ fn on_a_worker_too_a_name_comes_before_the_beginning_of_an_id() {
     one.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.82.0.0/24", name]).ok();
     assert!(addresses().contains("10.82.0."));
 
-    // What was lent to the containers of a node that has left holds no network.
+    // Addresses leased to the containers of a node that has left do not keep the network in use.
     two.skep(&["run", "-d", "--name", "left", "--network", name, "busybox", "sleep", "1000"]).ok();
     two.skep(&["swarm", "leave"]).ok();
     wait_until(Duration::from_secs(20), "the overlay to be free", || {
@@ -315,7 +316,7 @@ fn on_a_worker_too_a_name_comes_before_the_beginning_of_an_id() {
 }
 
 #[test]
-fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
+fn container_overlay_addresses_forgotten_by_swarm_are_leased_again() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -326,13 +327,14 @@ fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
     run(two, "keeps", "10.83.0.100").ok();
     run(two, "loses", "10.83.0.101").ok();
     two.skep(&["network", "create", "--config-only", "--subnet", "10.84.0.0/24", "settings"]).ok();
-    let own = ["network", "create", "-d", "bridge", "--scope", "swarm", "--config-from", "settings", "--attachable"];
-    one.skep(&[&own[..], &["own"]].concat()).ok();
+    let create_bridge =
+        ["network", "create", "-d", "bridge", "--scope", "swarm", "--config-from", "settings", "--attachable"];
+    one.skep(&[&create_bridge[..], &["own"]].concat()).ok();
     two.skep(&["run", "-d", "--name", "holds", "--network", "own", "busybox", "sleep", "1000"]).ok();
     two.skep(&["swarm", "leave"]).ok();
     wait_until(Duration::from_secs(30), "an address to be free", || {
-        let said = run(one, "asks", "10.83.0.101");
-        (said.code == 0).then_some(()).ok_or(said.to_string())
+        let output = run(one, "asks", "10.83.0.101");
+        (output.code == 0).then_some(()).ok_or(output.to_string())
     });
     one.skep(&["node", "rm", "node2"]).ok();
     wait_until(Duration::from_secs(30), "the agent to end", || {
@@ -343,11 +345,11 @@ fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
     assert_ne!(wait_names(one, "asks", "loses", 1), [Ipv4Addr::new(10, 83, 0, 101)]);
     for name in ["keeps", "loses"] {
         wait_until(Duration::from_secs(30), name, || {
-            let said = one.skep(&["exec", "asks", "ping", "-c", "1", "-W", "1", name]);
-            (said.code == 0).then_some(()).ok_or(said.to_string())
+            let output = one.skep(&["exec", "asks", "ping", "-c", "1", "-W", "1", name]);
+            (output.code == 0).then_some(()).ok_or(output.to_string())
         });
     }
-    // The agent tells of one container after the other: once the second is known, so is the first.
+    // The agent reports containers in order: once the second is known, so is the first.
     two.skep(&["rename", "holds", "held"]).ok();
     two.skep(&["rename", "keeps", "kept"]).ok();
     wait_names(one, "asks", "kept", 1);
@@ -357,7 +359,7 @@ fn what_the_swarm_has_forgotten_of_a_container_is_lent_again() {
 }
 
 #[test]
-fn a_subnets_route_and_a_containers_namespace_are_put_back() {
+fn deleted_subnet_route_and_container_netns_are_restored() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let id = node.skep(&["run", "-d", "-p", "8080:80", "nginx"]).ok();
@@ -369,16 +371,16 @@ fn a_subnets_route_and_a_containers_namespace_are_put_back() {
     node.namespace.tool(&["sh", "-c", "echo 0 >/proc/sys/net/ipv4/conf/skep0/forwarding"]).unwrap();
     let namespace = node.skep(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", &id]).ok();
     node.namespace.tool(&["umount", "-l", &namespace]).unwrap();
-    let said = node.skep(&["network", "doctor", "--repair"]).stdout;
-    assert!(said.contains(&format!("the route to {subnet}")) && said.contains("skep0/forwarding"), "{said}");
+    let report = node.skep(&["network", "doctor", "--repair"]).stdout;
+    assert!(report.contains(&format!("the route to {subnet}")) && report.contains("skep0/forwarding"), "{report}");
     wait_until(Duration::from_secs(30), "the server again", get);
-    let said = node.skep(&["network", "doctor"]).stdout;
-    assert!(!said.contains("skep0"), "{said}");
+    let report = node.skep(&["network", "doctor"]).stdout;
+    assert!(!report.contains("skep0"), "{report}");
     node.skep(&["rm", "-f", &id]).ok();
 }
 
 #[test]
-fn where_a_subnet_is_full_the_next_one_goes_on() {
+fn overlay_allocates_from_next_subnet_when_first_is_full() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -387,27 +389,27 @@ fn where_a_subnet_is_full_the_next_one_goes_on() {
     one.skep(&[&create[..], &["--subnet", "10.20.0.0/24", "app"]].concat()).fails_saying(1, &["overlaps"]);
     one.skep(&[&create[..], &second].concat()).ok();
     let format = "{{range .IPAM.Config}}{{.Subnet}} {{.Gateway}};{{end}}";
-    let shown = one.skep(&["network", "inspect", "--format", format, "app"]).ok();
-    assert_eq!(shown, "10.20.0.0/29 10.20.0.1;10.21.0.0/24 10.21.0.9;");
-    let words = ["service", "create", "-d", "--name", "web", "--replicas", "6", "--network", "app", "nginx"];
-    one.skep(&words).ok();
+    let inspected = one.skep(&["network", "inspect", "--format", format, "app"]).ok();
+    assert_eq!(inspected, "10.20.0.0/29 10.20.0.1;10.21.0.0/24 10.21.0.9;");
+    let args = ["service", "create", "-d", "--name", "web", "--replicas", "6", "--network", "app", "nginx"];
+    one.skep(&args).ok();
     wait_running(one, "web", 6);
     one.skep(&["run", "-d", "--name", "client", "--network", "app", "busybox", "sleep", "100000"]).ok();
     let tasks = wait_names(one, "client", "tasks.web", 6);
     assert!(["10.20.0.", "10.21.0."].iter().all(|subnet| tasks.iter().any(|task| inside(*task, subnet))), "{tasks:?}");
     let mut hosts = BTreeSet::new();
     wait_until(Duration::from_secs(30), "the tasks in both subnets to be asked", || {
-        let said = one.skep(&["exec", "client", "timeout", "3", "wget", "-q", "-O", "-", "http://web/host"]);
-        hosts.insert(said.stdout.trim().to_owned());
+        let output = one.skep(&["exec", "client", "timeout", "3", "wget", "-q", "-O", "-", "http://web/host"]);
+        hosts.insert(output.stdout.trim().to_owned());
         hosts.remove("");
-        (hosts.len() == 6).then_some(()).ok_or(format!("{hosts:?}\n{said}"))
+        (hosts.len() == 6).then_some(()).ok_or(format!("{hosts:?}\n{output}"))
     });
     one.skep(&["rm", "-f", "client"]).ok();
     one.skep(&["service", "rm", "web"]).ok();
 }
 
 #[test]
-fn another_vxlan_port_and_another_mtu() {
+fn overlay_uses_custom_vxlan_port_and_mtu() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     one.skep(&["swarm", "init", "--advertise-addr", &one.address.to_string(), "--data-path-port", "7789"]).ok();
@@ -419,32 +421,32 @@ fn another_vxlan_port_and_another_mtu() {
     assert!(inspected.contains(r#""com.docker.network.driver.mtu":"1300""#), "{inspected}");
     for node in ["node1", "node2"] {
         let constraint = format!("node.hostname=={node}");
-        let words = ["service", "create", "-d", "--name", node, "--network", "app", "--constraint", &constraint];
-        one.skep(&[&words[..], &["busybox", "sleep", "100000"]].concat()).ok();
+        let args = ["service", "create", "-d", "--name", node, "--network", "app", "--constraint", &constraint];
+        one.skep(&[&args[..], &["busybox", "sleep", "100000"]].concat()).ok();
         wait_running(one, node, 1);
     }
     let client = container_of(one, "node1");
-    let far = wait_names(one, &client, "tasks.node2", 1)[0].to_string();
+    let remote = wait_names(one, &client, "tasks.node2", 1)[0].to_string();
     assert_eq!(one.skep(&["exec", &client, "cat", "/sys/class/net/eth0/mtu"]).ok(), "1300");
     let capture = lab.capture(2, &["udp", "and", "(port 7789 or port 4789)"]).unwrap();
     wait_until(Duration::from_secs(20), "the other node's task to answer", || {
-        // As long as the link's MTU allows.
-        let said = one.skep(&["exec", &client, "ping", "-c", "1", "-W", "2", "-s", "1272", &far]);
-        (said.code == 0).then_some(()).ok_or(said.to_string())
+        // The largest payload that fits the link's MTU.
+        let output = one.skep(&["exec", &client, "ping", "-c", "1", "-W", "2", "-s", "1272", &remote]);
+        (output.code == 0).then_some(()).ok_or(output.to_string())
     });
-    let seen = capture.finish().unwrap();
-    assert!(seen.contains("VXLAN") && seen.contains(&format!("> {}.7789", two.address)), "{seen}");
-    // The colon ends a destination; the port that a packet comes from is any, 47890 say.
-    assert!(!seen.contains(".4789:"), "{seen}");
+    let captured = capture.finish().unwrap();
+    assert!(captured.contains("VXLAN") && captured.contains(&format!("> {}.7789", two.address)), "{captured}");
+    // The colon matches only a destination port; a source port can be anything, such as 47890.
+    assert!(!captured.contains(".4789:"), "{captured}");
     one.skep(&["service", "rm", "node1", "node2"]).ok();
 }
 
 #[test]
-fn a_network_leaves_an_identifier_that_somebody_else_has_on_a_node() {
+fn overlay_gets_new_vni_when_its_vni_is_in_use_on_a_node() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
-    // The next that the managers give out.
+    // The next VNI that the managers allocate.
     let other = ["ip", "link", "add", "other", "type", "vxlan", "id", "4097", "dstport", "4789"];
     two.namespace.tool(&other).unwrap();
     one.skep(&["network", "create", "-d", "overlay", "app"]).ok();
@@ -453,8 +455,8 @@ fn a_network_leaves_an_identifier_that_somebody_else_has_on_a_node() {
         one.skep(&["network", "inspect", "--format", option, "app"]).ok()
     };
     assert_eq!(identifier(), "4097");
-    let place = ["--constraint", "node.hostname==node2", "--network", "app"];
-    one.skep(&[&["service", "create", "-d", "--name", "web"][..], &place, &["nginx"]].concat()).ok();
+    let placement = ["--constraint", "node.hostname==node2", "--network", "app"];
+    one.skep(&[&["service", "create", "-d", "--name", "web"][..], &placement, &["nginx"]].concat()).ok();
     wait_running(one, "web", 1);
     assert_eq!(identifier(), "4099");
     let chosen = "com.docker.network.driver.overlay.vxlanid_list=4097";
@@ -464,30 +466,30 @@ fn a_network_leaves_an_identifier_that_somebody_else_has_on_a_node() {
 }
 
 #[test]
-fn the_narrowest_way_between_nodes_counts_for_all() {
+fn overlay_uses_smallest_node_mtu_and_avoids_node_routes() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
-    // A route that the default pool would run into.
+    // A route that overlaps the default pool.
     one.namespace.tool(&["ip", "route", "add", "10.0.0.0/23", "via", &lab.gateway().to_string()]).unwrap();
     two.namespace.tool(&["ip", "link", "set", "eth0", "mtu", "1400"]).unwrap();
     swarm::form(&lab, 1);
     one.skep(&["network", "create", "-d", "overlay", "--attachable", "app"]).ok();
     let subnet = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
     assert_eq!(one.skep(&["network", "inspect", "--format", subnet, "app"]).ok(), "10.0.2.0/24");
-    let own = format!("{}/29", one.address);
-    let create = ["network", "create", "-d", "overlay", "--subnet", &own, "lan"];
+    let host_subnet = format!("{}/29", one.address);
+    let create = ["network", "create", "-d", "overlay", "--subnet", &host_subnet, "lan"];
     one.skep(&create).fails_saying(1, &["has the address 10.99.", "choose another --subnet"]);
     one.skep(&["network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "far"])
         .fails_saying(1, &["overlaps with 10.0.0.0/23, which node node1 already has a route to"]);
 
-    // Who joins later, from where the addresses are others', is told of, and stays.
+    // A node that joins later with a conflicting route is reported, but stays in the swarm.
     two.skep(&["swarm", "leave"]).ok();
     two.namespace.tool(&["ip", "route", "add", "10.0.2.0/23", "via", &lab.gateway().to_string()]).unwrap();
     swarm::join(one, two, "worker").ok();
     let clash = "subnet 10.0.2.0/24 of network app overlaps with 10.0.2.0/23";
     wait_until(Duration::from_secs(20), "the node to have told its routes", || {
-        let said = one.skep(&["node", "ls"]);
-        said.stderr.contains(&format!("WARNING: node2: {clash}")).then_some(()).ok_or(said.to_string())
+        let output = one.skep(&["node", "ls"]);
+        output.stderr.contains(&format!("WARNING: node2: {clash}")).then_some(()).ok_or(output.to_string())
     });
     two.skep(&["run", "-d", "--name", "other", "--network", "app", "busybox", "sleep", "100000"]).ok();
     assert!(one.skep(&["network", "inspect", "--format", "{{json .Peers}}", "app"]).ok().contains(clash));
@@ -502,7 +504,7 @@ fn the_narrowest_way_between_nodes_counts_for_all() {
 }
 
 #[test]
-fn a_nodes_own_programs_keep_their_ports() {
+fn routing_mesh_does_not_take_over_ports_of_host_processes() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     let listen = |port: u16| {
@@ -512,36 +514,37 @@ fn a_nodes_own_programs_keep_their_ports() {
     };
     let _known = listen(22);
     swarm::form(&lab, 1);
-    // Where no agent is away later: nothing is moved for that.
-    let place = ["--constraint", "node.hostname==node1", "nginx"];
+    // Pin tasks to the node whose agent stays up, so that none is rescheduled.
+    let placement = ["--constraint", "node.hostname==node1", "nginx"];
     let create = |name: &str, port: &str| {
-        one.skep(&[&["service", "create", "-d", "--name", name, "-p", port], &place[..]].concat())
+        one.skep(&[&["service", "create", "-d", "--name", name, "-p", port], &placement[..]].concat())
     };
     let wait_refused = |port: u16| {
         wait_until(Duration::from_secs(30), &format!("port {port} to be refused"), || {
-            let said = create("refused", &format!("{port}:80"));
-            if said.code == 0 {
+            let output = create("refused", &format!("{port}:80"));
+            if output.code == 0 {
                 one.skep(&["service", "rm", "refused"]).ok();
             }
-            said.stderr
+            output
+                .stderr
                 .contains(&format!("port '{port}' is in use on node node2"))
                 .then_some(())
-                .ok_or(said.to_string())
+                .ok_or(output.to_string())
         });
     };
     wait_refused(22);
 
-    // A single container's is its own for as long as it is there.
+    // A standalone container's port is reserved for as long as the container exists.
     two.skep(&["run", "-d", "--name", "box", "-p", "8090:80", "busybox", "sleep", "100000"]).ok();
     wait_refused(8090);
     two.skep(&["rm", "-f", "box"]).ok();
     wait_until(Duration::from_secs(30), "the port to be free", || {
-        let said = create("after", "8090:80");
-        (said.code == 0).then_some(()).ok_or(said.to_string())
+        let output = create("after", "8090:80");
+        (output.code == 0).then_some(()).ok_or(output.to_string())
     });
     one.skep(&["service", "rm", "after"]).ok();
 
-    // A program that comes first while nobody holds the port, as at a start of the machine.
+    // A host process binds the port first while it is not reserved, as can happen at boot.
     create("web", "8080:80").ok();
     wait_mesh(&lab, 8080, &welcome("latest"));
     one.skep(&["network", "disconnect", "ingress", &swarm::container_of(one, "web")]).fails_saying(1, &["is a task"]);
@@ -554,9 +557,9 @@ fn a_nodes_own_programs_keep_their_ports() {
         program.accept().map_err(|error| error.to_string())
     });
     wait_until(Duration::from_secs(30), "the user to be told", || {
-        let shown = one.skep(&["service", "inspect", "--pretty", "web"]).ok();
-        let is_told = shown.contains("Not on node node2: a program of its own listens on 8080/tcp");
-        is_told.then_some(()).ok_or(shown)
+        let inspected = one.skep(&["service", "inspect", "--pretty", "web"]).ok();
+        let is_reported = inspected.contains("Not on node node2: a program of its own listens on 8080/tcp");
+        is_reported.then_some(()).ok_or(inspected)
     });
     assert!(swarm::fetch(two, one, 8080, "/").unwrap().contains(&welcome("latest")));
     drop(program);
@@ -569,8 +572,8 @@ fn seals(node: &Node) -> bool {
     let key = format!("0x{}", "00".repeat(20));
     let association = ["src", "127.0.0.9", "dst", "127.0.0.9", "proto", "esp", "spi", "0x999"];
     let algorithm = ["mode", "transport", "aead", "rfc4106(gcm(aes))", &key, "128"];
-    let tool = |verb, more: &[&str]| {
-        node.namespace.tool(&[&["ip", "xfrm", "state", verb], &association[..], more].concat()).is_ok()
+    let tool = |verb, extra_args: &[&str]| {
+        node.namespace.tool(&[&["ip", "xfrm", "state", verb], &association[..], extra_args].concat()).is_ok()
     };
     tool("add", &algorithm) && tool("delete", &[])
 }
@@ -585,62 +588,62 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
     one.skep(&[&create[..], &["encrypted", "secret"]].concat()).ok();
     let task = |node: &str| {
         let constraint = format!("node.hostname=={node}");
-        let words = ["service", "create", "-d", "--name", node, "--network", "secret", "--constraint", &constraint];
-        one.skep(&[&words[..], &["busybox", "sleep", "100000"]].concat()).ok();
+        let args = ["service", "create", "-d", "--name", node, "--network", "secret", "--constraint", &constraint];
+        one.skep(&[&args[..], &["busybox", "sleep", "100000"]].concat()).ok();
     };
     ["node1", "node2"].iter().for_each(|node| task(node));
     if !seals(one) {
         assert!(std::env::var_os(PREPARED).is_none(), "the virtual machine's kernel does IPsec");
         wait_until(Duration::from_secs(30), "the tasks to say why they are not there", || {
-            let said = one.skep(&["service", "ps", "--no-trunc", "node1", "node2"]).stdout;
-            (said.matches("kernel lacks IPsec support").count() >= 2).then_some(()).ok_or(said)
+            let output = one.skep(&["service", "ps", "--no-trunc", "node1", "node2"]).stdout;
+            (output.matches("kernel lacks IPsec support").count() >= 2).then_some(()).ok_or(output)
         });
         two.skep(&["run", "--network", "secret", "busybox", "true"]).fails_saying(125, &["kernel lacks IPsec support"]);
         return;
     }
     ["node1", "node2"].iter().for_each(|node| drop(wait_running(one, node, 1)));
     let client = container_of(one, "node1");
-    let far = wait_names(one, &client, "tasks.node2", 1)[0].to_string();
-    let ping = || one.skep(&["exec", &client, "ping", "-c", "1", "-W", "2", "-s", "1200", &far]);
+    let remote = wait_names(one, &client, "tasks.node2", 1)[0].to_string();
+    let ping = || one.skep(&["exec", &client, "ping", "-c", "1", "-W", "2", "-s", "1200", &remote]);
     let no_rules: &[&str] = &["nft", "flush", "table", "ip", "skep"];
     let no_policies: &[&str] = &["ip", "xfrm", "policy", "flush"];
-    let answers = |what: &str, expected: bool, spoil: &[&[&str]]| {
-        wait_until(Duration::from_secs(30), what, || {
-            spoil.iter().for_each(|words| drop(one.namespace.tool(words).unwrap()));
-            let said = ping();
-            ((said.code == 0) == expected).then_some(()).ok_or(said.to_string())
+    let wait_ping = |description: &str, expected: bool, spoil: &[&[&str]]| {
+        wait_until(Duration::from_secs(30), description, || {
+            spoil.iter().for_each(|args| drop(one.namespace.tool(args).unwrap()));
+            let output = ping();
+            ((output.code == 0) == expected).then_some(()).ok_or(output.to_string())
         });
     };
     let capture = lab.capture(2, &["udp", "port", "4789", "or", "esp"]).unwrap();
-    answers("the other node's task to answer", true, &[]);
+    wait_ping("the other node's task to answer", true, &[]);
     if !std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap().starts_with("4.") {
-        answers("packets to be kept in without a policy", false, &[no_policies]);
-        answers("the policies to be put back", true, &[]);
+        wait_ping("packets to be kept in without a policy", false, &[no_policies]);
+        wait_ping("the policies to be put back", true, &[]);
     }
-    answers("packets to be sealed without the host's rules", true, &[no_rules]);
-    let seen = capture.finish().unwrap();
-    let secret = seen.lines().filter(|line| line.contains("ESP(")).count();
-    assert!(secret >= 2 && !seen.contains("10.0.1."), "{seen}");
+    wait_ping("packets to be sealed without the host's rules", true, &[no_rules]);
+    let captured = capture.finish().unwrap();
+    let secret = captured.lines().filter(|line| line.contains("ESP(")).count();
+    assert!(secret >= 2 && !captured.contains("10.0.1."), "{captured}");
 
-    // Who sends in plain text is not heard. The agent puts everything back, soon.
-    answers("plain text to be dropped", false, &[no_rules, no_policies]);
-    answers("all to be put back", true, &[]);
+    // Plaintext packets are dropped. The agent then restores the rules and policies.
+    wait_ping("plain text to be dropped", false, &[no_rules, no_policies]);
+    wait_ping("all to be put back", true, &[]);
     one.skep(&["service", "rm", "node1", "node2"]).ok();
     one.skep(&["network", "rm", "secret"]).ok();
     wait_until(Duration::from_secs(30), "the keys to go with the network", || {
-        let left = two.namespace.tool(&["ip", "xfrm", "state"]).unwrap();
-        left.trim().is_empty().then_some(()).ok_or(left)
+        let remaining = two.namespace.tool(&["ip", "xfrm", "state"]).unwrap();
+        remaining.trim().is_empty().then_some(()).ok_or(remaining)
     });
 }
 
 #[test]
-fn the_gateway_bridge_by_its_old_name() {
+fn docker_gwbridge_is_an_alias_for_skep_gwbridge() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     one.skep(&["network", "create", "--subnet", "10.77.0.0/24", "docker_gwbridge"]).ok();
-    let named = |name: &str| one.skep(&["network", "ls", "--filter", name, "--format", "{{.Name}}"]).ok();
-    assert_eq!(named("name=docker_gwbridge"), "skep_gwbridge");
-    assert_eq!(named("name=gwbridge"), "skep_gwbridge");
+    let matching = |name: &str| one.skep(&["network", "ls", "--filter", name, "--format", "{{.Name}}"]).ok();
+    assert_eq!(matching("name=docker_gwbridge"), "skep_gwbridge");
+    assert_eq!(matching("name=gwbridge"), "skep_gwbridge");
     swarm::form(&lab, 1);
     one.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
     wait_mesh(&lab, 8080, &welcome("latest"));
@@ -650,42 +653,41 @@ fn the_gateway_bridge_by_its_old_name() {
 }
 
 #[test]
-fn a_doctor_says_what_is_wrong_on_which_node_and_puts_it_right() {
+fn network_doctor_reports_faults_per_node_and_repairs_them() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
     one.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
     wait_mesh(&lab, 8080, &welcome("latest"));
-    let all = |more: &[&str]| one.skep(&[&["network", "doctor", "--all-nodes"], more].concat());
-    // The machine below the lab may have findings of its own.
+    let all = |flags: &[&str]| one.skep(&[&["network", "doctor", "--all-nodes"], flags].concat());
+    // The lab's host may cause unrelated findings.
     let of_tunnels =
-        |said: &str| said.lines().filter(|line| line.contains("tunnel")).map(str::to_owned).collect::<Vec<_>>();
+        |report: &str| report.lines().filter(|line| line.contains("tunnel")).map(str::to_owned).collect::<Vec<_>>();
     wait_until(Duration::from_secs(20), "both nodes to answer each other", || {
-        let said = all(&[]).stdout;
-        let is_well = said.contains("node1:") && said.contains("node2:") && of_tunnels(&said).is_empty();
-        is_well.then_some(()).ok_or(said)
+        let report = all(&[]).stdout;
+        let is_well = report.contains("node1:") && report.contains("node2:") && of_tunnels(&report).is_empty();
+        is_well.then_some(()).ok_or(report)
     });
 
     let wrong = |node: &Node| {
-        let said = node.skep(&["network", "doctor"]);
-        assert_eq!(said.code, 1, "{said}");
-        said.stdout
+        let report = node.skep(&["network", "doctor"]);
+        assert_eq!(report.code, 1, "{report}");
+        report.stdout
     };
-    // A router on the way takes apart what is too long: the tunnels only seem well.
+    // A router on the path fragments large packets, so the tunnels only appear healthy.
     let relay = "echo 1 >/proc/sys/net/ipv4/ip_forward; \
                  for file in /proc/sys/net/ipv4/conf/*/send_redirects; do echo 0 >$file; done";
-    let (there, gateway) = (format!("{}/32", two.address), lab.gateway().to_string());
+    let (peer_route, gateway) = (format!("{}/32", two.address), lab.gateway().to_string());
     lab.switch.tool(&["sh", "-c", relay]).unwrap();
-    lab.switch.tool(&["ip", "route", "add", &there, "dev", "br0", "mtu", "lock", "1400"]).unwrap();
-    one.namespace.tool(&["ip", "route", "add", &there, "via", &gateway]).unwrap();
+    lab.switch.tool(&["ip", "route", "add", &peer_route, "dev", "br0", "mtu", "lock", "1400"]).unwrap();
+    one.namespace.tool(&["ip", "route", "add", &peer_route, "via", &gateway]).unwrap();
     assert!(wrong(one).contains(&format!("reach node {} only when fragmented", two.address)));
-    one.namespace.tool(&["ip", "route", "del", &there]).unwrap();
+    one.namespace.tool(&["ip", "route", "del", &peer_route]).unwrap();
 
     let sandbox = format!("--net={}", two.run_root.join("netns/ingress_sbox").display());
-    let in_sandbox =
-        |words: &[&str]| two.namespace.tool(&[&["nsenter", sandbox.as_str()][..], words].concat()).unwrap();
+    let in_sandbox = |args: &[&str]| two.namespace.tool(&[&["nsenter", sandbox.as_str()][..], args].concat()).unwrap();
 
-    // As if a network card made wrong checksums for node1: the other node hears its pings, and nothing else.
+    // Simulate a NIC that computes bad checksums on node1: the other node receives its pings and nothing else.
     in_sandbox(&["nft", "add table ip deaf; add chain ip deaf guard { type filter hook input priority 0; }"]);
     in_sandbox(&["nft", "add", "rule", "ip", "deaf", "guard", "ip", "protocol", "udp", "drop"]);
     assert!(wrong(one).contains("checksums"));
@@ -694,28 +696,28 @@ fn a_doctor_says_what_is_wrong_on_which_node_and_puts_it_right() {
     in_sandbox(&["nft", "delete", "table", "ip", "deaf"]);
     assert!(!one.skep(&["network", "doctor"]).stdout.contains("checksums"));
 
-    // Nobody repairs by himself while his agent is away.
+    // Without its agent, the node does not repair itself.
     two.kill_agent();
     in_sandbox(&["nft", "flush", "map", "ip", "skep", "ports"]);
     in_sandbox(&["ip", "link", "del", "eth1"]);
-    let said = wrong(two);
-    assert!(said.contains("rules in namespace ingress_sbox are missing, or were changed"), "{said}");
-    assert!(said.contains("eth1"), "{said}");
+    let report = wrong(two);
+    assert!(report.contains("rules in namespace ingress_sbox are missing, or were changed"), "{report}");
+    assert!(report.contains("eth1"), "{report}");
     let repaired = two.skep(&["network", "doctor", "--repair", "--format", "{{.Repaired}} {{.Problem}}"]).stdout;
     assert!(repaired.contains("true link"), "{repaired}");
     assert!(!two.skep(&["network", "doctor"]).stdout.contains("ingress_sbox"));
     assert!(swarm::fetch(one, two, 8080, "/").unwrap().contains(&welcome("latest")));
 
     two.partition().unwrap();
-    let said = wrong(two);
-    assert!(said.contains(&format!("node {} does not answer through the tunnel", one.address)), "{said}");
+    let report = wrong(two);
+    assert!(report.contains(&format!("node {} does not answer through the tunnel", one.address)), "{report}");
     two.heal().unwrap();
     two.start_agent().unwrap();
     one.skep(&["service", "rm", "web"]).ok();
 }
 
 #[test]
-fn tasks_are_reached_everywhere_when_their_node_has_another_address() {
+fn tasks_stay_reachable_after_their_node_changes_address() {
     let mut lab = Lab::new(3).unwrap();
     swarm::form(&lab, 1);
     let one = lab.node(1).clone();
@@ -726,15 +728,15 @@ fn tasks_are_reached_everywhere_when_their_node_has_another_address() {
     wait_running(&one, "web", 3);
     wait_running(&one, "client", 3);
     let before = format!(" dst {} ", lab.node(3).address);
-    let ways_there =
+    let old_address_entries =
         |node: &Node| leaks::told(node).into_iter().filter(|line| line.contains(&before)).collect::<Vec<_>>();
     wait_until(Duration::from_secs(20), "ways to the node", || {
-        (!ways_there(&one).is_empty()).then_some(()).ok_or("none".to_owned())
+        (!old_address_entries(&one).is_empty()).then_some(()).ok_or("none".to_owned())
     });
 
     lab.readdress(3).unwrap();
     let reaches_all = |node: &Node| -> Result<(), String> {
-        let stale = ways_there(node);
+        let stale = old_address_entries(node);
         if !stale.is_empty() {
             return Err(format!("{stale:#?}"));
         }
@@ -744,7 +746,7 @@ fn tasks_are_reached_everywhere_when_their_node_has_another_address() {
         if tasks.len() != 3 {
             return Err(format!("{tasks:?}"));
         }
-        // The service's own address leads to each of them in turn.
+        // The service's virtual IP balances over all tasks.
         let virtual_address = std::iter::repeat_n("web".to_owned(), 3);
         for server in tasks.iter().map(Ipv4Addr::to_string).chain(virtual_address) {
             let url = format!("http://{server}/");
@@ -763,7 +765,7 @@ fn tasks_are_reached_everywhere_when_their_node_has_another_address() {
 }
 
 #[test]
-fn a_container_comes_back_onto_its_overlay_after_a_reboot() {
+fn container_rejoins_overlay_after_reboot() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -771,8 +773,8 @@ fn a_container_comes_back_onto_its_overlay_after_a_reboot() {
     let run = ["run", "-d", "--name", "back", "--restart", "always", "--network", "app"];
     two.skep(&[&run[..], &["busybox", "sleep", "100000"]].concat()).ok();
     two.skep(&["rename", "back", "first"]).ok();
-    let beside = ["run", "-d", "--name", "beside", "--restart", "always", "--network", "container:first"];
-    two.skep(&[&beside[..], &["busybox", "sleep", "100000"]].concat()).ok();
+    let sidecar = ["run", "-d", "--name", "beside", "--restart", "always", "--network", "container:first"];
+    two.skep(&[&sidecar[..], &["busybox", "sleep", "100000"]].concat()).ok();
     two.skep(&["rename", "first", "back"]).ok();
     two.reboot().unwrap();
     two.start_agent().unwrap();
@@ -782,9 +784,9 @@ fn a_container_comes_back_onto_its_overlay_after_a_reboot() {
             status.contains("running").then_some(()).ok_or(status)
         });
     }
-    // Its node is told of each newcomer.
+    // The container's node is notified of each new endpoint.
     wait_until(Duration::from_secs(30), "the container to be reached", || {
-        let said = one.skep(&["run", "--rm", "--network", "app", "busybox", "ping", "-c", "1", "back"]);
-        (said.code == 0).then_some(()).ok_or(said.to_string())
+        let output = one.skep(&["run", "--rm", "--network", "app", "busybox", "ping", "-c", "1", "back"]);
+        (output.code == 0).then_some(()).ok_or(output.to_string())
     });
 }

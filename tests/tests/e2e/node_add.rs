@@ -46,9 +46,9 @@ fn hosts_are_installed_and_joined_over_ssh() {
         ];
         finish(one.command(&[&["node", "add"], &options[..], flags, &[&destination]].concat()).env("PATH", "/usr/bin"))
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     swarm::init(one);
-    let init = begun.elapsed();
+    let init = started.elapsed();
     add("root", &hosts[0], &[]).fails_saying(1, &["ssh cannot connect", "nothing was changed"]);
     hosts.iter().for_each(|host| start_sshd(&lab, host).unwrap());
 
@@ -69,14 +69,17 @@ fn hosts_are_installed_and_joined_over_ssh() {
     assert_eq!(hosts[0].sh("ls -A /usr/local; mount -o remount,size=2g /usr/local").ok(), "");
     assert_eq!(one.skep(&["swarm", "join-token", "ls", "-q"]).ok(), "", "the unused token is revoked");
 
-    let begun = Instant::now();
+    let started = Instant::now();
     assert!(add("root", &hosts[0], &[]).ok().contains("joined a swarm as a worker"));
     assert!(add("ops", &hosts[1], &["--role", "manager"]).ok().contains("joined a swarm as a manager"));
     for host in &hosts {
         swarm::wait_status(one, &host.node.name, "Ready");
         assert!(host.path("/usr/local/lib/systemd/system/skep-agent.service").exists());
     }
-    println!("three nodes to a swarm (`swarm init`, and `node add` of two bare hosts): {:.1?}", init + begun.elapsed());
+    println!(
+        "three nodes to a swarm (`swarm init`, and `node add` of two bare hosts): {:.1?}",
+        init + started.elapsed()
+    );
     assert!(add("root", &hosts[0], &[]).ok().contains("already a worker"));
     add("root", &hosts[0], &["--role", "manager"]).fails_saying(1, &["node update --role manager node2"]);
 

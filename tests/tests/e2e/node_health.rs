@@ -15,8 +15,8 @@ fn skep(node: &Node, line: &str) -> Finished {
 
 fn wait_for_health(node: &Node, status: u16) -> String {
     wait_until(LIMIT, &format!("/health to answer {status}"), || {
-        let answer = node.get(node.at(9323), "/health").map_err(|error| format!("{error:#}"))?;
-        (answer.status == status).then(|| answer.text()).ok_or(answer.text())
+        let response = node.get(node.at(9323), "/health").map_err(|error| format!("{error:#}"))?;
+        (response.status == status).then(|| response.text()).ok_or(response.text())
     })
 }
 
@@ -112,8 +112,8 @@ mod extended {
                 stream.write_all(b"GET / HTTP/1.0\r\nHost: web.internal\r\n\r\n")?;
                 Ok(io::read_to_string(stream)?)
             };
-            let answer = manager.namespace.inside(get).map_err(|error| format!("{error:#}"))?;
-            answer.contains(" 502 ").then_some(()).ok_or(answer)
+            let response = manager.namespace.inside(get).map_err(|error| format!("{error:#}"))?;
+            response.contains(" 502 ").then_some(()).ok_or(response)
         });
         fs::write(volumes.join("filler"), vec![1; 990 << 10]).unwrap();
         let rules = "table inet test { chain input { type filter hook input priority 0; udp dport 4789 drop; }; }";

@@ -1,4 +1,4 @@
-//! skep in the place of runc: bundles from their making to their removal, whatever is killed in between.
+//! skep as a replacement for runc: the lifecycle of OCI bundles, including processes killed along the way.
 
 use std::fs::{self, File, Permissions};
 use std::io::{IoSliceMut, Read, Write};
@@ -19,9 +19,9 @@ use skep_tests::images::tutorial::busybox_program;
 use skep_tests::program::{copy, exit_code, shown};
 use skep_tests::{Finished, skep, wait_until};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A bundle of busybox, and the containers that are made of it. Dropping it removes them.
+/// A busybox bundle and the containers created from it. Dropping it removes them.
 pub(crate) struct Bench {
     pub(crate) directory: tempfile::TempDir,
     pub(crate) cgroup: String,
@@ -33,7 +33,7 @@ impl Bench {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let cgroup = format!("/skep-oci-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let bench = Self { directory: tempfile::tempdir().unwrap(), cgroup, commands: AtomicU32::new(0) };
-        // The root of a user namespace is nobody here.
+        // Make the directory world-readable: root in a user namespace is unprivileged on the host.
         fs::set_permissions(bench.directory.path(), Permissions::from_mode(0o755)).unwrap();
         busybox_in(&bench.path("rootfs"));
         bench.oci(&["spec", "--bundle", bench.path("").to_str().unwrap()]).ok();
@@ -55,18 +55,18 @@ impl Bench {
         fs::write(path, config.to_string()).unwrap();
     }
 
-    /// Has the container run a script.
+    /// Configures the container to run a script.
     pub(crate) fn script(&self, text: &str) {
         self.configure(|config| config["process"]["args"] = json!(["sh", "-c", text]));
     }
 
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(skep::binary().unwrap());
-        command.args(["oci", "--root"]).arg(self.path("state")).args(words).current_dir(self.directory.path());
+        command.args(["oci", "--root"]).arg(self.path("state")).args(args).current_dir(self.directory.path());
         command
     }
 
-    /// Starts a command. Its output is in files: the container's processes have it open long after its end.
+    /// Starts a command with its output in files, because the container's processes keep the output open long after the command exits.
     fn spawn(&self, command: &mut Command) -> (Child, PathBuf) {
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
         let output = self.path(&format!("stdout-{number}"));
@@ -77,39 +77,39 @@ impl Bench {
 
     pub(crate) fn finish(&self, command: &mut Command) -> Finished {
         let (mut child, output) = self.spawn(command);
-        let status = wait_until(PATIENCE, "the command to end", || child.try_wait().unwrap().ok_or(shown(command)));
-        let said = |path: &Path| fs::read_to_string(path).unwrap();
-        let stderr = said(&output.with_extension("errors"));
-        Finished { command: shown(command), code: exit_code(status), stdout: said(&output), stderr }
+        let status = wait_until(TIMEOUT, "the command to end", || child.try_wait().unwrap().ok_or(shown(command)));
+        let contents = |path: &Path| fs::read_to_string(path).unwrap();
+        let stderr = contents(&output.with_extension("errors"));
+        Finished { command: shown(command), code: exit_code(status), stdout: contents(&output), stderr }
     }
 
-    pub(crate) fn oci(&self, words: &[&str]) -> Finished {
-        self.finish(&mut self.command(words))
+    pub(crate) fn oci(&self, args: &[&str]) -> Finished {
+        self.finish(&mut self.command(args))
     }
 
-    /// Makes a container whose cgroup is below the bench's own; the result is where its program's output will be.
+    /// Creates a container under the fixture's cgroup, and returns the path of its output file.
     pub(crate) fn create(&self, id: &str) -> PathBuf {
-        self.place(id);
-        self.make(&["create", id]).unwrap_or_else(|said| panic!("{said}"))
+        self.set_cgroup_path(id);
+        self.make(&["create", id]).unwrap_or_else(|stderr| panic!("{stderr}"))
     }
 
-    /// The same by a whole command, wherever the bundle has the cgroup; or what it has to say.
-    pub(crate) fn make(&self, words: &[&str]) -> Result<PathBuf, String> {
-        let (mut child, output) = self.spawn(&mut self.command(words));
+    /// Creates a container with a full command line and the bundle's cgroup path. Returns the output file's path, or the error output.
+    pub(crate) fn make(&self, args: &[&str]) -> Result<PathBuf, String> {
+        let (mut child, output) = self.spawn(&mut self.command(args));
         match child.wait().unwrap().success() {
             true => Ok(output),
             false => Err(fs::read_to_string(output.with_extension("errors")).unwrap()),
         }
     }
 
-    pub(crate) fn place(&self, id: &str) {
+    pub(crate) fn set_cgroup_path(&self, id: &str) {
         self.configure(|config| config["linux"]["cgroupsPath"] = json!(format!("{}/{id}", self.cgroup)));
     }
 
-    /// Runs a container to its end, and removes it; the result is what its program said.
+    /// Runs a container until it exits, removes it, and returns its output.
     fn run(&self, script: &str) -> String {
         self.script(script);
-        self.place("once");
+        self.set_cgroup_path("once");
         self.oci(&["run", "once"]).ok()
     }
 
@@ -119,22 +119,22 @@ impl Bench {
 
     #[track_caller]
     pub(crate) fn wait_for(&self, id: &str, status: &str) {
-        wait_until(PATIENCE, status, || {
+        wait_until(TIMEOUT, status, || {
             let state = self.state(id);
             if state["status"] == status { Ok(()) } else { Err(state.to_string()) }
         });
     }
 
-    /// What is left of the containers on this machine.
+    /// State directories and cgroups that containers have left on this host.
     pub(crate) fn leftovers(&self) -> Vec<PathBuf> {
-        let left = |path: &Path| -> Vec<PathBuf> {
+        let entries = |path: &Path| -> Vec<PathBuf> {
             fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
         };
         let mut found: Vec<PathBuf> =
-            left(&self.path("state")).into_iter().filter(|path| !path.ends_with(".filters")).collect();
+            entries(&self.path("state")).into_iter().filter(|path| !path.ends_with(".filters")).collect();
         for hierarchy in hierarchies() {
-            let below = left(&hierarchy.join(self.cgroup.trim_start_matches('/')));
-            found.extend(below.into_iter().filter(|path| path.is_dir()));
+            let children = entries(&hierarchy.join(self.cgroup.trim_start_matches('/')));
+            found.extend(children.into_iter().filter(|path| path.is_dir()));
         }
         found
     }
@@ -149,7 +149,7 @@ impl Drop for Bench {
     }
 }
 
-/// Removes a cgroup in which nobody is any more.
+/// Removes an empty cgroup.
 pub(crate) fn remove_cgroup(path: &str) {
     for hierarchy in hierarchies() {
         fs::remove_dir(hierarchy.join(path)).ok();
@@ -158,8 +158,8 @@ pub(crate) fn remove_cgroup(path: &str) {
 
 fn hierarchies() -> Vec<PathBuf> {
     let root = PathBuf::from("/sys/fs/cgroup");
-    let below = fs::read_dir(&root).unwrap().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
-    below.chain([root.clone()]).collect()
+    let children = fs::read_dir(&root).unwrap().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+    children.chain([root.clone()]).collect()
 }
 
 /// A root file system with busybox and its commands.
@@ -177,7 +177,7 @@ pub(crate) fn busybox_in(rootfs: &Path) {
 }
 
 #[test]
-fn a_container_is_created_started_killed_and_deleted() {
+fn oci_container_is_created_started_killed_and_deleted() {
     let bench = Bench::new();
     bench.script("echo started; exec sleep 1000");
     let output = bench.create("one");
@@ -190,9 +190,9 @@ fn a_container_is_created_started_killed_and_deleted() {
 
     bench.oci(&["start", "one"]).ok();
     bench.wait_for("one", "running");
-    wait_until(PATIENCE, "the program to speak", || {
-        let said = fs::read_to_string(&output).unwrap();
-        if said == "started\n" { Ok(()) } else { Err(said) }
+    wait_until(TIMEOUT, "the program to speak", || {
+        let printed = fs::read_to_string(&output).unwrap();
+        if printed == "started\n" { Ok(()) } else { Err(printed) }
     });
     bench.oci(&["start", "one"]).fails_saying(1, &["cannot start an already running container"]);
     bench.oci(&["delete", "one"]).fails_saying(1, &["cannot delete container one that is not stopped: running"]);
@@ -222,24 +222,24 @@ fn a_container_is_created_started_killed_and_deleted() {
 }
 
 #[test]
-fn engines_find_the_reason_in_the_log() {
+fn oci_errors_are_written_to_json_log_file() {
     let bench = Bench::new();
     let log = bench.path("log");
-    let said = bench.oci(&["--log", log.to_str().unwrap(), "--log-format", "json", "state", "none"]).fails(1);
-    assert_eq!(said, "container does not exist");
+    let stderr = bench.oci(&["--log", log.to_str().unwrap(), "--log-format", "json", "state", "none"]).fails(1);
+    assert_eq!(stderr, "container does not exist");
     let line: Value = serde_json::from_str(fs::read_to_string(&log).unwrap().trim()).unwrap();
     assert_eq!((&line["level"], &line["msg"]), (&json!("error"), &json!("container does not exist")));
     bench.configure(|config| config["process"]["args"] = json!(["no-such-program"]));
-    bench.place("none");
+    bench.set_cgroup_path("none");
     bench
         .oci(&["create", "none"])
         .fails_saying(1, &["exec: \\\"no-such-program\\\": executable file not found in $PATH"]);
     assert_eq!(bench.leftovers(), Vec::<PathBuf>::new());
 }
 
-/// The program is skep, called by the name of what it stands for.
+/// skep acts as the program whose name it is invoked by.
 #[test]
-fn a_link_called_runc_is_runc() {
+fn symlink_named_runc_or_skep_oci_acts_as_oci_runtime() {
     let bench = Bench::new();
     for name in ["runc", "skep-oci"] {
         let link = bench.path(name);
@@ -253,7 +253,7 @@ fn a_link_called_runc_is_runc() {
 }
 
 #[test]
-fn other_programs_are_executed_as_the_containers_own() {
+fn oci_exec_inherits_container_confinement_and_accepts_overrides() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
     bench.create("one");
@@ -261,18 +261,18 @@ fn other_programs_are_executed_as_the_containers_own() {
     assert_eq!(bench.oci(&["exec", "one", "sh", "-c", "hostname; exit 7"]).code, 7);
     bench.oci(&["exec", "one", "nope"]).fails_saying(255, &["exec failed", "executable file not found in $PATH"]);
     let status = |exec: &[&str]| {
-        let said = bench.oci(&[exec, &["one", "cat", "/proc/self/status"]].concat()).ok();
-        let lines = said.lines().filter(|line| {
+        let text = bench.oci(&[exec, &["one", "cat", "/proc/self/status"]].concat()).ok();
+        let lines = text.lines().filter(|line| {
             ["Cap", "NoNewPrivs", "Seccomp:", "Uid", "Groups"].iter().any(|name| line.starts_with(name))
         });
         lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>().join("\n")
     };
-    let own = fs::read_to_string(format!("/proc/{}/status", bench.state("one")["pid"])).unwrap();
-    let capabilities = own.lines().find(|line| line.starts_with("CapEff")).unwrap().replace('\t', " ");
+    let init_status = fs::read_to_string(format!("/proc/{}/status", bench.state("one")["pid"])).unwrap();
+    let capabilities = init_status.lines().find(|line| line.starts_with("CapEff")).unwrap().replace('\t', " ");
     let plain = status(&["exec"]);
     assert!(plain.contains(&capabilities) && plain.contains("NoNewPrivs: 1"), "{plain}");
     let other = status(&["exec", "--user", "7:8", "-g", "9", "--cap", "CAP_NET_ADMIN"]);
-    // As another user it holds what it is given, as a bundle has it.
+    // As in a bundle, a non-root process keeps the capabilities that it is given.
     assert!(other.contains("Uid: 7 7 7 7") && other.contains("Groups: 8 9"), "{other}");
     assert!(!other.contains(&capabilities), "{other}");
 
@@ -286,8 +286,8 @@ fn other_programs_are_executed_as_the_containers_own() {
     assert_eq!(bench.oci(&["exec", "--process", "process.json", "one"]).ok(), "hello in /tmp");
     let environment = bench.oci(&["exec", "-e", "WORD=old", "-e", "WORD=new", "one", "cat", "/proc/self/environ"]).ok();
     assert!(environment.contains("WORD=new") && !environment.contains("WORD=old"), "{environment:?}");
-    let nowhere = ["exec", "--detach", "--pid-file", "no/such/pid", "one", "sleep", "1000"];
-    bench.oci(&nowhere).fails_saying(255, &["no/such/pid"]);
+    let bad_pid_file = ["exec", "--detach", "--pid-file", "no/such/pid", "one", "sleep", "1000"];
+    bench.oci(&bad_pid_file).fails_saying(255, &["no/such/pid"]);
     bench.oci(&["exec", "--detach", "--pid-file", "pid", "one", "sleep", "1000"]).ok();
     let pid: i32 = fs::read_to_string(bench.path("pid")).unwrap().parse().unwrap();
     let all: Vec<i32> = serde_json::from_str(&bench.oci(&["ps", "-f", "json", "one"]).ok()).unwrap();
@@ -295,7 +295,7 @@ fn other_programs_are_executed_as_the_containers_own() {
 }
 
 #[test]
-fn other_programs_have_processors_of_their_own() {
+fn oci_exec_cpu_affinity_applies_only_to_exec_processes() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
     bench.configure(|config| config["process"]["execCPUAffinity"] = json!({ "initial": "0", "final": "0" }));
@@ -309,16 +309,16 @@ fn other_programs_have_processors_of_their_own() {
         bench.oci(&["exec", "one", "grep", "Cpus_allowed_list:", "/proc/self/status"]).ok(),
         "Cpus_allowed_list:\t0"
     );
-    // It is not for the container's own.
+    // The affinity does not apply to the container's init process.
     assert_eq!(allowed(&bench.state("one")["pid"].to_string()), allowed("self"));
 }
 
-/// Takes the terminal that comes over a console socket.
+/// Receives the terminal sent over a console socket.
 fn terminal_from(listener: &UnixListener) -> File {
     received(listener).1
 }
 
-/// What the next one to come says, and the descriptor that he brings.
+/// Accepts the next connection, and returns its message and the attached descriptor.
 fn received(listener: &UnixListener) -> (String, File) {
     let (stream, _) = listener.accept().unwrap();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -332,23 +332,23 @@ fn received(listener: &UnixListener) -> (String, File) {
     (String::from_utf8_lossy(&text[..length]).into_owned(), fds.flatten().next().expect("a descriptor").into())
 }
 
-/// Reads until the words are there.
-fn read_until(terminal: &mut File, words: &str) -> String {
-    let (mut said, mut buffer) = (String::new(), [0; 256]);
-    while !said.contains(words) {
+/// Reads until the output contains `expected`.
+fn read_until(terminal: &mut File, expected: &str) -> String {
+    let (mut output, mut buffer) = (String::new(), [0; 256]);
+    while !output.contains(expected) {
         let count = terminal.read(&mut buffer).unwrap_or(0);
-        assert!(count > 0, "{said:?} has no {words:?}");
-        said.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        assert!(count > 0, "{output:?} has no {expected:?}");
+        output.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
-    said
+    output
 }
 
 #[test]
-fn a_terminal_goes_to_the_console_socket() {
+fn oci_terminal_is_sent_to_console_socket() {
     let bench = Bench::new();
     bench.script("tty; read word; echo \"got $word\"; exec sleep 1000");
     bench.configure(|config| config["process"]["terminal"] = json!(true));
-    bench.place("one");
+    bench.set_cgroup_path("one");
     bench.oci(&["create", "one"]).fails_saying(1, &["console socket"]);
     let listener = UnixListener::bind(bench.path("console")).unwrap();
     bench.oci(&["create", "--console-socket", "console", "one"]).ok();
@@ -362,28 +362,28 @@ fn a_terminal_goes_to_the_console_socket() {
 }
 
 #[test]
-fn descriptors_and_numbers_reach_those_who_want_them() {
+fn oci_run_passes_listen_and_preserved_fds_and_writes_pid_file() {
     let bench = Bench::new();
     bench.script("echo $LISTEN_FDS $LISTEN_PID; cat <&3; cat <&4; ls /proc/self/fd");
-    bench.place("one");
+    bench.set_cgroup_path("one");
     fs::write(bench.path("first"), "first\n").unwrap();
     fs::write(bench.path("second"), "second\n").unwrap();
-    let words =
+    let wrapper =
         "exec env LISTEN_FDS=1 LISTEN_PID=$$ \"$@\" --pid-file pid --preserve-fds 1 one 3<first 4<second 5<first";
     let run = bench.command(&["run"]);
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", words, "sh"]).arg(run.get_program()).args(run.get_args()).current_dir(bench.directory.path());
-    let said = bench.finish(&mut shell).ok();
-    // The last one is of ls itself.
+    shell.args(["-c", wrapper, "sh"]).arg(run.get_program()).args(run.get_args()).current_dir(bench.directory.path());
+    let output = bench.finish(&mut shell).ok();
+    // The last descriptor belongs to `ls` itself.
     assert_eq!(
-        said.split_whitespace().collect::<Vec<_>>(),
+        output.split_whitespace().collect::<Vec<_>>(),
         ["1", "1", "first", "second", "0", "1", "2", "3", "4", "5"]
     );
     assert!(fs::read_to_string(bench.path("pid")).unwrap().parse::<i32>().is_ok());
 }
 
 #[test]
-fn a_container_is_what_its_bundle_says() {
+fn oci_bundle_mounts_personality_and_seccomp_are_applied() {
     let bench = Bench::new();
     fs::create_dir(bench.path("shown")).unwrap();
     fs::write(bench.path("shown/file"), "seen").unwrap();
@@ -406,14 +406,14 @@ fn a_container_is_what_its_bundle_says() {
         config["process"]["rlimits"] = json!([{ "type": "RLIMIT_NOFILE", "soft": 77, "hard": 99 }]);
         config["hostname"] = json!("inside");
         config["linux"]["personality"] = json!({ "domain": "LINUX32" });
-        // Its cgroups are mounted in another way then.
+        // Without a cgroup namespace, cgroups are mounted differently.
         config["linux"]["namespaces"].as_array_mut().unwrap().retain(|namespace| namespace["type"] != "cgroup");
         config["linux"]["seccomp"] = json!({
             "defaultAction": "SCMP_ACT_ALLOW",
             "syscalls": [{ "names": ["sethostname"], "action": "SCMP_ACT_ERRNO", "errnoRet": 95 }],
         });
     });
-    let said = bench.run(
+    let output = bench.run(
         "cat /a/b/file; echo; touch /a/b/file 2>/dev/null || echo read-only; ls /filled; \
          touch /filled/x 2>/dev/null || echo read-only; stat -c '%a %u %g %t %T' /dev/fuse; \
          cat /proc/sys/net/ipv4/ip_forward; (echo 0 >/proc/sys/net/ipv4/ip_forward) 2>/dev/null || echo read-only; \
@@ -423,12 +423,12 @@ fn a_container_is_what_its_bundle_says() {
     );
     let expected = "seen\nread-only\nbefore\nread-only\n640 3 4 a e5\n1\nread-only\n5\n6\n6 8\n0027\n/made/for/it\n123\n77\n99\n\
                     inside\ni686\npts/ptmx\nidle\n5 3\n0\n0x9";
-    assert_eq!(said.lines().collect::<Vec<_>>(), expected.lines().collect::<Vec<_>>());
+    assert_eq!(output.lines().collect::<Vec<_>>(), expected.lines().collect::<Vec<_>>());
 }
 
-/// One that has gone away is answered for by the kernel: there are no such calls.
+/// Once the agent has gone, the kernel fails the notified calls with `ENOSYS`.
 #[test]
-fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
+fn oci_seccomp_notify_fd_and_state_are_sent_to_listener_path() {
     let bench = Bench::new();
     bench.script("busybox mkdir /tmp/made; exec sleep 1000");
     bench.configure(|config| {
@@ -439,27 +439,27 @@ fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
             "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_NOTIFY" }],
         });
     });
-    bench.place("one");
+    bench.set_cgroup_path("one");
     bench.oci(&["create", "one"]).fails_saying(1, &["send the seccomp notification descriptor to the agent at"]);
     let listener = UnixListener::bind(bench.path("agent")).unwrap();
     let output = bench.create("one");
-    let (told, asked_at) = received(&listener);
-    let (told, state): (Value, Value) = (serde_json::from_str(&told).unwrap(), bench.state("one"));
-    assert_eq!((&told["fds"], &told["metadata"]), (&json!(["seccompFd"]), &json!("of ours")));
-    assert_eq!((&told["pid"], &told["state"]["pid"]), (&state["pid"], &state["pid"]));
-    assert_eq!((&told["state"]["id"], &told["state"]["status"]), (&json!("one"), &json!("creating")));
+    let (message, notify_fd) = received(&listener);
+    let (message, state): (Value, Value) = (serde_json::from_str(&message).unwrap(), bench.state("one"));
+    assert_eq!((&message["fds"], &message["metadata"]), (&json!(["seccompFd"]), &json!("of ours")));
+    assert_eq!((&message["pid"], &message["state"]["pid"]), (&state["pid"], &state["pid"]));
+    assert_eq!((&message["state"]["id"], &message["state"]["status"]), (&json!("one"), &json!("creating")));
 
     bench.oci(&["start", "one"]).ok();
-    drop(asked_at);
-    wait_until(PATIENCE, "the call to be refused", || {
-        let said = fs::read_to_string(output.with_extension("errors")).unwrap();
-        if said.contains("Function not implemented") { Ok(()) } else { Err(said) }
+    drop(notify_fd);
+    wait_until(TIMEOUT, "the call to be refused", || {
+        let stderr = fs::read_to_string(output.with_extension("errors")).unwrap();
+        if stderr.contains("Function not implemented") { Ok(()) } else { Err(stderr) }
     });
     bench.oci(&["exec", "one", "busybox", "true"]).ok();
-    let told: Value = serde_json::from_str(&received(&listener).0).unwrap();
-    assert!(told["state"]["pid"] == state["pid"] && told["pid"] != state["pid"], "{told}");
+    let message: Value = serde_json::from_str(&received(&listener).0).unwrap();
+    assert!(message["state"]["pid"] == state["pid"] && message["pid"] != state["pid"], "{message}");
 
-    // Without the agent a process that may not even close a file cannot end by itself.
+    // Without the agent, a process whose filter even intercepts close(2) cannot exit by itself.
     skep_tests::program::stop_listening(listener).unwrap();
     let path = bench.path("state/one/state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -470,40 +470,40 @@ fn system_calls_are_left_to_the_agent_that_a_bundle_names() {
         .fails_saying(255, &["send the seccomp notification descriptor to the agent at"]);
 }
 
-/// The host's links are those of a namespace that the bundle's caller is in alone.
+/// A private network namespace of the caller stands in for the host's.
 #[test]
-fn links_of_the_host_become_the_containers() {
+fn oci_net_devices_are_moved_into_container() {
     let bench = Bench::new();
     bench.script("busybox ip -o address; cat /sys/class/net/eth0/flags; ls /sys/class/net");
     bench.configure(|config| {
         config["linux"]["netDevices"] = json!({ "one": { "name": "eth0" }, "two": { "name": "lan%d" }, "three": {} });
     });
-    bench.place("one");
-    let make = "ip link add one type veth peer name two; ip link add three type veth peer name stays; \
+    bench.set_cgroup_path("one");
+    let setup = "ip link add one type veth peer name two; ip link add three type veth peer name stays; \
                 ip address add 10.9.8.7/24 dev one; ip address add 2001:db8::7/64 dev one; exec \"$@\"";
     let run = bench.command(&["run"]);
     let mut host = Command::new("unshare");
-    host.args(["--net", "sh", "-ec", make, "sh"]).arg(run.get_program()).args(run.get_args()).arg("one");
-    let said = bench.finish(host.current_dir(bench.directory.path())).ok();
-    for words in ["eth0    inet 10.9.8.7/24", "eth0    inet6 2001:db8::7/64", "0x1003", "eth0\nlan0\nlo\nthree"] {
-        assert!(said.contains(words), "{words:?} is not in {said}");
+    host.args(["--net", "sh", "-ec", setup, "sh"]).arg(run.get_program()).args(run.get_args()).arg("one");
+    let output = bench.finish(host.current_dir(bench.directory.path())).ok();
+    for expected in ["eth0    inet 10.9.8.7/24", "eth0    inet6 2001:db8::7/64", "0x1003", "eth0\nlan0\nlo\nthree"] {
+        assert!(output.contains(expected), "{expected:?} is not in {output}");
     }
     bench.oci(&["create", "one"]).fails_saying(1, &["the host's link one to eth0", "No such device"]);
     assert_eq!(bench.leftovers(), Vec::<PathBuf>::new());
 }
 
-/// Its root is mounted there as long as the container is, and nothing else is.
+/// Only the container's root is mounted in that namespace, and only while the container exists.
 #[test]
-fn a_mount_namespace_may_be_the_callers_or_one_that_is_named() {
+fn oci_container_can_use_callers_or_existing_mount_namespace() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
-    // Others look for the host's cgroups where the kernel shows them, and would come upon these.
+    // Omit cgroup mounts: other processes search the mount table for the host's cgroups, and would find these.
     bench.configure(|config| config["mounts"].as_array_mut().unwrap().retain(|mount| mount["type"] != "cgroup"));
     let mut other =
         Command::new("unshare").args(["--mount", "--propagation", "slave", "sleep", "1000"]).spawn().unwrap();
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).unwrap();
     let others = other.id().to_string();
-    wait_until(PATIENCE, "another mount namespace", || {
+    wait_until(TIMEOUT, "another mount namespace", || {
         if namespace(&others) == namespace("self") { Err("still in ours".to_owned()) } else { Ok(()) }
     });
     for (path, owner) in [(None, "self"), (Some(format!("/proc/{others}/ns/mnt")), others.as_str())] {
@@ -515,8 +515,8 @@ fn a_mount_namespace_may_be_the_callers_or_one_that_is_named() {
         bench.create("one");
         bench.oci(&["start", "one"]).ok();
         assert_eq!(namespace(&bench.state("one")["pid"].to_string()), namespace(owner));
-        let seen = bench.oci(&["exec", "one", "sh", "-c", "cat /etc/passwd; ls /proc/self/fd"]).ok();
-        assert!(seen.starts_with("root:x:0:0:root:/root:/bin/sh\n0\n1\n2\n"), "{seen}");
+        let output = bench.oci(&["exec", "one", "sh", "-c", "cat /etc/passwd; ls /proc/self/fd"]).ok();
+        assert!(output.starts_with("root:x:0:0:root:/root:/bin/sh\n0\n1\n2\n"), "{output}");
         bench.oci(&["delete", "--force", "one"]).ok();
         assert!(bench.path("rootfs/bin/busybox").exists());
         let mounts = fs::read_to_string(format!("/proc/{owner}/mountinfo")).unwrap();
@@ -529,10 +529,10 @@ fn a_mount_namespace_may_be_the_callers_or_one_that_is_named() {
 type Change<'a> = &'a dyn Fn(&mut Value);
 
 #[test]
-fn a_bundle_may_not_ask_for_more_than_can_be() {
+fn oci_bundle_with_excessive_or_invalid_config_is_rejected() {
     let bench = Bench::new();
-    bench.place("one");
-    let sound = fs::read(bench.path("config.json")).unwrap();
+    bench.set_cgroup_path("one");
+    let valid_config = fs::read(bench.path("config.json")).unwrap();
     let no_namespace = bench.path("rootfs/etc/passwd");
     let changes: [(Change<'_>, &str); 4] = [
         (&|config| config["mounts"] = vec![config["mounts"][0].clone(); 1 << 17].into(), "131072 mounts"),
@@ -553,25 +553,25 @@ fn a_bundle_may_not_ask_for_more_than_can_be() {
             "cannot join the net namespace",
         ),
     ];
-    for (change, said) in changes {
+    for (change, expected) in changes {
         bench.configure(change);
-        bench.oci(&["run", "one"]).fails_saying(1, &[said]);
-        assert_eq!(bench.leftovers(), Vec::<PathBuf>::new(), "{said}");
-        fs::write(bench.path("config.json"), &sound).unwrap();
+        bench.oci(&["run", "one"]).fails_saying(1, &[expected]);
+        assert_eq!(bench.leftovers(), Vec::<PathBuf>::new(), "{expected}");
+        fs::write(bench.path("config.json"), &valid_config).unwrap();
     }
 }
 
-/// By way of /proc/self the first process finds its descriptors: whoever has a place there says what is mounted where.
+/// The first process reaches its descriptors through /proc/self, so a mount there could redirect all other mounts.
 #[test]
-fn nothing_of_the_images_is_mounted_over_proc() {
+fn oci_rootfs_symlink_cannot_redirect_mount_over_proc() {
     let bench = Bench::new();
     fs::create_dir(bench.path("shown")).unwrap();
     let mount = |target: &str, source: &str| json!({ "destination": target, "source": source, "options": ["rbind"] });
     bench.configure(|config| config["mounts"].as_array_mut().unwrap().push(mount("/data", "shown")));
-    bench.place("one");
+    bench.set_cgroup_path("one");
     let link = bench.path("rootfs/data");
-    for place in ["/proc/self", "/proc", "/"] {
-        symlink(place, &link).unwrap();
+    for link_target in ["/proc/self", "/proc", "/"] {
+        symlink(link_target, &link).unwrap();
         bench.oci(&["create", "one"]).fails_saying(1, &["where nothing can be mounted"]);
         fs::remove_file(&link).unwrap();
     }
@@ -589,7 +589,7 @@ fn nothing_of_the_images_is_mounted_over_proc() {
 }
 
 #[test]
-fn other_programs_have_the_containers_time() {
+fn oci_exec_joins_container_time_namespace() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
     bench.configure(|config| {
@@ -603,11 +603,11 @@ fn other_programs_have_the_containers_time() {
 }
 
 #[test]
-fn a_user_namespace_shows_other_ids() {
+fn oci_user_namespace_maps_process_and_mount_ids() {
     let bench = Bench::new();
     fs::create_dir(bench.path("shown")).unwrap();
     fs::write(bench.path("shown/file"), "").unwrap();
-    // The container's root makes the mount points.
+    // The container's root user creates the mount points.
     chown(bench.path("rootfs"), Some(100_000), Some(100_000)).unwrap();
     bench.configure(|config| {
         config["linux"]["namespaces"].as_array_mut().unwrap().push(json!({ "type": "user" }));
@@ -618,19 +618,19 @@ fn a_user_namespace_shows_other_ids() {
         mounts.push(json!({ "destination": "/plain", "source": "shown", "options": ["bind"] }));
         mounts.push(json!({ "destination": "/mapped", "source": "shown", "options": ["bind", "idmap"] }));
     });
-    let said =
+    let output =
         bench.run("id -u; cat /proc/self/uid_map; stat -c %u /plain/file /mapped/file; echo >/dev/null && echo null");
-    assert_eq!(said.split_whitespace().collect::<Vec<_>>(), ["0", "0", "100000", "1000", "65534", "0", "null"]);
+    assert_eq!(output.split_whitespace().collect::<Vec<_>>(), ["0", "0", "100000", "1000", "65534", "0", "null"]);
 }
 
-/// All that this needs of the kernel is as old as what a container of skep's own needs.
+/// Bundles need no newer kernel features than skep's own containers do.
 #[test]
-fn a_bundle_runs_under_an_emulated_4_18_kernel() {
+fn oci_bundle_runs_under_emulated_4_18_kernel() {
     let bench = Bench::new();
     bench.script("echo hello; exec sleep 1000");
-    bench.place("old");
-    let old = |words: &[&str]| {
-        let inner = bench.command(words);
+    bench.set_cgroup_path("old");
+    let old = |args: &[&str]| {
+        let inner = bench.command(args);
         let mut command = Command::new(env!("CARGO_BIN_EXE_skep-old-kernel"));
         bench.finish(command.arg(inner.get_program()).args(inner.get_args()).current_dir(bench.directory.path()))
     };
@@ -641,7 +641,7 @@ fn a_bundle_runs_under_an_emulated_4_18_kernel() {
 }
 
 #[test]
-fn limits_are_set_and_updated() {
+fn oci_resource_limits_are_set_and_updated() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
     bench.configure(|config| {
@@ -659,23 +659,23 @@ fn limits_are_set_and_updated() {
     let after = stats();
     assert_eq!(after["data"]["memory"]["usage"]["limit"], json!(128 << 20));
     assert_eq!(after["data"]["pids"]["limit"], json!(30));
-    // The limit of both together goes with the memory's own.
+    // Removing the memory limit also removes the memory-plus-swap limit.
     bench.oci(&["update", "--memory", "96m", "--memory-swap", "128m", "one"]).ok();
     bench.oci(&["update", "--memory", "-1", "one"]).ok();
     assert!(stats()["data"]["memory"]["usage"]["limit"].as_u64() > Some(1 << 40));
 }
 
 #[test]
-fn a_cgroup_that_two_bundles_name_is_the_others_still() {
+fn oci_cgroup_shared_by_two_containers_survives_deleting_one() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
     for id in ["one", "two"] {
-        bench.place("same");
+        bench.set_cgroup_path("same");
         bench.create(id);
         bench.oci(&["start", id]).ok();
         bench.wait_for(id, "running");
         if id == "one" {
-            bench.place("same");
+            bench.set_cgroup_path("same");
             bench.oci(&["kill", "one", "KILL"]).ok();
             bench.wait_for("one", "stopped");
         }
@@ -685,10 +685,10 @@ fn a_cgroup_that_two_bundles_name_is_the_others_still() {
 }
 
 #[test]
-fn of_many_who_make_the_same_container_one_does() {
+fn concurrent_oci_creates_of_same_id_have_exactly_one_winner() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
-    bench.place("one");
+    bench.set_cgroup_path("one");
     let mut racers: Vec<(Child, PathBuf)> =
         (0..8).map(|_| bench.spawn(&mut bench.command(&["create", "one"]))).collect();
     let won = racers.iter_mut().filter_map(|(child, _)| child.wait().unwrap().success().then_some(())).count();
@@ -704,30 +704,30 @@ fn of_many_who_make_the_same_container_one_does() {
     assert_eq!(bench.leftovers(), Vec::<PathBuf>::new());
 }
 
-/// Whoever makes a container is killed while a hook holds it up there, on the host or in the container.
+/// `create` is killed while it waits for a hook, on the host or in the container.
 #[test]
-fn a_killed_create_leaves_what_the_next_one_replaces() {
+fn killed_oci_create_is_cleaned_up_by_next_create_or_delete() {
     let bench = Bench::new();
     bench.script("exec sleep 1000");
-    let there = bench.path("there");
+    let marker = bench.path("there");
     for name in ["createRuntime", "createContainer"] {
-        let script = format!("touch {}; exec sleep 1000", there.display());
+        let script = format!("touch {}; exec sleep 1000", marker.display());
         let hook = json!([{ "path": "/bin/sh", "args": ["sh", "-c", script], "timeout": 60 }]);
         for heals in [&["create", "one"][..], &["delete", "--force", "one"]] {
             bench.configure(|config| config["hooks"] = json!({ name: hook }));
-            bench.place("one");
+            bench.set_cgroup_path("one");
             let (mut child, _) = bench.spawn(&mut bench.command(&["create", "one"]));
-            wait_until(PATIENCE, "the hook to run", || there.exists().then_some(()).ok_or(String::new()));
+            wait_until(TIMEOUT, "the hook to run", || marker.exists().then_some(()).ok_or(String::new()));
             assert_eq!(bench.state("one")["status"], "creating");
             let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", child.id())).unwrap();
             child.kill().unwrap();
             child.wait().unwrap();
-            fs::remove_file(&there).unwrap();
+            fs::remove_file(&marker).unwrap();
             bench.configure(|config| config["hooks"] = json!({}));
             bench.oci(heals).ok();
             bench.oci(&["delete", "--force", "one"]).ok();
             assert_eq!(bench.leftovers(), Vec::<PathBuf>::new(), "{name}");
-            // A hook of the host is nobody's any more.
+            // A hook that ran on the host is now an orphan.
             for pid in children.split_whitespace() {
                 kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL).ok();
             }
@@ -736,14 +736,14 @@ fn a_killed_create_leaves_what_the_next_one_replaces() {
 }
 
 #[test]
-fn force_ends_who_is_held_up() {
+fn oci_delete_force_aborts_start_blocked_in_hook() {
     let bench = Bench::new();
     let hook = json!([{ "path": "/bin/sleep", "args": ["sleep", "1000"] }]);
     bench.script("exec sleep 1000");
     bench.configure(|config| config["hooks"] = json!({ "startContainer": hook }));
     bench.create("one");
     let (mut start, _) = bench.spawn(&mut bench.command(&["start", "one"]));
-    wait_until(PATIENCE, "the hook to run", || {
+    wait_until(TIMEOUT, "the hook to run", || {
         let all = bench.oci(&["ps", "-f", "json", "one"]).ok();
         if all.contains(',') { Ok(()) } else { Err(all) }
     });

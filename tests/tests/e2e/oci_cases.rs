@@ -1,4 +1,4 @@
-//! What the OCI runtime specification asks of a runtime, case by case. Most are data, in `oci_cases/`:
+//! The requirements of the OCI runtime specification, case by case. Most cases are data, in `oci_cases/`:
 //!
 //! | key | |
 //! |---|---|
@@ -8,15 +8,15 @@
 //! | `vm` | the kind of virtual machine that has it; the case runs only there |
 //! | `prepare` | a script on the host, before the container is made |
 //! | `flags` | of `create` |
-//! | `config` | what a place in config.json holds; in a list it is one more, and null takes away |
-//! | `refused` | words of the error; otherwise the container is made, started, waited for and deleted |
-//! | `outside` | scripts on the host, and what they say while the container waits to be started |
-//! | `v1`, `v2` | files of the container's cgroups then, and what is in them, if the kernel has them |
-//! | `inside` | scripts in the container, and what they say; `failed` after that, if they fail |
+//! | `config` | values to set at paths in config.json; a value is appended to a list, and null removes the key |
+//! | `refused` | expected error text; otherwise the container is created, started, waited for and deleted |
+//! | `outside` | scripts on the host, and their expected output while the container waits to be started |
+//! | `v1`, `v2` | the container's cgroup files at that point, and their expected contents, if the kernel has them |
+//! | `inside` | scripts in the container, and their expected output, followed by `failed` if they fail |
 //! | `after` | scripts on the host once the container is deleted |
 //!
-//! In `config`, BUNDLE and CGROUP stand for the bundle's directory and the cgroup around the container's, which scripts on the host
-//! know as `$bundle` and `$cgroup`, beside `$pid` and `$runtime`.
+//! In `config`, BUNDLE and CGROUP stand for the bundle's directory and the container's parent cgroup. Scripts on the host get them as
+//! `$bundle` and `$cgroup`, along with `$pid` and `$runtime`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,13 +26,13 @@ use serde_json::{Value, json};
 use skep_tests::program::exit_code;
 use skep_tests::{Finished, wait_until};
 
-use crate::oci::{Bench, PATIENCE};
+use crate::oci::{Bench, TIMEOUT};
 
-/// One case, as it goes.
+/// The state of one running case.
 struct Trial<'a> {
     case: &'a Value,
     bench: Bench,
-    /// The container's first process, once it is there.
+    /// The PID of the container's first process, once it exists.
     pid: String,
     wrong: Vec<String>,
 }
@@ -44,12 +44,13 @@ fn all_hold(cases: &str) {
 
 fn hold(files: &[&str], is_chosen: impl Fn(&Value) -> bool) {
     let cases = files.iter().flat_map(|file| serde_json::from_str::<Vec<Value>>(file).unwrap());
-    let known = |case: &Value| assert!(matches!(case["vm"].as_str(), None | Some("cgroup-v1" | "cgroup-v2")), "{case}");
-    let cases: Vec<Value> = cases.inspect(known).filter(is_chosen).collect();
+    let check_vm =
+        |case: &Value| assert!(matches!(case["vm"].as_str(), None | Some("cgroup-v1" | "cgroup-v2")), "{case}");
+    let cases: Vec<Value> = cases.inspect(check_vm).filter(is_chosen).collect();
     assert!(!cases.is_empty());
     let mut wrong = Vec::new();
     for case in &cases {
-        // For whoever reads why the test has ended in the middle.
+        // Print the case, to identify it if the test aborts.
         eprintln!("{}", case["case"]);
         let mut trial = Trial { case, bench: Bench::new(), pid: String::new(), wrong: Vec::new() };
         trial.go();
@@ -64,11 +65,11 @@ fn expected<'a>(case: &'a Value, key: &str) -> Vec<(&'a str, &'a str)> {
     pairs.map(|(name, expected)| (name.as_str(), expected.as_str().unwrap())).collect()
 }
 
-/// Changes one place in a bundle's config.json.
+/// Sets the value at one path in a bundle's config.json.
 fn put(config: &mut Value, path: &str, value: &Value) {
     let (parents, name) = path.rsplit_once('/').unwrap_or(("", path));
     let parents = parents.split('/').filter(|name| !name.is_empty());
-    match parents.fold(config, |place, name| &mut place[name]) {
+    match parents.fold(config, |node, name| &mut node[name]) {
         Value::Array(list) => list.push(value.clone()),
         Value::Object(members) if value.is_null() => _ = members.remove(name),
         parent => parent[name] = value.clone(),
@@ -88,27 +89,27 @@ impl Trial<'_> {
         }
         self.configure();
         let flags = self.case["flags"].as_array().into_iter().flatten().map(|flag| flag.as_str().unwrap());
-        let words = |operation| [operation].into_iter().chain(flags).chain(["one"]).collect::<Vec<&str>>();
+        let args_for = |operation| [operation].into_iter().chain(flags).chain(["one"]).collect::<Vec<&str>>();
         match otherwise.or(self.case["refused"].as_str()) {
             Some(reason) => {
-                let finished = self.bench.oci(&words("run"));
+                let finished = self.bench.oci(&args_for("run"));
                 if finished.code != 1 || !finished.stderr.contains(reason) {
                     self.wrong.push(format!("not refused for {reason:?}: {finished}"));
                 }
             }
-            None => match self.bench.make(&words("create")) {
+            None => match self.bench.make(&args_for("create")) {
                 Ok(output) => self.live(&output),
-                Err(said) => self.wrong.push(said),
+                Err(stderr) => self.wrong.push(stderr),
             },
         }
         self.check_host("after");
-        let left = self.bench.leftovers();
-        if !left.is_empty() {
-            self.wrong.push(format!("left: {left:?}"));
+        let leaked = self.bench.leftovers();
+        if !leaked.is_empty() {
+            self.wrong.push(format!("left: {leaked:?}"));
         }
     }
 
-    /// From a container that was made to one that is gone.
+    /// Takes a created container through to its deletion.
     fn live(&mut self, output: &Path) {
         self.pid = self.bench.state("one")["pid"].to_string();
         self.check_host("outside");
@@ -117,17 +118,17 @@ impl Trial<'_> {
         self.check("start", &started.code.to_string(), "0", &started.stderr);
         self.bench.wait_for("one", "stopped");
         let output = fs::read_to_string(output).unwrap();
-        let mut said = output.split("---\n");
+        let mut sections = output.split("---\n");
         for (script, expected) in expected(self.case, "inside") {
-            self.check(script, said.next().unwrap_or("nothing").trim(), expected, "");
+            self.check(script, sections.next().unwrap_or("nothing").trim(), expected, "");
         }
         let deleted = self.bench.oci(&["delete", "one"]);
         self.check("delete", &deleted.code.to_string(), "0", &deleted.stderr);
     }
 
-    fn check(&mut self, what: &str, found: &str, expected: &str, more: &str) {
+    fn check(&mut self, label: &str, found: &str, expected: &str, details: &str) {
         if found != expected {
-            self.wrong.push(format!("{what}: {found:?} instead of {expected:?} {more}"));
+            self.wrong.push(format!("{label}: {found:?} instead of {expected:?} {details}"));
         }
     }
 
@@ -139,7 +140,7 @@ impl Trial<'_> {
         let inside = expected(self.case, "inside").into_iter();
         let inside = inside.map(|(script, _)| format!("({script}) 2>/dev/null || echo failed; echo ---\n"));
         self.bench.script(&inside.collect::<String>());
-        self.bench.place("one");
+        self.bench.set_cgroup_path("one");
         let changes = self.case["config"]
             .to_string()
             .replace("BUNDLE", self.bench.path("").to_str().unwrap().trim_end_matches('/'));
@@ -153,17 +154,17 @@ impl Trial<'_> {
     fn host(&self, script: &str) -> Finished {
         let directory = self.bench.directory.path();
         let runtime = self.bench.command(&[]);
-        let runtime = [runtime.get_program()].into_iter().chain(runtime.get_args()).map(|word| word.to_str().unwrap());
+        let runtime = [runtime.get_program()].into_iter().chain(runtime.get_args()).map(|arg| arg.to_str().unwrap());
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", script]).current_dir(directory).env("bundle", directory).env("cgroup", self.cgroup());
         shell.env("pid", &self.pid).env("runtime", runtime.collect::<Vec<&str>>().join(" "));
         let output = shell.output().unwrap();
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         Finished {
             command: script.to_owned(),
             code: exit_code(output.status),
-            stdout: said(&output.stdout),
-            stderr: said(&output.stderr),
+            stdout: to_text(&output.stdout),
+            stderr: to_text(&output.stderr),
         }
     }
 
@@ -180,49 +181,49 @@ impl Trial<'_> {
         for (file, expected) in expected(self.case, if is_unified { "v2" } else { "v1" }) {
             let controller = file.split('.').next().filter(|_| !is_unified).unwrap_or_default();
             let hierarchy = root.join(controller);
-            let own = hierarchy.join(self.cgroup()).join("one");
-            if let Ok(value) = fs::read_to_string(own.join(file)) {
+            let container_cgroup = hierarchy.join(self.cgroup()).join("one");
+            if let Ok(value) = fs::read_to_string(container_cgroup.join(file)) {
                 self.check(file, value.trim(), expected, "");
-            } else if hierarchy.exists() && !own.exists() {
-                self.wrong.push(format!("no cgroup {}", own.display()));
+            } else if hierarchy.exists() && !container_cgroup.exists() {
+                self.wrong.push(format!("no cgroup {}", container_cgroup.display()));
             }
         }
     }
 }
 
 #[test]
-fn a_program_has_the_surroundings_that_its_bundle_names() {
+fn oci_spec_process_cases_pass() {
     all_hold(include_str!("oci_cases/process.json"));
 }
 
 #[test]
-fn a_container_has_the_files_that_its_bundle_names() {
+fn oci_spec_file_system_cases_pass() {
     all_hold(include_str!("oci_cases/files.json"));
 }
 
 #[test]
-fn the_kernel_shows_a_container_what_its_bundle_says() {
+fn oci_spec_kernel_setting_cases_pass() {
     all_hold(include_str!("oci_cases/kernel.json"));
 }
 
 #[test]
-fn a_container_may_use_what_its_bundle_allows() {
+fn oci_spec_cgroup_cases_pass() {
     all_hold(include_str!("oci_cases/cgroups.json"));
 }
 
 #[test]
-fn hooks_are_run_as_the_specification_has_it() {
+fn oci_spec_hook_cases_pass() {
     all_hold(include_str!("oci_cases/hooks.json"));
 }
 
 #[test]
-fn whoever_drives_runc_is_understood() {
+fn oci_runc_exec_compatibility_cases_pass() {
     all_hold(include_str!("oci_cases/exec.json"));
 }
 
 /// config-linux.md: Namespaces, path.
 #[test]
-fn namespaces_may_be_those_of_others() {
+fn oci_container_joins_existing_namespaces_by_path() {
     const KINDS: [(&str, &str, &str); 6] = [
         ("cgroup", "cgroup", "cgroup"),
         ("ipc", "ipc", "ipc"),
@@ -237,7 +238,7 @@ fn namespaces_may_be_those_of_others() {
         .spawn()
         .unwrap();
     let of_other = format!("/proc/{}", other.id());
-    wait_until(PATIENCE, "the first process of another namespace", || {
+    wait_until(TIMEOUT, "the first process of another namespace", || {
         let children = fs::read_to_string(format!("{of_other}/task/{}/children", other.id())).unwrap();
         if children.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
     });
@@ -250,9 +251,13 @@ fn namespaces_may_be_those_of_others() {
     bench.create("one");
     bench.oci(&["start", "one"]).ok();
     let pid = bench.state("one")["pid"].to_string();
-    for (kind, own, file) in KINDS {
+    for (kind, ns_name, file) in KINDS {
         let namespace = |path: String| fs::read_link(path).unwrap();
-        assert_eq!(namespace(format!("/proc/{pid}/ns/{own}")), namespace(format!("{of_other}/ns/{file}")), "{kind}");
+        assert_eq!(
+            namespace(format!("/proc/{pid}/ns/{ns_name}")),
+            namespace(format!("{of_other}/ns/{file}")),
+            "{kind}"
+        );
     }
     bench.oci(&["delete", "--force", "one"]).ok();
     assert_eq!(bench.leftovers(), Vec::<PathBuf>::new());
@@ -262,7 +267,7 @@ fn namespaces_may_be_those_of_others() {
 
 /// runtime.md: Operations.
 #[test]
-fn what_cannot_be_done_changes_nothing() {
+fn invalid_oci_operations_fail_without_changing_state() {
     const ALL: [&str; 9] = [
         "delete ID",
         "exec ID busybox true",
@@ -276,7 +281,7 @@ fn what_cannot_be_done_changes_nothing() {
     ];
     let bench = Bench::new();
     let oci = |operation: &str, id: &str| {
-        bench.oci(&operation.split(' ').map(|word| if word == "ID" { id } else { word }).collect::<Vec<_>>())
+        bench.oci(&operation.split(' ').map(|arg| if arg == "ID" { id } else { arg }).collect::<Vec<_>>())
     };
     bench.script("exec sleep 1000");
     bench.create("one");
@@ -313,24 +318,24 @@ fn what_cannot_be_done_changes_nothing() {
 
 /// runtime.md: Kill.
 #[test]
-fn signals_reach_the_program() {
+fn oci_kill_delivers_signals_to_container_process() {
     let bench = Bench::new();
     bench.script(
         "for name in TERM USR1 USR2; do trap \"echo $name\" $name; done; echo ready; \
          while :; do sleep 1000 & wait $!; done",
     );
     let output = bench.create("one");
-    let heard = |words: &str| {
-        wait_until(PATIENCE, words, || {
-            let said = fs::read_to_string(&output).unwrap();
-            if said.ends_with(&format!("{words}\n")) { Ok(()) } else { Err(said) }
+    let wait_for_line = |line: &str| {
+        wait_until(TIMEOUT, line, || {
+            let printed = fs::read_to_string(&output).unwrap();
+            if printed.ends_with(&format!("{line}\n")) { Ok(()) } else { Err(printed) }
         });
     };
     bench.oci(&["start", "one"]).ok();
-    heard("ready");
+    wait_for_line("ready");
     for name in ["TERM", "USR1", "USR2"] {
         bench.oci(&["kill", "one", name]).ok();
-        heard(name);
+        wait_for_line(name);
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the containers of a service are told.
+//! Container options of services.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use skep_tests::Lab;
 use skep_tests::swarm::{self, wait_running};
 
 #[test]
-fn a_services_containers_have_what_single_ones_have() {
+fn service_tasks_get_same_container_options_as_run() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
@@ -19,31 +19,31 @@ fn a_services_containers_have_what_single_ones_have() {
     let container = swarm::container_of(one, "app");
     let script = "hostname; ulimit -n; df -k /dev/shm | tail -n 1; ls -d /tools/nginx; grep NoNewPrivs /proc/self/status; \
                   tr '\\0' ' ' < /proc/1/cmdline";
-    let said = one.skep(&["exec", &container, "sh", "-c", script]).ok();
-    let lines: Vec<&str> = said.lines().collect();
-    assert_eq!(lines[..2], ["app-1", "100"], "{said}");
-    assert!(lines[2].split_whitespace().any(|word| word == "32768"), "{said}");
-    assert_eq!(lines[3..], ["/tools/nginx", "NoNewPrivs:\t1", "/sbin/docker-init -- sleep 1000"], "{said}");
+    let output = one.skep(&["exec", &container, "sh", "-c", script]).ok();
+    let lines: Vec<&str> = output.lines().collect();
+    assert_eq!(lines[..2], ["app-1", "100"], "{output}");
+    assert!(lines[2].split_whitespace().any(|field| field == "32768"), "{output}");
+    assert_eq!(lines[3..], ["/tools/nginx", "NoNewPrivs:\t1", "/sbin/docker-init -- sleep 1000"], "{output}");
     let swappiness = "{{.HostConfig.MemorySwappiness}}";
     assert_eq!(one.skep(&["inspect", "-f", swappiness, &container]).ok(), "10");
     let pretty = one.skep(&["service", "inspect", "--pretty", "app"]).ok();
-    for words in [" Init:\t\ttrue", "Ulimits:\n nofile: 100:200", "Capabilities:\n Add: CAP_NET_ADMIN"] {
-        assert!(pretty.contains(words), "no {words:?} in:\n{pretty}");
+    for expected in [" Init:\t\ttrue", "Ulimits:\n nofile: 100:200", "Capabilities:\n Add: CAP_NET_ADMIN"] {
+        assert!(pretty.contains(expected), "no {expected:?} in:\n{pretty}");
     }
 
-    for (flags, words) in [
+    for (flags, expected) in [
         (["--pid", "container:web"], "invalid PID mode"),
         (["--userns", "keep-id"], "invalid USER mode"),
         (["--device", "vendor.com/gpu"], "is not an absolute path"),
         (["--memory-swap", "64m"], "You should always set the Memory limit"),
     ] {
         let command = [["service", "create", "-d"].as_slice(), &flags, &["busybox"]].concat();
-        one.skep(&command).fails_saying(1, &[words]);
+        one.skep(&command).fails_saying(1, &[expected]);
     }
 }
 
 #[test]
-fn a_services_containers_are_as_close_to_their_host_as_asked_for() {
+fn service_supports_host_pid_ipc_devices_and_privileged() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
@@ -55,17 +55,17 @@ fn a_services_containers_are_as_close_to_their_host_as_asked_for() {
     };
     let script = "readlink /proc/self/ns/pid; readlink /proc/self/ns/ipc; grep Seccomp: /proc/self/status; \
                   test -c /dev/card && echo card";
-    let said = |name: &str, flags: &[&str]| {
+    let probe = |name: &str, flags: &[&str]| {
         let container = create(name, flags);
         one.skep(&["exec", &container, "sh", "-c", script]).stdout.lines().map(str::to_owned).collect::<Vec<_>>()
     };
     let of_host = ["pid", "ipc"].map(|kind| fs::read_link(format!("/proc/self/ns/{kind}")).unwrap());
     let of_host = of_host.map(|namespace| namespace.display().to_string());
-    let (apart, confined) = (said("apart", &[]), "Seccomp:\t2");
-    assert!(apart[0] != of_host[0] && apart[1] != of_host[1] && apart[2..] == [confined], "{apart:?}");
-    let close = said("close", &["--pid", "host", "--ipc", "host", "--device", "/dev/zero:/dev/card"]);
+    let (isolated, confined) = (probe("apart", &[]), "Seccomp:\t2");
+    assert!(isolated[0] != of_host[0] && isolated[1] != of_host[1] && isolated[2..] == [confined], "{isolated:?}");
+    let close = probe("close", &["--pid", "host", "--ipc", "host", "--device", "/dev/zero:/dev/card"]);
     assert_eq!(close, [&of_host[0], &of_host[1], confined, "card"]);
-    assert_eq!(said("free", &["--privileged"])[2..], ["Seccomp:\t0"]);
+    assert_eq!(probe("free", &["--privileged"])[2..], ["Seccomp:\t0"]);
     let mapped = create("mapped", &["--userns", "auto"]);
     let ids = one.skep(&["exec", &mapped, "cat", "/proc/self/uid_map"]).ok();
     assert_ne!(ids.split_whitespace().nth(1), Some("0"), "{ids}");

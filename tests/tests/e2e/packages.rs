@@ -125,19 +125,19 @@ mod in_vm {
         sh("timeout 100 sh -c 'until firewall-cmd --state; do sleep 1; done' ||
             { systemctl list-jobs; journalctl --no-pager -n 30 -u firewalld -u dbus; exit 1; }");
         let before = footprint();
-        let begun = Instant::now();
+        let started = Instant::now();
         sh("dpkg -i skep_$V-1_amd64.deb skep-docker_$V-1_all.deb");
-        let installation = begun.elapsed();
+        let installation = started.elapsed();
         sh(
             "for unit in skep skep-agent skep-api.socket; do systemctl is-active $unit; systemctl is-enabled $unit; done",
         );
         assert_eq!(sh("firewall-cmd --list-ports; sysctl -n fs.inotify.max_user_instances").trim(), "8192");
         assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
-        let begun = Instant::now();
+        let started = Instant::now();
         sh(
             "tar -c -C /usr bin/busybox | docker import - box; docker run -d --init --name app -p 8080:80 -v data:/data box /bin/busybox sleep 9999",
         );
-        println!("package install to first container: {:.1?}", installation + begun.elapsed());
+        println!("package install to first container: {:.1?}", installation + started.elapsed());
         let container = || sh("skep inspect -f '{{.State.Pid}}' app");
         let agent = || sh("systemctl show --value -p MainPID skep-agent");
         let (process, first_agent) = (container(), agent());

@@ -1,4 +1,4 @@
-//! Where tasks run: what machines say of themselves, what services ask of them, and why a task waits.
+//! Task placement: node labels and resources, service constraints, and the reasons for pending tasks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,49 +17,49 @@ fn nodes_of(tasks: &[Task]) -> BTreeSet<&str> {
     tasks.iter().map(|task| task.node.as_str()).collect()
 }
 
-/// Waits until a task of `service` waits for a reason that holds `words`.
+/// Waits until a task of `service` is waiting with a reason that contains `expected`.
 #[track_caller]
-fn wait_reason(node: &Node, service: &str, words: &str) {
-    // Numbers that have changed since are written every half minute.
-    wait_until(Duration::from_secs(60), &format!("{service} to wait because of {words:?}"), || {
+fn wait_reason(node: &Node, service: &str, expected: &str) {
+    // Changed numbers in a reason are only written every 30 seconds.
+    wait_until(Duration::from_secs(60), &format!("{service} to wait because of {expected:?}"), || {
         let tasks = swarm::tasks(node, service);
         let waits = |task: &Task| ["Pending", "Ready"].iter().any(|state| task.current.starts_with(state));
-        let told = tasks.iter().any(|task| waits(task) && task.error.contains(words));
-        told.then_some(()).ok_or(format!("{tasks:#?}"))
+        let is_reported = tasks.iter().any(|task| waits(task) && task.error.contains(expected));
+        is_reported.then_some(()).ok_or(format!("{tasks:#?}"))
     });
 }
 
 #[test]
-fn tasks_go_where_labels_and_resources_let_them() {
+fn tasks_are_placed_by_node_labels_and_generic_resources() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     let address = one.address.to_string();
-    let own = ["--label", "disk=ssd", "--node-generic-resource", "GPU=a", "--node-generic-resource", "GPU=b"];
-    one.skep(&[&["swarm", "init", "--advertise-addr", &address], &own[..]].concat()).ok();
+    let node_flags = ["--label", "disk=ssd", "--node-generic-resource", "GPU=a", "--node-generic-resource", "GPU=b"];
+    one.skep(&[&["swarm", "init", "--advertise-addr", &address], &node_flags[..]].concat()).ok();
     let token = one.skep(&["swarm", "join-token", "-q", "worker"]).ok();
-    let there = format!("{address}:2377");
+    let manager_addr = format!("{address}:2377");
     std::fs::create_dir_all(two.root.join("cdi")).unwrap();
     let card = "{cdiVersion: 0.6.0, kind: skep.test/card, devices: [{name: a, containerEdits: {env: [CARD=a]}}]}";
     std::fs::write(two.root.join("cdi/card.yaml"), card).unwrap();
-    two.skep(&["swarm", "join", "--token", &token, "--label", "disk=hdd", &there]).ok();
+    two.skep(&["swarm", "join", "--token", &token, "--label", "disk=hdd", &manager_addr]).ok();
     wait_status(one, "node2", "Ready");
     one.skep(&["node", "update", "--label-add", "ssd_gb=200", "node2"]).ok();
-    let shown = one.skep(&["node", "inspect", "--pretty", "node1"]).ok();
-    assert!(shown.contains("GPU=a GPU=b") && shown.contains(" - disk=ssd"), "{shown}");
+    let inspected = one.skep(&["node", "inspect", "--pretty", "node1"]).ok();
+    assert!(inspected.contains("GPU=a GPU=b") && inspected.contains(" - disk=ssd"), "{inspected}");
 
     create(one, &["--name", "cards", "--replicas", "3", "--generic-resource", "GPU=1"]).ok();
     assert_eq!(nodes_of(&wait_running(one, "cards", 2)), BTreeSet::from(["node1"]));
-    let given = |name: &String| one.skep(&["exec", name, "sh", "-c", "echo $DOCKER_RESOURCE_GPU"]).ok();
-    let given: BTreeSet<String> = swarm::containers(one).iter().map(given).collect();
-    assert_eq!(given, BTreeSet::from(["a".to_owned(), "b".to_owned()]), "no card is given twice");
+    let assigned = |name: &String| one.skep(&["exec", name, "sh", "-c", "echo $DOCKER_RESOURCE_GPU"]).ok();
+    let assigned: BTreeSet<String> = swarm::containers(one).iter().map(assigned).collect();
+    assert_eq!(assigned, BTreeSet::from(["a".to_owned(), "b".to_owned()]), "no card is given twice");
     wait_reason(one, "cards", "insufficient resources on 2 nodes (GPU: needs 1, most free 0 on ");
 
     create(one, &["--name", "named", "--device", "skep.test/card=a"]).ok();
     assert_eq!(nodes_of(&wait_running(one, "named", 1)), BTreeSet::from(["node2"]));
     let container = swarm::container_of(two, "named");
     assert_eq!(two.skep(&["exec", &container, "sh", "-c", "echo $CARD"]).ok(), "a");
-    let shown = one.skep(&["service", "inspect", "--pretty", "named"]).ok();
-    assert!(shown.contains("Devices:\n skep.test/card=a\n"), "{shown}");
+    let inspected = one.skep(&["service", "inspect", "--pretty", "named"]).ok();
+    assert!(inspected.contains("Devices:\n skep.test/card=a\n"), "{inspected}");
     assert!(two.skep(&["info"]).ok().contains(" Discovered Devices:\n  cdi: skep.test/card=a\n"));
     one.skep(&[
         "service",
@@ -87,19 +87,19 @@ fn tasks_go_where_labels_and_resources_let_them() {
     create(one, &["--name", "never", "--constraint", "node.labels.ssd_gb>=300"]).ok();
     wait_reason(one, "never", "scheduling constraints not satisfied on 2 nodes (node.labels.ssd_gb>=300 on 2)");
 
-    for (flag, value, words) in [
+    for (flag, value, expected) in [
         ("--placement-pref", "spread=node.shoe", "'spread=node.shoe'"),
         ("--placement-pref", "pack=node.id", "unsupported placement preference pack"),
         ("--constraint", "node.shoe==42", "the key must be node.id"),
         ("--generic-resource", "GPU=a", "give a number"),
     ] {
         let refused = create(one, &[flag, value]);
-        assert!(refused.code != 0 && refused.stderr.contains(words), "{refused}");
+        assert!(refused.code != 0 && refused.stderr.contains(expected), "{refused}");
     }
 }
 
 #[test]
-fn tasks_move_when_they_are_asked_to() {
+fn service_rebalance_moves_tasks_to_idle_node() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -116,7 +116,7 @@ fn tasks_move_when_they_are_asked_to() {
 }
 
 #[test]
-fn a_busy_service_gets_more_tasks() {
+fn autoscaler_adds_tasks_to_service_with_high_cpu() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -132,7 +132,7 @@ fn a_busy_service_gets_more_tasks() {
     let format = "{{with .AutoscaleStatus}}{{.Replicas}} since {{.ChangedAt}}{{end}}";
     let followed = || one.skep(&["service", "inspect", "--format", format, "busy"]).ok();
     let before = followed();
-    // The specification has said 1 all along.
+    // The spec has had 1 replica all along.
     one.skep(&["service", "scale", "-d", "busy=1"]).ok();
     wait_until(Duration::from_secs(20), "it to have grown from 1 anew", || {
         let now = followed();
@@ -145,7 +145,7 @@ fn a_busy_service_gets_more_tasks() {
 }
 
 #[test]
-fn tasks_wait_for_another_service_and_stay_with_their_volumes() {
+fn tasks_wait_for_dependency_and_stay_on_their_volume_node() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);

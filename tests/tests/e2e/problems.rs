@@ -32,9 +32,8 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
 fn shell_function(name: &str, command: &Command) -> String {
     let variables =
         command.get_envs().filter_map(|(key, value)| Some(format!("'{}={}' ", key.display(), value?.display())));
-    let words =
-        [command.get_program()].into_iter().chain(command.get_args()).map(|word| format!("'{}' ", word.display()));
-    format!("{name}() {{ env -i PATH=\"$PATH\" {}\"$@\"; }}\n", variables.chain(words).collect::<String>())
+    let argv = [command.get_program()].into_iter().chain(command.get_args()).map(|arg| format!("'{}' ", arg.display()));
+    format!("{name}() {{ env -i PATH=\"$PATH\" {}\"$@\"; }}\n", variables.chain(argv).collect::<String>())
 }
 
 /// A swarm whose problems are alerted without delay.
@@ -142,7 +141,7 @@ fn run_script(lab: &Lab, prelude: &str, script: &str) {
 }
 
 fn scrape(node: &Node) -> Option<String> {
-    node.get(node.at(METRICS_PORT), "/metrics").ok().map(|answer| answer.text())
+    node.get(node.at(METRICS_PORT), "/metrics").ok().map(|response| response.text())
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! No other program is ever called: what is executed is `skep` itself and what containers are made of. And what a short
-//! command does without.
+//! skep executes no other programs, only itself and the containers' commands. Also checks which work short commands avoid.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,14 +11,14 @@ use skep_tests::{Lab, Node, program, skep, swarm, wait_until};
 
 const EXECUTIONS: &str = "trace=execve,execveat";
 
-/// `skep` with `arguments` on `node`, each of these system calls of it and its children written down in `log`.
+/// Runs `skep` with `arguments` on `node`, and traces `calls` of it and its children into `log`.
 fn traced(node: &Node, log: &Path, calls: &str, arguments: &[&str]) -> Running {
     let mut strace = Command::new("/usr/bin/strace");
     strace.args(["-f", "-qq", "-s", "4096", "-e", calls, "-e", "signal=none", "-o"]).arg(log);
     start(&mut node.command_by(strace, arguments)).unwrap()
 }
 
-/// What was executed, by path; the one that enters the node's namespaces is the lab's own.
+/// The paths of the executed programs; `nsenter` belongs to the lab.
 fn executed(log: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(log).unwrap();
     let calls = text.lines().filter(|line| line.contains("exec") && line.ends_with(" = 0"));
@@ -27,7 +26,7 @@ fn executed(log: &Path) -> BTreeSet<String> {
     paths.filter(|path| path != "/usr/bin/nsenter").collect()
 }
 
-/// Other names of the binary: that by which a process finds itself.
+/// Whether `path` is the skep binary, including the path by which a process re-executes itself.
 fn is_skep(path: &str) -> bool {
     let path = PathBuf::from(path);
     path.starts_with("/proc") || path == skep::binary().unwrap()
@@ -38,7 +37,7 @@ fn finish(running: Running) -> Finished {
 }
 
 #[test]
-fn running_a_container_executes_skep_and_the_containers_program() {
+fn run_executes_only_skep_and_container_command() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let log = lab.directory().join("run.strace");
@@ -48,9 +47,9 @@ fn running_a_container_executes_skep_and_the_containers_program() {
     assert_eq!(others, ["/bin/echo"]);
 }
 
-/// The one exception on a machine's way to an image, and only where the user's own file asks for it.
+/// A credential helper is the only program that a pull executes, and only if the user's config names it.
 #[test]
-fn a_pull_executes_the_credential_helper_that_docker_s_file_names_and_nothing_else() {
+fn pull_executes_only_the_configured_credential_helper() {
     let lab = Lab::new(1).unwrap();
     let mut node = lab.node(1).clone();
     let programs = lab.directory().join("programs");
@@ -69,12 +68,12 @@ fn a_pull_executes_the_credential_helper_that_docker_s_file_names_and_nothing_el
 }
 
 #[test]
-fn a_swarm_executes_skep_and_the_tasks_programs() {
+fn swarm_executes_only_skep_and_task_commands() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let log = lab.directory().join("swarm.strace");
     let address = node.address.to_string();
-    // With the agent that it leaves behind, which goes when the node leaves.
+    // The trace includes the agent that `swarm init` spawns, which exits when the node leaves.
     let init = traced(node, &log, EXECUTIONS, &["swarm", "init", "--advertise-addr", &address]);
     wait_until(Duration::from_secs(60), "the swarm", || {
         let listed = node.skep(&["node", "ls", "--format", "{{.Status}}"]);
@@ -87,8 +86,8 @@ fn a_swarm_executes_skep_and_the_tasks_programs() {
     swarm::wait_mesh(&lab, 8080, "Welcome to nginx!");
     node.skep(&["service", "rm", "web"]).ok();
     wait_until(Duration::from_secs(40), "no containers", || {
-        let left = swarm::containers(node);
-        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        let remaining = swarm::containers(node);
+        remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
     });
     node.skep(&["swarm", "leave", "--force"]).ok();
     finish(init).ok();
@@ -97,10 +96,10 @@ fn a_swarm_executes_skep_and_the_tasks_programs() {
 }
 
 #[test]
-fn what_this_machine_does_alone_starts_no_async_runtime() {
+fn local_commands_start_no_async_runtime() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    // A runtime's threads give themselves a name.
+    // An async runtime's threads set their names with prctl(2).
     let names_of_runtime = |arguments: &[&str]| {
         let log = lab.directory().join("threads.strace");
         finish(traced(node, &log, "trace=prctl", arguments)).ok();
@@ -124,7 +123,7 @@ fn what_this_machine_does_alone_starts_no_async_runtime() {
 }
 
 #[test]
-fn a_list_reads_what_is_known_of_a_container_once() {
+fn ps_reads_each_container_record_once_and_caches_it() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let run = ["run", "-d", "busybox", "sleep", "1000"];
@@ -138,14 +137,14 @@ fn a_list_reads_what_is_known_of_a_container_once() {
             assert_eq!(text.lines().filter(|line| line.contains(&file)).count(), 1, "{file}:\n{text}");
         }
     }
-    // Once they have been as they are for a moment, the next list goes on from what the last one has read.
+    // Once the containers have been unchanged for a moment, `ps` reuses the previous listing's cache.
     wait_until(Duration::from_secs(30), "a list that reads of no container", || {
         finish(traced(node, &log, "trace=openat", &["ps"])).ok();
         let text = fs::read_to_string(&log).unwrap();
         let is_read = |id: &String| text.contains(&format!("{id}/")) || text.contains(&format!("{id}.json"));
         if containers.iter().any(is_read) { Err(text) } else { Ok(()) }
     });
-    // What another command changes, it shows at once.
+    // Changes by other commands show up immediately.
     node.skep(&["rename", &containers[0], "renamed"]).ok();
     assert!(node.skep(&["ps", "--format", "{{.Names}}"]).ok().contains("renamed"));
     node.skep(&["rm", "-f", &containers[0]]).ok();
@@ -154,7 +153,7 @@ fn a_list_reads_what_is_known_of_a_container_once() {
 }
 
 #[test]
-fn the_disk_is_waited_for_only_where_a_container_has_to_outlast_a_power_cut() {
+fn container_commands_fsync_only_state_that_must_survive_power_loss() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "--name", "first", "busybox", "true"]).ok();
@@ -164,15 +163,15 @@ fn the_disk_is_waited_for_only_where_a_container_has_to_outlast_a_power_cut() {
         fs::read_to_string(&log).unwrap().matches("sync(").count()
     };
     assert_eq!(syncs(&["run", "--rm", "busybox", "true"]), 1);
-    // Its state, its record, and the directory that has both.
+    // The state file, the record, and their directory.
     assert_eq!(syncs(&["create", "busybox", "true"]), 3);
-    // What is mounted onto is not made for each.
+    // Mount points are not created in each container's writable layer.
     let id = node.skep(&["inspect", "-f", "{{.Id}}", "first"]).ok();
     assert_eq!(fs::read_dir(node.root.join("containers").join(id).join("upper")).unwrap().count(), 0);
 }
 
 #[test]
-fn a_workers_tables_outlast_a_power_cut() {
+fn worker_tables_are_fsynced_before_their_directory() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     let (log, address) = (lab.directory().join("sync.strace"), node.address.to_string());
@@ -189,6 +188,6 @@ fn a_workers_tables_outlast_a_power_cut() {
         (listed.code == 0).then_some(()).ok_or(listed.stderr)
     });
     node.skep(&["swarm", "leave", "--force"]).ok();
-    // The node may have left before its founding was told of.
+    // Ignore the result: the node may have left before `swarm init` got its response.
     finish(init);
 }

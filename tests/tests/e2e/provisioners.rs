@@ -20,13 +20,13 @@ mod extended {
         let (_lab, api) = serve();
         fs::copy(script("main.tf"), api.home.join("main.tf")).unwrap();
         let plugins = format!("-plugin-dir={}", client("conda/plugins").unwrap().display());
-        for words in [
+        for cli_args in [
             &["init", &plugins][..],
             &["apply", "-auto-approve"],
             &["plan", "-detailed-exitcode"],
             &["destroy", "-auto-approve"],
         ] {
-            finish(api.command(newest("tofu")).args(words).arg("-no-color").current_dir(&api.home)).ok();
+            finish(api.command(newest("tofu")).args(cli_args).arg("-no-color").current_dir(&api.home)).ok();
         }
     }
 

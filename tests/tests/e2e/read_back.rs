@@ -10,8 +10,8 @@ use skep_tests::http::Connection;
 
 fn call(api: &Api, method: &str, path: &str, body: &Value) -> (u16, Value) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let answer = Connection::open(&api.socket).unwrap().ask(method, &format!("/v1.44{path}"), &body).unwrap();
-    (answer.status, serde_json::from_slice(&answer.body).unwrap_or_default())
+    let response = Connection::open(&api.socket).unwrap().ask(method, &format!("/v1.44{path}"), &body).unwrap();
+    (response.status, serde_json::from_slice(&response.body).unwrap_or_default())
 }
 
 fn inspect(api: &Api, id: &str) -> Value {
@@ -92,7 +92,7 @@ fn create_inspect_and_create_again_change_nothing() {
 }
 
 #[test]
-fn a_copy_runs_beside_its_original_in_every_network_mode() {
+fn container_cloned_from_inspect_runs_in_every_network_mode() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "copies").unwrap();
@@ -125,7 +125,7 @@ fn requests_are_validated_where_docker_validates_them() {
     let node = lab.node(1);
     let api = Api::serve(node, "validation").unwrap();
     api.docker(&["pull", "busybox"]).ok();
-    for (host, words) in [
+    for (host, expected) in [
         (json!({"IpcMode": "invalid"}), "invalid IPC mode"),
         (json!({"PidMode": "invalid"}), "invalid PID mode"),
         (json!({"UTSMode": "invalid"}), "invalid UTS mode"),
@@ -139,7 +139,7 @@ fn requests_are_validated_where_docker_validates_them() {
     ] {
         let (status, error) =
             call(&api, "POST", "/containers/create", &json!({"Image": "busybox", "HostConfig": host}));
-        assert!(status == 400 && error["message"].as_str().unwrap().contains(words), "{host}: {status} {error}");
+        assert!(status == 400 && error["message"].as_str().unwrap().contains(expected), "{host}: {status} {error}");
     }
     assert_eq!(
         call(&api, "POST", "/containers/create", &json!({"Image": "busybox", "Healthcheck": {"Retries": -1}})).0,
@@ -182,16 +182,16 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
         ("POST", "exec", json!({"Cmd": ["id"], "User": "missing"}), 400, "unable to find user missing"),
         ("POST", "update", json!({"RestartPolicy": {"Name": "always"}}), 409, "AutoRemove is enabled"),
     ] {
-        let (actual, answer) = call(&api, method, &format!("/containers/{id}/{path}"), &body);
-        assert!(actual == status && answer.to_string().contains(message), "{method} {path}: {actual} {answer}");
+        let (actual, response) = call(&api, method, &format!("/containers/{id}/{path}"), &body);
+        assert!(actual == status && response.to_string().contains(message), "{method} {path}: {actual} {response}");
     }
 
     api.docker(&["run", "-d", "--name", "ended", "busybox", "sleep", "1000"]).ok();
     let (_, exec) = call(&api, "POST", "/containers/ended/exec", &json!({"Cmd": ["sh"], "Tty": true}));
     api.docker(&["stop", "-t", "0", "ended"]).ok();
     let resize = format!("/exec/{}/resize?h=24&w=80", exec["Id"].as_str().unwrap());
-    let (status, answer) = call(&api, "POST", &resize, &Value::Null);
-    assert!(status == 409 && answer.to_string().contains("is not running"), "{status} {answer}");
+    let (status, response) = call(&api, "POST", &resize, &Value::Null);
+    assert!(status == 409 && response.to_string().contains("is not running"), "{status} {response}");
 }
 
 #[test]
@@ -203,9 +203,10 @@ fn a_service_reads_back_as_it_was_written() {
     let (_, id) = call(&api, "POST", "/swarm/init", &json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": address}));
     // The node's version does not change by itself after `init` has returned.
     let path = format!("/nodes/{}", id.as_str().unwrap());
-    let own = call(&api, "GET", &path, &Value::Null).1;
+    let current = call(&api, "GET", &path, &Value::Null).1;
     std::thread::sleep(std::time::Duration::from_millis(300));
-    let updated = call(&api, "POST", &format!("{path}/update?version={}", own["Version"]["Index"]), &own["Spec"]);
+    let updated =
+        call(&api, "POST", &format!("{path}/update?version={}", current["Version"]["Index"]), &current["Spec"]);
     assert_eq!(updated.0, 200, "{}", updated.1);
 
     let parts = vec![

@@ -1,5 +1,5 @@
-//! What is left of a machine's containers when it has lost its power. `make test-vm` boots one twice from the same disk for this;
-//! elsewhere a node of the lab only seems to have done so.
+//! A host's containers after a power failure. `make test-vm` boots a VM twice from the same disk for this; elsewhere a lab node simulates
+//! the reboot.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use skep_tests::{Finished, Lab, skep, wait_until};
 
 use crate::oci::busybox_in;
 
-/// Says, in the virtual machine, which boot this is.
+/// The variable that identifies the current boot in the VM.
 const BOOT: &str = "SKEP_TEST_BOOT";
 const UNIT: &str = include_str!("../../../cli/src/install/data/skep-agent.service");
 
 #[test]
-fn containers_return_in_the_order_in_which_they_need_each_other() {
-    let on_this_machine = |words: &[&str]| run(Command::new(skep::binary().unwrap()).args(words)).unwrap();
+fn containers_restart_in_dependency_order_after_reboot() {
+    let on_this_machine = |arguments: &[&str]| run(Command::new(skep::binary().unwrap()).args(arguments)).unwrap();
     match std::env::var(BOOT).as_deref() {
         Ok("first") => leave_containers(&on_this_machine),
         Ok(_) => {
@@ -26,10 +26,10 @@ fn containers_return_in_the_order_in_which_they_need_each_other() {
         Err(_) => {
             let lab = Lab::without_images(1).unwrap();
             let node = lab.node(1);
-            leave_containers(&|words| node.skep(words));
+            leave_containers(&|arguments| node.skep(arguments));
             node.reboot().unwrap();
             node.start_agent().unwrap();
-            find_containers(&|words| node.skep(words));
+            find_containers(&|arguments| node.skep(arguments));
         }
     }
 }
@@ -60,15 +60,15 @@ fn find_containers(skep: &dyn Fn(&[&str]) -> Finished) {
     let expected =
         ["app running", "beside running", "once exited", "resting exited", "store running", "stubborn running"];
     wait_until(Duration::from_secs(60), "the containers to be back", || {
-        let said = skep(&["ps", "-a", "--format", "{{.Names}} {{.State}}"]).ok();
-        let mut states: Vec<&str> = said.lines().collect();
+        let listed = skep(&["ps", "-a", "--format", "{{.Names}} {{.State}}"]).ok();
+        let mut states: Vec<&str> = listed.lines().collect();
         states.sort_unstable();
-        if states == expected { Ok(()) } else { Err(said) }
+        if states == expected { Ok(()) } else { Err(listed) }
     });
-    let of = |name: &str, what: &str| skep(&["inspect", "--format", what, name]).ok();
-    let started = |name: &str| of(name, "{{.State.StartedAt}}").trim_end_matches('Z').to_owned();
+    let inspect = |name: &str, template: &str| skep(&["inspect", "--format", template, name]).ok();
+    let started = |name: &str| inspect(name, "{{.State.StartedAt}}").trim_end_matches('Z').to_owned();
     assert!(started("store") < started("app") && started("app") < started("beside"));
-    let address = of("store", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}");
+    let address = inspect("store", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}");
     let hosts = skep(&["exec", "app", "grep", "shelf", "/etc/hosts"]).ok();
     assert!(hosts.starts_with(&address), "{hosts} has not {address}");
     let network = |name: &str| skep(&["exec", name, "readlink", "/proc/self/ns/net"]).ok();

@@ -1,4 +1,4 @@
-//! What a swarm's state survives: a full disk, and the loss of most managers or of every one.
+//! The swarm's state survives a full disk, and the loss of most or all managers.
 
 use std::fs;
 use std::io::Write;
@@ -39,7 +39,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
-fn a_manager_on_a_full_disk_answers_says_so_and_goes_on_when_there_is_room() {
+fn manager_on_full_disk_serves_reads_reports_error_and_recovers() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
     let disk = SmallDisk::under(one);
@@ -51,10 +51,10 @@ fn a_manager_on_a_full_disk_answers_says_so_and_goes_on_when_there_is_room() {
         let label = format!("a={number}{large}");
         one.skep(&["service", "update", "-d", "--no-resolve-image", "--label-add", &label, "web"])
     };
-    // There is room for what raft itself has to write, and for a little more.
+    // Some space is reserved for Raft's own writes, so the first few changes still succeed.
     let refused = (0..100).map(change).find(|finished| finished.code != 0).unwrap();
-    let said = refused.to_string();
-    assert!(said.contains("no space left on device at") && said.contains("can be read here"), "{said}");
+    let message = refused.to_string();
+    assert!(message.contains("no space left on device at") && message.contains("can be read here"), "{message}");
     assert_eq!(one.skep(&["service", "ls", "--format", "{{.Name}}"]).ok(), "web");
     let listed = one.skep(&["node", "ls"]).ok();
     assert!(listed.contains("Leader (no space left on device at"), "{listed}");
@@ -77,7 +77,7 @@ fn a_manager_on_a_full_disk_answers_says_so_and_goes_on_when_there_is_room() {
 }
 
 #[test]
-fn a_leader_on_a_full_disk_hands_over() {
+fn leader_on_full_disk_transfers_leadership() {
     let lab = Lab::without_images(3).unwrap();
     let disks = Vec::from_iter(lab.nodes.iter().map(SmallDisk::under));
     swarm::form(&lab, 3);
@@ -100,7 +100,7 @@ fn a_leader_on_a_full_disk_hands_over() {
 }
 
 #[test]
-fn a_saved_swarm_is_restored() {
+fn swarm_snapshot_is_saved_and_restored() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
@@ -109,7 +109,7 @@ fn a_saved_swarm_is_restored() {
     let file = lab.directory().join("saved").display().to_string();
     assert_eq!(one.skep(&["swarm", "snapshot", "save", &file]).ok(), file);
     let key = format!("{file}.key");
-    // The first one is still opened by it afterwards.
+    // After being reused, the key must still decrypt the first snapshot.
     one.skep(&["swarm", "snapshot", "save", "--key", &key, &format!("{file}-later")]).ok();
     one.skep(&["swarm", "snapshot", "save", "--key", &file, &format!("{file}-never")])
         .fails_saying(1, &["is not a snapshot key"]);
@@ -117,9 +117,9 @@ fn a_saved_swarm_is_restored() {
     assert!(described.contains("\"Services\": 1") && described.contains("\"SHA256\""), "{described}");
 
     one.skep(&["service", "rm", "web"]).ok();
-    let own = one.address.to_string();
+    let advertise_addr = one.address.to_string();
     let restore = |flags: &[&str]| {
-        one.skep(&[&["swarm", "snapshot", "restore", "--advertise-addr", &own], flags, &[&file]].concat())
+        one.skep(&[&["swarm", "snapshot", "restore", "--advertise-addr", &advertise_addr], flags, &[&file]].concat())
     };
     restore(&[]).fails_saying(1, &["already part of a swarm", "--force"]);
     restore(&["--force", "--listen-addr", "192.0.2.9:2377"]).fails_saying(1, &["cannot listen on 192.0.2.9:2377"]);
@@ -138,14 +138,16 @@ fn a_saved_swarm_is_restored() {
 }
 
 #[test]
-fn who_goes_on_alone_is_told_which_flags_of_the_founding_change_nothing() {
+fn force_new_cluster_warns_about_ignored_init_flags() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
-    let own = one.address.to_string();
+    let advertise_addr = one.address.to_string();
     let warned_of = |flags: &[&str]| -> Vec<String> {
-        let said = one.skep(&[&["swarm", "init", "--force-new-cluster", "--advertise-addr", &own], flags].concat());
-        assert_eq!(said.code, 0, "{said}");
-        let warnings = said.stderr.lines().filter_map(|line| line.strip_prefix("WARNING: with --force-new-cluster, "));
+        let output =
+            one.skep(&[&["swarm", "init", "--force-new-cluster", "--advertise-addr", &advertise_addr], flags].concat());
+        assert_eq!(output.code, 0, "{output}");
+        let warnings =
+            output.stderr.lines().filter_map(|line| line.strip_prefix("WARNING: with --force-new-cluster, "));
         warnings.map(|warning| warning.replace(" stays as it was", "")).collect()
     };
     assert!(warned_of(&["--data-path-port=5000"]).is_empty(), "there was no swarm");
@@ -155,15 +157,15 @@ fn who_goes_on_alone_is_told_which_flags_of_the_founding_change_nothing() {
 }
 
 #[test]
-fn the_machine_that_restores_a_swarm_is_the_node_that_it_was() {
+fn host_restoring_swarm_snapshot_keeps_its_node_identity() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
     one.skep(&["node", "update", "--label-add", "disk=fast", "node1"]).ok();
-    let place = ["--constraint", "node.labels.disk==fast", "--volume-affinity", "--mount", "src=data,dst=/data"];
+    let placement = ["--constraint", "node.labels.disk==fast", "--volume-affinity", "--mount", "src=data,dst=/data"];
     let stops = ["--stop-grace-period", "0s", "--restart-delay", "100ms"];
     let program = ["busybox", "sh", "-c", "echo started >>/data/log; sleep 9999"];
-    one.skep(&[&["service", "create", "-d", "--name", "db"][..], &place, &stops, &program].concat()).ok();
+    one.skep(&[&["service", "create", "-d", "--name", "db"][..], &placement, &stops, &program].concat()).ok();
     wait_running(one, "db", 1);
     let log = || one.skep(&["service", "exec", "db", "cat", "/data/log"]);
     let wait_for_starts = |count: usize| {
@@ -181,53 +183,53 @@ fn the_machine_that_restores_a_swarm_is_the_node_that_it_was() {
 }
 
 #[test]
-fn one_of_three_managers_goes_on_when_the_others_are_lost_for_good() {
+fn swarm_recover_makes_last_of_three_managers_the_sole_manager() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     two.skep(&["swarm", "recover"]).fails_saying(1, &["not part of a swarm"]);
     swarm::form(&lab, 3);
     one.skep(&["service", "create", "-d", "--name", "web", "--replicas", "3", "-p", "8080:80", "nginx"]).ok();
     wait_running(one, "web", 3);
-    let kept = containers(three);
-    let started = || three.skep(&["inspect", "--format", "{{.State.Pid}} {{.State.StartedAt}}", &kept[0]]).ok();
+    let survivors = containers(three);
+    let started = || three.skep(&["inspect", "--format", "{{.State.Pid}} {{.State.StartedAt}}", &survivors[0]]).ok();
     let before = started();
     three.skep(&["swarm", "recover"]).fails_saying(1, &["has not lost its managers", "--force"]);
 
     one.kill_agent();
     two.kill_agent();
     three.skep(&["service", "scale", "-d", "web=4"]).fails_saying(1, &["skep swarm recover"]);
-    let told = three.skep(&["swarm", "recover", "--dry-run"]).ok();
-    let line = |name: &str| told.lines().find(|line| line.starts_with(name)).unwrap_or(&told);
-    assert!(line("node3 *").contains("Reachable") && line("node3 *").contains(" ago)"), "{told}");
-    assert!(line("node1 ").contains("Unreachable") && line("node2 ").contains("Unreachable"), "{told}");
-    assert!(told.contains("Managers that answer: 1 of 3 (2 needed)") && told.contains("WARNING!"), "{told}");
+    let dry_run = three.skep(&["swarm", "recover", "--dry-run"]).ok();
+    let line = |name: &str| dry_run.lines().find(|line| line.starts_with(name)).unwrap_or(&dry_run);
+    assert!(line("node3 *").contains("Reachable") && line("node3 *").contains(" ago)"), "{dry_run}");
+    assert!(line("node1 ").contains("Unreachable") && line("node2 ").contains("Unreachable"), "{dry_run}");
+    assert!(dry_run.contains("Managers that answer: 1 of 3 (2 needed)") && dry_run.contains("WARNING!"), "{dry_run}");
     three.skep(&["swarm", "recover"]).fails_saying(1, &["--force", "--dry-run"]);
-    let answered = |answer: &str| {
+    let recover_with = |reply: &str| {
         let mut terminal = Terminal::start(&three.command(&["swarm", "recover"]), 40, 200).unwrap();
         terminal.expect("Are you sure you want to continue? [y/N] ").unwrap();
-        terminal.send(answer).unwrap();
+        terminal.send(reply).unwrap();
         assert_eq!(terminal.finish().unwrap(), 0, "{}", terminal.screen());
         terminal.screen()
     };
-    assert!(!answered("n\n").contains("is now the only manager"));
+    assert!(!recover_with("n\n").contains("is now the only manager"));
     three.skep(&["service", "ls"]).fails_saying(1, &["skep swarm recover"]);
-    let said = answered("y\n");
-    assert!(said.contains("node3 is now the only manager of the swarm."), "{said}");
+    let output = recover_with("y\n");
+    assert!(output.contains("node3 is now the only manager of the swarm."), "{output}");
 
-    // The service goes on: its tasks of the lost nodes are made anew here, and what ran runs.
+    // The service continues: tasks of the lost nodes are recreated here, and running tasks are untouched.
     wait_status(three, "node1", "Down");
     wait_running(three, "web", 3);
     assert_eq!(started(), before, "what runs is not touched");
     assert!(swarm::fetch(three, three, 8080, "/").unwrap().contains(&welcome("latest")));
 
-    // As it was printed: the node leaves, what was left of it goes, and it joins as another one.
+    // Follow the printed commands: the node leaves, its old entry is removed, and it joins as a new node.
     let printed = |command: &str| {
-        let line = said.lines().map(str::trim).find(|line| line.starts_with(command)).unwrap_or(&said);
+        let line = output.lines().map(str::trim).find(|line| line.starts_with(command)).unwrap_or(&output);
         line.split_whitespace().skip(1).map(str::to_owned).collect::<Vec<_>>()
     };
     let run = |node: &Node, command: &str| {
-        let words = printed(command);
-        node.skep(&words.iter().map(String::as_str).collect::<Vec<_>>()).ok()
+        let args = printed(command);
+        node.skep(&args.iter().map(String::as_str).collect::<Vec<_>>()).ok()
     };
     run(two, "skep swarm leave --force");
     wait_status(three, "node2", "Down");
@@ -241,7 +243,7 @@ fn one_of_three_managers_goes_on_when_the_others_are_lost_for_good() {
 }
 
 #[test]
-fn a_node_whose_files_are_damaged_says_which_and_can_leave() {
+fn node_with_corrupt_swarm_file_names_it_and_can_leave() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for (file, length) in [("state.json", 0), ("certificates/node.pem", 0), ("raft/log", 1000)] {
@@ -251,8 +253,8 @@ fn a_node_whose_files_are_damaged_says_which_and_can_leave() {
         std::fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
         node.start_agent().unwrap();
         wait_until(Duration::from_secs(30), &format!("{file} to be named"), || {
-            let said = node.skep(&["service", "ls"]);
-            said.stderr.contains(&format!("{file} is damaged")).then_some(()).ok_or(said.to_string())
+            let output = node.skep(&["service", "ls"]);
+            output.stderr.contains(&format!("{file} is damaged")).then_some(()).ok_or(output.to_string())
         });
         node.skep(&["swarm", "leave", "--force"]).ok();
         wait_until(Duration::from_secs(30), "the agent to end", || {
@@ -262,7 +264,7 @@ fn a_node_whose_files_are_damaged_says_which_and_can_leave() {
 }
 
 #[test]
-fn an_agent_goes_on_without_room_for_its_log() {
+fn agent_keeps_running_when_its_log_device_is_full() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let full = || fs::File::options().write(true).open("/dev/full").unwrap();
@@ -278,7 +280,7 @@ fn an_agent_goes_on_without_room_for_its_log() {
 }
 
 #[test]
-fn workers_follow_the_only_manager_to_another_address() {
+fn workers_follow_sole_manager_to_its_new_address() {
     let mut lab = Lab::without_images(3).unwrap();
     swarm::form(&lab, 1);
     lab.node(3).kill_agent();
@@ -286,13 +288,13 @@ fn workers_follow_the_only_manager_to_another_address() {
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     let finds_it = |worker: &Node| {
         wait_until(Duration::from_secs(90), &format!("{} to know where the manager is", worker.name), || {
-            let known = worker.skep(&["info", "--format", "{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}"]);
-            (known.stdout.trim() == format!("{}:2377", one.address)).then_some(()).ok_or(known.to_string())
+            let managers = worker.skep(&["info", "--format", "{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}"]);
+            (managers.stdout.trim() == format!("{}:2377", one.address)).then_some(()).ok_or(managers.to_string())
         });
         wait_status(one, &worker.name, "Ready");
     };
     finds_it(two);
-    // Also one that was off meanwhile, and when the manager's agent has forgotten all but its files.
+    // This also works for a worker that was down meanwhile, and after the manager's agent has restarted.
     one.kill_agent();
     one.start_agent().unwrap();
     three.start_agent().unwrap();

@@ -67,7 +67,7 @@ mod extended {
     }
 
     #[test]
-    fn the_sbom_is_valid_and_lists_what_is_linked() {
+    fn sbom_is_valid_and_lists_only_linked_components() {
         let publisher = Publisher::new();
         let generate = r#"SKEP_COMMIT=abc sbom 1.0.0 x86_64 "$SKEP" /dev/null | tee sbom.json"#;
         let text = publisher.sh(generate).ok();

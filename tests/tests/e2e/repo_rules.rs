@@ -19,7 +19,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(repository().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The crates of the workspace: where they are.
+/// The directories of the workspace's crates.
 fn members() -> Vec<String> {
     let workspace: toml::Value = toml::from_str(&read("Cargo.toml")).unwrap();
     let members = workspace["workspace"]["members"].as_array().unwrap();
@@ -29,13 +29,13 @@ fn members() -> Vec<String> {
 /// The sources below `directory`, paths within the repository.
 fn sources(directory: &str) -> Vec<String> {
     let mut found = Vec::new();
-    let mut left = vec![repository().join(directory)];
-    while let Some(directory) = left.pop() {
+    let mut pending = vec![repository().join(directory)];
+    while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(&directory).unwrap() {
             let path = entry.unwrap().path();
-            // A crate inside another one is its own.
+            // A nested crate is a separate member.
             if path.is_dir() && !path.join("Cargo.toml").exists() {
-                left.push(path);
+                pending.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 found.push(path.strip_prefix(repository()).unwrap().display().to_string());
             }

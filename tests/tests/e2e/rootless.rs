@@ -1,4 +1,4 @@
-//! Containers of an ordinary user: no root, no daemon, and nothing that stays.
+//! Rootless containers: no root, no daemon, and no leftover processes.
 
 use std::fs;
 use std::io;
@@ -18,27 +18,27 @@ use crate::scopes::{process_of, serve};
 
 /// Where Debian has newuidmap, newgidmap and pasta.
 const PROGRAMS: &str = "/usr/bin:/bin";
-/// How many ids the machine's owner gives a user for his containers.
+/// The number of subordinate IDs per user.
 const RANGE: u32 = 65_536;
-/// A machine that knows the user, and whose tunnels are open to everybody, as they are where udev runs.
+/// Sets up a host on which the user exists and the TUN device is open to all users, as it is with udev.
 const MACHINE: &str = "cp -a /etc \"$1\" && cat \"$1/users\" >>\"$1/etc/passwd\" && \
     cp \"$1/ranges\" \"$1/etc/subuid\" && cp \"$1/ranges\" \"$1/etc/subgid\" && mount --bind \"$1/etc\" /etc && \
     mkdir -p /dev/net && mount -t tmpfs -o mode=755 none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && \
     touch \"$1/ready\" && exec sleep 100000";
 
-/// Somebody who is not root.
+/// An unprivileged user.
 struct User {
     id: u32,
     directory: PathBuf,
-    /// Holds the mounts of the machine that knows him.
-    machine: Child,
+    /// The process that holds the mount namespace in which the user exists.
+    mount_holder: Child,
     registries: PathBuf,
-    /// Where his commands are, if not where the test is.
+    /// The cgroup for the user's commands, if not the test's.
     cgroup: Option<PathBuf>,
 }
 
 impl User {
-    /// On the first node of a lab. Each test has another `number`, and each lab other ids.
+    /// Creates a user on the lab's first node. Each test passes a different `number`, and each lab has different IDs.
     fn on(lab: &Lab, number: u32) -> Self {
         let node = lab.node(1);
         let id = 5000 + 10 * u32::from(node.address.octets()[2]) + number;
@@ -46,25 +46,32 @@ impl User {
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join("users"), format!("me{id}:x:{id}:{id}::{}:/bin/sh\n", directory.display())).unwrap();
         fs::write(directory.join("ranges"), format!("me{id}:{}:{RANGE}\n", id * RANGE)).unwrap();
-        for own in ["home", "run"] {
-            fs::create_dir(directory.join(own)).unwrap();
-            chown(directory.join(own), Some(id), Some(id)).unwrap();
+        for subdirectory in ["home", "run"] {
+            fs::create_dir(directory.join(subdirectory)).unwrap();
+            chown(directory.join(subdirectory), Some(id), Some(id)).unwrap();
         }
-        // Others' directories may be closed to him.
+        // Copy the binary: the user may have no access to its directory.
         program::copy(&skep_tests::skep::binary().unwrap(), &directory.join("skep")).unwrap();
-        let mut machine = node.namespace.command();
-        machine.args(["unshare", "--mount", "--propagation", "slave", "sh", "-c", MACHINE, "sh"]).arg(&directory);
-        let machine = machine.stdin(Stdio::null()).spawn().unwrap();
+        let mut mount_holder = node.namespace.command();
+        mount_holder.args(["unshare", "--mount", "--propagation", "slave", "sh", "-c", MACHINE, "sh"]).arg(&directory);
+        let mount_holder = mount_holder.stdin(Stdio::null()).spawn().unwrap();
         let ready = directory.join("ready");
         wait_until(Duration::from_secs(20), "the user's machine", || ready.exists().then_some(()).ok_or(String::new()));
-        Self { id, directory, machine, registries: node.registries.clone(), cgroup: None }
+        Self { id, directory, mount_holder, registries: node.registries.clone(), cgroup: None }
     }
 
     fn command(&self, path: &str, arguments: &[&str]) -> Command {
         let enter = "[ -z \"$0\" ] || echo $$ >\"$0/cgroup.procs\"; exec \"$@\"";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", enter]).arg(self.cgroup.as_deref().unwrap_or(Path::new("")));
-        command.args(["/usr/bin/nsenter", "--mount", "--net", "--uts", "--target", &self.machine.id().to_string()]);
+        command.args([
+            "/usr/bin/nsenter",
+            "--mount",
+            "--net",
+            "--uts",
+            "--target",
+            &self.mount_holder.id().to_string(),
+        ]);
         let id = self.id.to_string();
         command.args(["/usr/bin/setpriv", "--reuid", &id, "--regid", &id, "--clear-groups"]);
         command.arg(self.directory.join("skep")).args(arguments).env_clear().env("PATH", path);
@@ -77,51 +84,51 @@ impl User {
         program::run(&mut self.command(PROGRAMS, arguments)).unwrap()
     }
 
-    /// All that runs for him, and how it was called.
+    /// All of the user's processes, with their command lines.
     fn processes(&self) -> Vec<(i32, String)> {
-        let is_his = |id: u32| id == self.id || id / RANGE == self.id;
+        let is_users_id = |id: u32| id == self.id || id / RANGE == self.id;
         let owner = |pid: &i32| fs::metadata(format!("/proc/{pid}")).map(|process| process.uid());
-        let his = pids().into_iter().filter(|pid| owner(pid).is_ok_and(is_his));
-        let called = his.map(|pid| (pid, fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default()));
-        // Of one that has ended there may be remains, without words.
-        called.filter(|(_, words)| !words.is_empty()).collect()
+        let user_pids = pids().into_iter().filter(|pid| owner(pid).is_ok_and(is_users_id));
+        let called = user_pids.map(|pid| (pid, fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default()));
+        // A zombie has an empty command line.
+        called.filter(|(_, cmdline)| !cmdline.is_empty()).collect()
     }
 
-    /// The one that was called with this word.
-    fn process_of(&self, word: &str) -> Pid {
+    /// The user's process that has this argument.
+    fn process_of(&self, argument: &str) -> Pid {
         let all = self.processes();
-        let (pid, _) = all.iter().find(|(_, words)| words.split('\0').any(|one| one == word)).unwrap();
+        let (pid, _) = all.iter().find(|(_, cmdline)| cmdline.split('\0').any(|one| one == argument)).unwrap();
         Pid::from_raw(*pid)
     }
 
-    /// The namespaces of his containers are there as long as anybody is in them.
-    fn wait_for_nobody(&self) {
+    /// Waits for all of the user's processes to exit: the rootless namespaces exist as long as any process is in them.
+    fn wait_for_processes_to_exit(&self) {
         wait_until(Duration::from_secs(20), "all processes of the user to end", || {
-            let left = self.processes();
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            let remaining = self.processes();
+            remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
         });
     }
 
-    /// Removes all containers; then nothing of his may run.
+    /// Removes all containers, after which none of the user's processes may remain.
     fn leave(self) {
         let all = self.skep(&["ps", "-aq"]).ok();
         let all: Vec<&str> = all.lines().collect();
         if !all.is_empty() {
             self.skep(&[&["rm", "-f"], all.as_slice()].concat()).ok();
         }
-        self.wait_for_nobody();
+        self.wait_for_processes_to_exit();
     }
 }
 
 impl Drop for User {
     fn drop(&mut self) {
-        self.machine.kill().ok();
-        self.machine.wait().ok();
+        self.mount_holder.kill().ok();
+        self.mount_holder.wait().ok();
     }
 }
 
 #[test]
-fn a_user_has_containers_without_root_and_nothing_stays() {
+fn rootless_containers_run_with_networking_and_leave_no_processes() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 1);
     assert_eq!(me.skep(&["run", "--rm", "busybox", "id", "-u"]).ok(), "0");
@@ -133,21 +140,21 @@ fn a_user_has_containers_without_root_and_nothing_stays() {
         ["run", "-d", "--name", "web", "--net", "inner", "-p", "127.0.0.1:15001:80", "busybox", "sh", "-c", serve];
     me.skep(&web).ok();
     let port = SocketAddr::from((Ipv4Addr::LOCALHOST, 15001));
-    let wait_for_answer = || {
+    let wait_for_response = || {
         wait_until(Duration::from_secs(20), "an answer on the published port", || {
-            let answer = lab.node(1).get(port, "/").map_err(|error| format!("{error:#}"))?.text();
-            answer.contains("hello").then_some(()).ok_or(answer)
+            let body = lab.node(1).get(port, "/").map_err(|error| format!("{error:#}"))?.text();
+            body.contains("hello").then_some(()).ok_or(body)
         });
     };
-    wait_for_answer();
-    // Who listens there is followed by another.
+    wait_for_response();
+    // A killed port proxy is restarted.
     let listener = me.process_of("__ports");
     kill(listener, Signal::SIGKILL).unwrap();
-    wait_for_answer();
+    wait_for_response();
     assert_ne!(me.process_of("__ports"), listener);
-    let ask = ["run", "--rm", "--net", "inner", "busybox", "wget", "-q", "-O", "-", "http://web/"];
-    assert_eq!(me.skep(&ask).ok(), "hello");
-    // What leaves the machine goes by way of pasta.
+    let fetch_args = ["run", "--rm", "--net", "inner", "busybox", "wget", "-q", "-O", "-", "http://web/"];
+    assert_eq!(me.skep(&fetch_args).ok(), "hello");
+    // Outbound traffic goes through pasta.
     let registry = format!("http://{}:5000/v2/", lab.gateway());
     me.skep(&["exec", "web", "wget", "-q", "-O", "-", &registry]).ok();
 
@@ -162,18 +169,18 @@ fn a_user_has_containers_without_root_and_nothing_stays() {
 }
 
 #[test]
-fn a_user_sees_the_hosts_cgroups_where_they_are_mounted_in_every_life() {
+fn rootless_bind_mounted_host_cgroups_stay_visible_after_restart() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 7);
-    let look = "ls /groups | xargs; false";
-    let words = ["run", "-d", "--name", "watcher", "--network", "none", "--restart", "on-failure:1"];
-    me.skep(&[&words[..], &["-v", "/sys/fs/cgroup:/groups", "busybox", "sh", "-c", look]].concat()).ok();
-    let seen = wait_until(Duration::from_secs(60), "both lives to have looked", || {
-        let seen = me.skep(&["logs", "watcher"]).stdout;
-        (seen.lines().count() == 2).then(|| seen.clone()).ok_or(seen)
+    let script = "ls /groups | xargs; false";
+    let args = ["run", "-d", "--name", "watcher", "--network", "none", "--restart", "on-failure:1"];
+    me.skep(&[&args[..], &["-v", "/sys/fs/cgroup:/groups", "busybox", "sh", "-c", script]].concat()).ok();
+    let logs = wait_until(Duration::from_secs(60), "both lives to have looked", || {
+        let logs = me.skep(&["logs", "watcher"]).stdout;
+        (logs.lines().count() == 2).then(|| logs.clone()).ok_or(logs)
     });
-    let lives: Vec<&str> = seen.lines().collect();
-    assert!(!lives[0].is_empty() && lives[0] == lives[1], "{seen}");
+    let runs: Vec<&str> = logs.lines().collect();
+    assert!(!runs[0].is_empty() && runs[0] == runs[1], "{logs}");
     me.leave();
 }
 
@@ -190,20 +197,20 @@ fn a_second_data_root_is_refused_with_a_remedy_that_needs_no_root() {
 }
 
 #[test]
-fn an_image_is_built_on_for_a_user() {
+fn rootless_commit_preserves_opaque_directories_and_owners() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 2);
-    // A directory that is made anew hides what an image has in it, and goes into another image so.
+    // A recreated directory hides the image's contents, and stays opaque in the committed image.
     let change = "rm -r /var && mkdir /var && echo new >/var/only && chown 7:8 /var/only";
     me.skep(&["run", "--name", "changed", "busybox", "sh", "-c", change]).ok();
     me.skep(&["commit", "changed", "another"]).ok();
-    let look = ["run", "--rm", "--net", "none", "another", "sh", "-c", "ls /var; stat -c %u:%g /var/only"];
-    assert_eq!(me.skep(&look).ok(), "only\n7:8");
+    let check_args = ["run", "--rm", "--net", "none", "another", "sh", "-c", "ls /var; stat -c %u:%g /var/only"];
+    assert_eq!(me.skep(&check_args).ok(), "only\n7:8");
     me.leave();
 }
 
 #[test]
-fn containers_go_on_when_the_keeper_of_their_namespaces_is_killed() {
+fn rootless_containers_survive_killed_namespace_keeper() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 3);
     me.skep(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]).ok();
@@ -214,7 +221,7 @@ fn containers_go_on_when_the_keeper_of_their_namespaces_is_killed() {
 }
 
 #[test]
-fn a_program_ends_that_has_neither_shim_nor_keeper() {
+fn rootless_container_process_without_shim_or_keeper_is_killed() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 6);
     let run = ["run", "-d", "--name", "box", "--net", "none", "--restart", "always", "--user", "1000"];
@@ -222,9 +229,9 @@ fn a_program_ends_that_has_neither_shim_nor_keeper() {
     let program = me.skep(&["inspect", "--format", "{{.State.Pid}}", "box"]).ok();
     kill(me.process_of("__shim"), Signal::SIGKILL).unwrap();
     wait_until(Duration::from_secs(20), "the end of the keeper", || {
-        let left = me.processes();
-        let is_there = left.iter().any(|(_, words)| words.contains("__keeper"));
-        (!is_there).then_some(()).ok_or(format!("{left:?}"))
+        let remaining = me.processes();
+        let has_keeper = remaining.iter().any(|(_, cmdline)| cmdline.contains("__keeper"));
+        (!has_keeper).then_some(()).ok_or(format!("{remaining:?}"))
     });
     assert_eq!(me.skep(&["ps", "--format", "{{.Names}}"]).ok(), "box");
     assert!(
@@ -235,10 +242,10 @@ fn a_program_ends_that_has_neither_shim_nor_keeper() {
 }
 
 #[test]
-fn a_user_is_told_what_is_missing() {
+fn rootless_mode_reports_missing_helper_programs() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 4);
-    let without = |programs: &[&str], arguments: &[&str]| {
+    let run_with_only = |programs: &[&str], arguments: &[&str]| {
         let tools = me.directory.join(format!("tools{}", programs.len()));
         fs::create_dir_all(&tools).unwrap();
         for name in programs {
@@ -251,22 +258,22 @@ fn a_user_is_told_what_is_missing() {
     me.skep(&["network", "create", "-d", "macvlan", "-o", "parent=eth0", "lan"])
         .fails_saying(1, &["cannot use the host's interfaces"]);
 
-    let finished = without(&["newuidmap", "newgidmap"], &["run", "--rm", "busybox", "true"]);
+    let finished = run_with_only(&["newuidmap", "newgidmap"], &["run", "--rm", "busybox", "true"]);
     finished.fails_saying(125, &["pasta", "slirp4netns", "--network host"]);
-    let alone = ["run", "--rm", "--net", "none", "busybox", "id", "-u"];
-    assert_eq!(without(&["newuidmap", "newgidmap"], &alone).ok(), "0");
+    let no_network_args = ["run", "--rm", "--net", "none", "busybox", "id", "-u"];
+    assert_eq!(run_with_only(&["newuidmap", "newgidmap"], &no_network_args).ok(), "0");
 
-    // The ids are those of the namespaces.
-    me.wait_for_nobody();
-    let finished = without(&[], &alone);
+    // ID maps are fixed when the namespaces are created, so wait for the old ones to go away.
+    me.wait_for_processes_to_exit();
+    let finished = run_with_only(&[], &no_network_args);
     assert!(finished.stderr.contains("your own id only") && finished.stderr.contains("uidmap"), "{finished}");
     assert_eq!(finished.ok(), "0");
     me.leave();
 }
 
-/// Cgroups can be a user's in version 2 alone; the machine of `make test-vm` has it.
+/// Only cgroup v2 can be delegated to a user; the VM of `make test-vm` has it.
 #[test]
-fn limits_are_kept_where_cgroups_are_the_users_and_refused_elsewhere() {
+fn rootless_limits_apply_with_delegated_cgroup_and_fail_without() {
     let lab = Lab::shared(1);
     let mut me = User::on(&lab, 5);
     let limited = ["run", "--rm", "--net", "none", "--memory", "64m", "busybox", "cat", "/sys/fs/cgroup/memory.max"];
@@ -274,25 +281,25 @@ fn limits_are_kept_where_cgroups_are_the_users_and_refused_elsewhere() {
 
     let mounted = hierarchies();
     let [root] = mounted.as_slice() else { return me.leave() };
-    // As systemd hands one to a user.
+    // Delegate a cgroup to the user, as systemd does.
     let of_lab = lab.node(1).cgroup_parent.trim_start_matches('/').split('/').next().unwrap();
-    let own = root.join(of_lab).join("user");
-    fs::create_dir_all(own.join("scope")).unwrap();
+    let delegated = root.join(of_lab).join("user");
+    fs::create_dir_all(delegated.join("scope")).unwrap();
     for cgroup in [root, &root.join(of_lab)] {
         fs::write(cgroup.join("cgroup.subtree_control"), "+memory +pids").unwrap();
     }
     for path in ["", "cgroup.procs", "cgroup.subtree_control", "scope", "scope/cgroup.procs"] {
-        chown(own.join(path), Some(me.id), Some(me.id)).unwrap();
+        chown(delegated.join(path), Some(me.id), Some(me.id)).unwrap();
     }
-    me.cgroup = Some(own.join("scope"));
+    me.cgroup = Some(delegated.join("scope"));
     assert_eq!(me.skep(&limited).ok(), (64 << 20).to_string());
     me.skep(&["run", "-d", "--name", "box", "--net", "none", "--memory", "64m", "busybox", "sleep", "1000"]).ok();
     me.skep(&["exec", "box", "true"]).ok();
-    // From elsewhere, the kernel lets nobody into that cgroup, unless the user's systemd does.
+    // The kernel lets no process enter that cgroup from outside, unless the user's systemd moves it.
     me.cgroup = None;
     me.skep(&["exec", "box", "true"]).fails_saying(1, &["a container with resource limits", "systemctl --user"]);
     let runtime_directory = PathBuf::from(format!("/run/user/{}", me.id));
-    serve_scopes(&runtime_directory.join("systemd"), me.id, own);
+    serve_scopes(&runtime_directory.join("systemd"), me.id, delegated);
     me.skep(&["exec", "box", "true"]).ok();
     me.skep(&["pause", "box"]).ok();
     assert_eq!(me.skep(&["ps", "--filter", "status=paused", "--format", "{{.Names}}"]).ok(), "box");
@@ -303,24 +310,24 @@ fn limits_are_kept_where_cgroups_are_the_users_and_refused_elsewhere() {
     fs::remove_dir_all(runtime_directory).unwrap();
 }
 
-/// Stands in for a user's systemd until the tests end: makes its scopes below his `own` cgroup.
-fn serve_scopes(directory: &Path, user: u32, own: PathBuf) {
+/// Mocks a user's systemd until the tests end: creates scopes under the `delegated` cgroup.
+fn serve_scopes(directory: &Path, user: u32, delegated: PathBuf) {
     fs::create_dir_all(directory).unwrap();
     let listener = UnixListener::bind(directory.join("private")).unwrap();
     chown(directory.join("private"), Some(user), Some(user)).unwrap();
     std::thread::spawn(move || {
-        let hear = |call: &[u8]| -> io::Result<()> {
+        let on_call = |call: &[u8]| -> io::Result<()> {
             let text = String::from_utf8_lossy(call);
             if text.contains("StartTransientUnit") {
-                let name = text.split('\0').find(|word| word.ends_with(".scope")).unwrap();
-                fs::create_dir(own.join(name))?;
-                chown(own.join(name).join("cgroup.procs"), Some(user), Some(user))?;
-                fs::write(own.join(name).join("cgroup.procs"), process_of(call).to_string())?;
+                let name = text.split('\0').find(|field| field.ends_with(".scope")).unwrap();
+                fs::create_dir(delegated.join(name))?;
+                chown(delegated.join(name).join("cgroup.procs"), Some(user), Some(user))?;
+                fs::write(delegated.join(name).join("cgroup.procs"), process_of(call).to_string())?;
             }
             Ok(())
         };
         for client in listener.incoming() {
-            serve(client.unwrap(), user, hear).unwrap();
+            serve(client.unwrap(), user, on_call).unwrap();
         }
     });
 }

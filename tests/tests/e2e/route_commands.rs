@@ -11,13 +11,13 @@ use crate::docker_swarm::change;
 /// Two users in the format of htpasswd, whose password is `password`.
 const USERS: [&str; 2] = ["ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=", "bob:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g="];
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 #[track_caller]
 fn skep(node: &Node, line: &str) -> Finished {
-    node.skep(&words(line))
+    node.skep(&split_args(line))
 }
 
 fn write_file(lab: &Lab, name: &str, text: &str) -> String {
@@ -102,10 +102,10 @@ fn the_docker_cli_keeps_routes_and_proxy_settings() {
     for client in Api::clients() {
         api.client = client;
         for line in ["service update -d --env-add A=b app_web", "service scale -d app_web=0", &deploy] {
-            change(&api, &words(line));
+            change(&api, &split_args(line));
             assert_eq!(routes(node, "app_web"), ["web.localhost:80"], "{line}");
         }
-        change(&api, &words("swarm update --task-history-limit 3"));
+        change(&api, &split_args("swarm update --task-history-limit 3"));
     }
     let info = || node.skep(&["info", "--format", "{{json .Swarm.Cluster.Spec.Proxy}}"]).ok();
     assert_contains(&info(), &["\"Enabled\":true", "8080", "node.role==worker", "ops@example.com"]);

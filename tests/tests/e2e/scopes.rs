@@ -12,11 +12,11 @@ use skep_tests::Finished;
 
 use crate::oci::{Bench, remove_cgroup};
 
-/// Stands in for systemd, as far as it is asked for scopes: puts who it is told of into one, and remembers what it was asked.
+/// A mock of systemd's scope API: moves the given process into a scope, and records each call.
 struct Systemd {
     directory: tempfile::TempDir,
     slice: String,
-    asked: Arc<Mutex<Vec<String>>>,
+    calls: Arc<Mutex<Vec<String>>>,
 }
 
 impl Systemd {
@@ -24,11 +24,11 @@ impl Systemd {
         let directory = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(directory.path().join("private")).unwrap();
         let slice = format!("skep{}.slice", std::process::id());
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (memory, scope) = (Arc::clone(&asked), Path::new(&slice).join("cri-one.scope"));
-        // It ends with the tests.
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let (memory, scope) = (Arc::clone(&calls), Path::new(&slice).join("cri-one.scope"));
+        // The thread runs until the test process exits.
         std::thread::spawn(move || {
-            let hear = |call: &[u8]| -> io::Result<()> {
+            let on_call = |call: &[u8]| -> io::Result<()> {
                 let text = String::from_utf8_lossy(call).into_owned();
                 if text.contains("StartTransientUnit") {
                     make_scope(&scope, process_of(call))?;
@@ -37,15 +37,15 @@ impl Systemd {
                 Ok(())
             };
             for client in listener.incoming() {
-                serve(client.unwrap(), 0, hear).unwrap();
+                serve(client.unwrap(), 0, on_call).unwrap();
             }
         });
-        Self { directory, slice, asked }
+        Self { directory, slice, calls }
     }
 
-    /// Whether a call has all these words in it.
-    fn was_asked(&self, words: &[&str]) -> bool {
-        self.asked.lock().unwrap().iter().any(|call| words.iter().all(|word| call.contains(word)))
+    /// Whether any recorded call contains all of `fragments`.
+    fn received_call(&self, fragments: &[&str]) -> bool {
+        self.calls.lock().unwrap().iter().any(|call| fragments.iter().all(|fragment| call.contains(fragment)))
     }
 }
 
@@ -55,8 +55,8 @@ impl Drop for Systemd {
     }
 }
 
-/// Answers one client, who says that he is this user, until he leaves. `hear` is told each call.
-pub(crate) fn serve(client: UnixStream, user: u32, hear: impl Fn(&[u8]) -> io::Result<()>) -> io::Result<()> {
+/// Serves one client, which authenticates as `user`, until it disconnects. Passes each call to `on_call`.
+pub(crate) fn serve(client: UnixStream, user: u32, on_call: impl Fn(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let mut client = BufReader::new(client);
     let mut line = String::new();
     client.read_line(&mut line)?;
@@ -70,8 +70,8 @@ pub(crate) fn serve(client: UnixStream, user: u32, hear: impl Fn(&[u8]) -> io::R
         let number = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().unwrap()) as usize;
         let mut call = vec![0; number(12).next_multiple_of(8) + number(4)];
         client.read_exact(&mut call)?;
-        hear(&call)?;
-        // A return without fields.
+        on_call(&call)?;
+        // A D-Bus method return without header fields.
         client.get_mut().write_all(&[b'l', 2, 0, 1, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0])?;
     }
     Ok(())
@@ -92,27 +92,27 @@ fn make_scope(scope: &Path, process: u32) -> io::Result<()> {
     fs::write(root.join(scope).join("cgroup.procs"), process.to_string())
 }
 
-/// A command on a machine on which systemd would listen in this directory.
-fn beside(bench: &Bench, directory: &Path, words: &[&str]) -> Finished {
-    let place = "mount -t tmpfs tmpfs /run && mkdir /run/systemd && mount -o bind \"$0\" /run/systemd && exec \"$@\"";
-    let inner = bench.command(words);
+/// Runs a command with `directory` mounted as /run/systemd.
+fn run_with_mock_systemd(bench: &Bench, directory: &Path, oci_args: &[&str]) -> Finished {
+    let setup = "mount -t tmpfs tmpfs /run && mkdir /run/systemd && mount -o bind \"$0\" /run/systemd && exec \"$@\"";
+    let inner = bench.command(oci_args);
     let mut command = Command::new("unshare");
-    command.args(["-m", "sh", "-c", place]).arg(directory).arg(inner.get_program()).args(inner.get_args());
+    command.args(["-m", "sh", "-c", setup]).arg(directory).arg(inner.get_program()).args(inner.get_args());
     bench.finish(command.current_dir(bench.path("")))
 }
 
 #[test]
-fn systemd_has_a_scope_for_the_container() {
+fn oci_systemd_cgroup_flag_puts_container_in_systemd_scope() {
     let (bench, systemd) = (Bench::new(), Systemd::new());
-    let ask = |words: &[&str]| beside(&bench, systemd.directory.path(), words);
+    let run = |args: &[&str]| run_with_mock_systemd(&bench, systemd.directory.path(), args);
     bench.configure(|config| {
         config["process"]["args"] = json!(["sleep", "1000"]);
         config["linux"]["cgroupsPath"] = json!(format!("{}:cri:one", systemd.slice));
         config["linux"]["resources"]["pids"] = json!({ "limit": 20 });
         config["linux"]["resources"]["memory"] = json!({ "limit": 64 << 20 });
     });
-    ask(&["--systemd-cgroup", "create", "one"]).ok();
-    assert!(systemd.was_asked(&[
+    run(&["--systemd-cgroup", "create", "one"]).ok();
+    assert!(systemd.received_call(&[
         "StartTransientUnit",
         "cri-one.scope",
         &systemd.slice,
@@ -122,28 +122,29 @@ fn systemd_has_a_scope_for_the_container() {
     ]));
     let state: serde_json::Value = serde_json::from_str(&bench.oci(&["state", "one"]).ok()).unwrap();
     let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", state["pid"])).unwrap();
-    let place = format!("/{}/cri-one.scope", systemd.slice);
-    assert!(cgroups.lines().any(|line| line.ends_with(&place)), "{cgroups}");
-    // Nobody has stayed there but the container, and what systemd was told holds.
+    let scope_path = format!("/{}/cri-one.scope", systemd.slice);
+    assert!(cgroups.lines().any(|line| line.ends_with(&scope_path)), "{cgroups}");
+    // Only the container remains in the scope, and the limits sent to systemd apply.
     assert_eq!(bench.oci(&["ps", "-f", "json", "one"]).ok(), format!("[{}]", state["pid"]));
     let stats = bench.oci(&["events", "--stats", "one"]).ok();
     assert!(stats.contains(&format!("\"limit\":{}", 64 << 20)) && stats.contains("\"limit\":20"), "{stats}");
-    ask(&["update", "--pids-limit", "30", "one"]).ok();
-    assert!(systemd.was_asked(&["SetUnitProperties", "cri-one.scope", "TasksMax"]));
-    assert!(!systemd.was_asked(&["StopUnit"]));
-    ask(&["delete", "--force", "one"]).ok();
-    assert!(systemd.was_asked(&["StopUnit", "cri-one.scope"]));
+    run(&["update", "--pids-limit", "30", "one"]).ok();
+    assert!(systemd.received_call(&["SetUnitProperties", "cri-one.scope", "TasksMax"]));
+    assert!(!systemd.received_call(&["StopUnit"]));
+    run(&["delete", "--force", "one"]).ok();
+    assert!(systemd.received_call(&["StopUnit", "cri-one.scope"]));
 }
 
 #[test]
-fn without_systemd_the_flag_is_named() {
+fn oci_systemd_cgroup_flag_fails_on_bad_path_or_missing_systemd() {
     let bench = Bench::new();
-    let nobody = tempfile::tempdir().unwrap();
+    let empty_dir = tempfile::tempdir().unwrap();
     let create = ["--systemd-cgroup", "create", "one"];
     bench.configure(|config| config["linux"]["cgroupsPath"] = json!("/a/b"));
-    let words = "expected cgroupsPath to be of format \\\"slice:prefix:name\\\" for systemd cgroups";
-    beside(&bench, nobody.path(), &create).fails_saying(1, &[words]);
+    let expected = "expected cgroupsPath to be of format \\\"slice:prefix:name\\\" for systemd cgroups";
+    run_with_mock_systemd(&bench, empty_dir.path(), &create).fails_saying(1, &[expected]);
     bench.configure(|config| config["linux"]["cgroupsPath"] = json!("system.slice:skep-test:one"));
-    beside(&bench, nobody.path(), &create).fails_saying(1, &["--systemd-cgroup needs systemd", "cgroupfs"]);
+    run_with_mock_systemd(&bench, empty_dir.path(), &create)
+        .fails_saying(1, &["--systemd-cgroup needs systemd", "cgroupfs"]);
     bench.oci(&["state", "one"]).fails_saying(1, &["container does not exist"]);
 }

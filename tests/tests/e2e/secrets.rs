@@ -1,4 +1,4 @@
-//! Secrets and configs: kept by the swarm, found by tasks as files, and nowhere else.
+//! Secrets and configs: stored by the swarm, visible to tasks as files, and nowhere else.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -28,22 +28,23 @@ fn holders(directory: &Path) -> Vec<String> {
     found
 }
 
-/// Whether a process has the limit by which the kernel dumps it neither to a file nor to a program, or cannot have it.
+/// Whether a process has the core limit of 1, which prevents dumps to both files and pipes, or a hard limit of 0, which rules that value
+/// out.
 fn leaves_no_core(pid: i32) -> bool {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
-    let words: Vec<&str> = core.split_whitespace().collect();
-    words[0] == "1" || words[1] == "0"
+    let fields: Vec<&str> = core.split_whitespace().collect();
+    fields[0] == "1" || fields[1] == "0"
 }
 
 /// Runs a command with a file for its standard input.
-fn fed(node: &Node, words: &[&str], file: &Path) -> String {
-    let started = program::start(node.command(words).stdin(File::open(file).unwrap())).unwrap();
+fn fed(node: &Node, args: &[&str], file: &Path) -> String {
+    let started = program::start(node.command(args).stdin(File::open(file).unwrap())).unwrap();
     started.finish(Duration::from_secs(60)).unwrap().ok()
 }
 
 #[test]
-fn tasks_find_secrets_and_configs_as_files_and_no_disk_has_them() {
+fn secrets_and_configs_are_mounted_in_tasks_and_not_on_disk_in_plaintext() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -85,13 +86,13 @@ fn tasks_find_secrets_and_configs_as_files_and_no_disk_has_them() {
     assert_ne!(inside("echo other > /run/secrets/db").code, 0, "the container can only read it");
     two.skep(&["restart", &container]).fails_saying(1, &["only its service can start it"]);
 
-    for (place, words) in [
+    for (target_node, items) in [
         (one, ["secret", "inspect", "db"]),
         (one, ["service", "inspect", "web"]),
         (two, ["container", "inspect", &container]),
     ] {
-        let shown = place.skep(&words).ok();
-        assert!(shown.len() > 100 && !shown.contains(VALUE), "{shown}");
+        let output = target_node.skep(&items).ok();
+        assert!(output.len() > 100 && !output.contains(VALUE), "{output}");
     }
     let found = one.skep(&["inspect", "--type", "secret", "--format", "{{.Spec.Name}}", "db"]).ok();
     assert_eq!(found, "db");
@@ -102,11 +103,11 @@ fn tasks_find_secrets_and_configs_as_files_and_no_disk_has_them() {
     assert!(leaves_no_core(two.agents()[0]));
     let listed = one.skep(&["secret", "ls", "--filter", "label=of=db", "--format", "{{.ID}} {{.Name}}"]).ok();
     assert_eq!(listed, format!("{id} db"));
-    let shown = one.skep(&["config", "inspect", "--pretty", "app"]).ok();
-    assert!(shown.contains("Data:\n{{.Service.Name}} on"), "{shown}");
+    let output = one.skep(&["config", "inspect", "--pretty", "app"]).ok();
+    assert!(output.contains("Data:\n{{.Service.Name}} on"), "{output}");
 
-    let words = ["secret 'db' is in use by the following service: web"];
-    one.skep(&["secret", "rm", "db"]).fails_saying(1, &words);
+    let items = ["secret 'db' is in use by the following service: web"];
+    one.skep(&["secret", "rm", "db"]).fails_saying(1, &items);
     one.skep(&["service", "update", "--secret-rm", "db", "--config-rm", "app", "web"]).ok();
     let container = swarm::container_of(two, "web");
     two.skep(&["exec", &container, "test", "!", "-e", "/run/secrets/db"]).ok();
@@ -115,9 +116,9 @@ fn tasks_find_secrets_and_configs_as_files_and_no_disk_has_them() {
     one.skep(&["secret", "inspect", "db"]).fails_saying(1, &["secret db not found"]);
 }
 
-/// A service that follows gets a signal, the other one new tasks, and both go back together.
+/// A service that follows the secret gets a signal, the other gets new tasks, and both are rolled back together.
 #[test]
-fn a_new_version_reaches_running_services() {
+fn secret_update_reaches_running_services() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
@@ -132,15 +133,15 @@ fn a_new_version_reaches_running_services() {
     node.skep(&["service", "create", "--name", "follows", "--secret", follows, "busybox", "sh", "-c", script]).ok();
     node.skep(&["service", "create", "--name", "rolls", "--secret", "db", "busybox", "sleep", "100000"]).ok();
     let (follower, rolled) = (swarm::container_of(node, "follows"), swarm::container_of(node, "rolls"));
-    let told = |value: &str| {
+    let signalled = |value: &str| {
         wait_until(Duration::from_secs(20), "the signal", || {
-            let told = node.skep(&["exec", &follower, "cat", "/told"]);
-            (told.stdout == value).then_some(()).ok_or(told.to_string())
+            let signalled = node.skep(&["exec", &follower, "cat", "/told"]);
+            (signalled.stdout == value).then_some(()).ok_or(signalled.to_string())
         });
     };
-    told("listens");
+    signalled("listens");
     assert_eq!(node.skep(&["secret", "update", "-q", "db", &file("second, and longer")]).ok(), "db");
-    told("second, and longer");
+    signalled("second, and longer");
     let renewed = swarm::container_of(node, "rolls");
     assert_ne!(renewed, rolled);
     assert_eq!(node.skep(&["exec", &renewed, "cat", "/run/secrets/db"]).ok(), "second, and longer");
@@ -148,16 +149,16 @@ fn a_new_version_reaches_running_services() {
     assert_eq!(history(), "2* follows,rolls\n1");
 
     node.skep(&["secret", "rollback", "-q", "db"]).ok();
-    told("first");
+    signalled("first");
     assert_eq!(node.skep(&["exec", &swarm::container_of(node, "rolls"), "cat", "/run/secrets/db"]).ok(), "first");
     assert_eq!(history().lines().last(), Some("1* follows,rolls"));
     assert_eq!(swarm::container_of(node, "follows"), follower, "it was never replaced");
     node.skep(&["secret", "rollback", "db"]).fails_saying(1, &["secret db has no version before 1"]);
 
-    // For once, whatever the services say.
+    // `--on-change` overrides the services' settings for this update only.
     let rolled = swarm::container_of(node, "rolls");
     node.skep(&["secret", "update", "-q", "--on-change", "signal=HUP", "db", &file("third")]).ok();
-    told("third");
+    signalled("third");
     wait_until(Duration::from_secs(20), "the file in the other one", || {
         let read = node.skep(&["exec", &rolled, "cat", "/run/secrets/db"]);
         (read.stdout == "third").then_some(()).ok_or(read.to_string())
@@ -173,14 +174,14 @@ fn a_new_version_reaches_running_services() {
 }
 
 #[test]
-fn a_broken_template_holds_back_no_other_file() {
+fn broken_config_template_does_not_block_other_file_updates() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
     let path = lab.directory().join("content");
-    let store = |words: &[&str], text: &str| {
+    let store = |args: &[&str], text: &str| {
         fs::write(&path, text).unwrap();
-        node.skep(&[words, &[&path.display().to_string()]].concat()).ok();
+        node.skep(&[args, &[&path.display().to_string()]].concat()).ok();
     };
     store(&["secret", "create", "db"], "first");
     store(&["config", "create", "--template-driver", "golang", "app"], " {{.Service.Name}}");
@@ -190,9 +191,9 @@ fn a_broken_template_holds_back_no_other_file() {
     let shows = |contents: &str, error: &str| {
         wait_until(Duration::from_secs(60), &format!("{contents:?} and {error:?}"), || {
             let read = node.skep(&["exec", &container, "cat", "/run/secrets/db", "/app"]).ok();
-            let told = node.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"]).ok();
-            let is_told = told.contains(error) && told.is_empty() == error.is_empty();
-            (read == contents && is_told).then_some(()).ok_or(format!("{read:?} and {told:?}"))
+            let task_errors = node.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"]).ok();
+            let is_reported = task_errors.contains(error) && task_errors.is_empty() == error.is_empty();
+            (read == contents && is_reported).then_some(()).ok_or(format!("{read:?} and {task_errors:?}"))
         });
     };
     fs::write(&path, "{{secret \"other\"}}").unwrap();
@@ -203,7 +204,7 @@ fn a_broken_template_holds_back_no_other_file() {
     store(&["config", "update", "-d", "app"], " mended");
     shows("second mended", "");
 
-    // A service that keeps its version is updated, and who waits for that is told.
+    // A service with a pinned version is updated, and the waiting command reports the error.
     node.skep(&["service", "rm", "web"]).ok();
     node.skep(&["service", "create", "--name", "kept", "--config", "app", "busybox", "sleep", "100000"]).ok();
     fs::write(&path, "{{secret \"other\"}}").unwrap();

@@ -42,7 +42,7 @@ mod extended {
     }
 
     #[test]
-    fn the_data_root_is_moved_to_a_disk_and_purged_there() {
+    fn data_root_can_be_moved_to_another_disk_and_purged_there() {
         let lab = Lab::new(1).unwrap();
         let server = boot_with_packages(&lab, 1, &[]);
         let sh = |script: &str| server.sh(script).ok();
@@ -121,7 +121,7 @@ mod extended {
     }
 
     #[test]
-    fn skep_runs_beside_docker_and_takes_its_socket_once_it_is_removed() {
+    fn skep_coexists_with_docker_and_takes_its_socket_after_removal() {
         let lab = Lab::new(1).unwrap();
         let server = boot_with_packages(&lab, 1, &["docker.io"]);
         let sh = |script: &str| server.sh(script).ok();

@@ -1,4 +1,4 @@
-//! What a service was given is not lost by a later change of something else, and what a change says is not passed over.
+//! A service's settings survive unrelated updates, and no part of an update is ignored.
 
 use skep_tests::{Lab, swarm};
 
@@ -23,30 +23,30 @@ impl Web {
         self.0.node(1).skep(&Vec::from_iter(format!("service update -d {flags} app_web").split(' '))).ok();
     }
 
-    fn told(&self, part: &str) -> String {
+    fn spec_json(&self, part: &str) -> String {
         self.0.node(1).skep(&["service", "inspect", "-f", &format!("{{{{json .Spec{part}}}}}"), "app_web"]).ok()
     }
 }
 
 #[test]
-fn a_deploy_keeps_what_its_file_has_no_words_for() {
+fn stack_deploy_preserves_settings_that_compose_cannot_express() {
     let web = Web::with("hostname: web");
     web.update("--endpoint-idle-timeout 10m --placement-pref-add anti-affinity=service:db");
-    let before = web.told("");
+    let before = web.spec_json("");
     web.deploy("hostname: web");
-    assert_eq!(web.told(""), before);
+    assert_eq!(web.spec_json(""), before);
 }
 
 #[test]
-fn an_option_of_logs_is_for_the_driver_that_is_there() {
+fn service_update_log_opt_keeps_existing_log_driver() {
     let web = Web::with("logging: {driver: local, options: {max-file: '3'}}");
     web.update("--log-opt max-size=2m");
-    let told = web.told(".TaskTemplate.LogDriver");
-    assert!(["local", "max-file", "2m"].iter().all(|word| told.contains(word)), "{told}");
+    let log_driver = web.spec_json(".TaskTemplate.LogDriver");
+    assert!(["local", "max-file", "2m"].iter().all(|expected| log_driver.contains(expected)), "{log_driver}");
 }
 
 #[test]
-fn an_option_of_the_swarms_logs_is_for_the_driver_that_is_there() {
+fn swarm_update_log_opt_keeps_existing_log_driver() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -54,29 +54,33 @@ fn an_option_of_the_swarms_logs_is_for_the_driver_that_is_there() {
     node.skep(&["swarm", "update", "--log-opt", "syslog-format=rfc5424"]).ok();
     node.skep(&["service", "create", "-d", "--name", "web", "nginx"]).ok();
     swarm::wait_running(node, "web", 1);
-    let told = node.skep(&["inspect", "-f", "{{json .HostConfig.LogConfig}}", &swarm::container_of(node, "web")]).ok();
-    assert!(["\"syslog\"", "127.0.0.1", "rfc5424"].iter().all(|word| told.contains(word)), "{told}");
+    let log_config =
+        node.skep(&["inspect", "-f", "{{json .HostConfig.LogConfig}}", &swarm::container_of(node, "web")]).ok();
+    assert!(
+        ["\"syslog\"", "127.0.0.1", "rfc5424"].iter().all(|expected| log_config.contains(expected)),
+        "{log_config}"
+    );
 }
 
 #[test]
-fn who_ends_autoscaling_may_name_the_replicas() {
+fn disabling_autoscaling_accepts_replicas_in_same_update() {
     let web = Web::with("hostname: web");
     web.update("--autoscale-min 2 --autoscale-max 3 --autoscale-cpu 50");
     web.update("--autoscale-max 0 --replicas 1");
-    assert_eq!(web.told(".Mode.Replicated.Replicas"), "1");
+    assert_eq!(web.spec_json(".Mode.Replicated.Replicas"), "1");
 }
 
 #[test]
-fn swap_goes_with_its_lines() {
+fn stack_deploy_clears_swap_settings_removed_from_file() {
     let web = Web::with("mem_limit: 64m, memswap_limit: 128m, mem_swappiness: 10");
     web.deploy("hostname: web");
-    let told = web.told(".TaskTemplate.Resources");
-    assert!(!told.contains("67108864") && !told.contains(":10"), "{told}");
+    let resources = web.spec_json(".TaskTemplate.Resources");
+    assert!(!resources.contains("67108864") && !resources.contains(":10"), "{resources}");
 }
 
 #[test]
-fn no_delay_is_not_the_usual_one() {
+fn stack_deploy_distinguishes_zero_restart_delay_from_default() {
     let web = Web::with("deploy: {restart_policy: {condition: on-failure}}");
     web.deploy("deploy: {restart_policy: {condition: on-failure, delay: 0s}}");
-    assert_eq!(web.told(".TaskTemplate.RestartPolicy.Delay"), "0");
+    assert_eq!(web.spec_json(".TaskTemplate.RestartPolicy.Delay"), "0");
 }

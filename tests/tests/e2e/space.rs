@@ -1,4 +1,4 @@
-//! What takes how much of the disk, and how to have it back.
+//! Disk usage, and reclaiming disk space.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,7 +14,7 @@ use crate::killed::traced;
 use crate::recovery::SmallDisk;
 
 #[test]
-fn df_counts_and_prune_removes_what_nobody_uses() {
+fn system_df_reports_usage_and_prune_removes_unused_objects() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let write = "head -c 3000000 /dev/zero > /written; head -c 2000000 /dev/zero > /data/written";
@@ -36,7 +36,7 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
     let types = node.skep(&["system", "df", "--format", "{{.Type}}:{{.TotalCount}}"]).ok();
     assert_eq!(types, "Images:2\nContainers:2\nLocal Volumes:2\nBuild Cache:0");
     let details = node.skep(&["system", "df", "-v"]).ok();
-    for words in [
+    for expected in [
         "Images space usage:",
         "SHARED SIZE   UNIQUE SIZE   CONTAINERS",
         "Containers space usage:",
@@ -44,7 +44,7 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
         "VOLUME NAME",
         "Build cache usage: 0B",
     ] {
-        assert!(details.contains(words), "no {words:?} in:\n{details}");
+        assert!(details.contains(expected), "no {expected:?} in:\n{details}");
     }
     let json = node.skep(&["system", "df", "-v", "--format", "json"]).ok();
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -52,14 +52,17 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
 
     let sizes = node.skep(&["ps", "-a", "--format", "{{.Names}} {{.Size}}"]).ok();
     assert!(sizes.contains("ended 3") && sizes.contains("MB (virtual "), "{sizes}");
-    let told: serde_json::Value = serde_json::from_str(&node.skep(&["inspect", "-s", "ended"]).ok()).unwrap();
-    let [written, all] = ["SizeRw", "SizeRootFs"].map(|name| told[0][name].as_u64().unwrap());
+    let inspected: serde_json::Value = serde_json::from_str(&node.skep(&["inspect", "-s", "ended"]).ok()).unwrap();
+    let [written, all] = ["SizeRw", "SizeRootFs"].map(|name| inspected[0][name].as_u64().unwrap());
     assert!(written > 3_000_000 && all > written, "{written} {all}");
 
-    // Nobody says yes.
-    let asked = node.skep(&["system", "prune"]);
-    assert!(asked.code == 0 && asked.stdout.starts_with("WARNING! This will remove:\n  - all stopped"), "{asked}");
-    assert!(asked.stdout.contains("\n\nAre you sure you want to continue? [y/N] "), "{asked}");
+    // The prompt is not confirmed.
+    let prompted = node.skep(&["system", "prune"]);
+    assert!(
+        prompted.code == 0 && prompted.stdout.starts_with("WARNING! This will remove:\n  - all stopped"),
+        "{prompted}"
+    );
+    assert!(prompted.stdout.contains("\n\nAre you sure you want to continue? [y/N] "), "{prompted}");
     node.skep(&["system", "prune", "--volumes", "--filter", "until=1h"]).fails_saying(1, &["not supported"]);
     node.skep(&["system", "prune", "--filter", "nope=1"]).fails_saying(1, &["invalid filter 'nope'"]);
     let none = node.skep(&["system", "prune", "-af", "--filter", "label=nobody"]).ok();
@@ -69,12 +72,12 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
     let mut child = prune.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"y\n").unwrap();
     let done = child.wait_with_output().unwrap();
-    let said = String::from_utf8(done.stdout).unwrap();
+    let report = String::from_utf8(done.stdout).unwrap();
     let order = ["Deleted Containers:", "Deleted Networks:\nunused\n", "Deleted Volumes:", "Deleted Images:"];
-    let places: Vec<Option<usize>> = order.iter().map(|words| said.find(words)).collect();
-    assert!(places.iter().all(Option::is_some) && places.is_sorted(), "{said}");
-    assert!(said.contains("untagged: nginx:latest") && !said.contains("untagged: busybox"), "{said}");
-    assert!(said.lines().last().unwrap().starts_with("Total reclaimed space: "), "{said}");
+    let positions: Vec<Option<usize>> = order.iter().map(|expected| report.find(expected)).collect();
+    assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{report}");
+    assert!(report.contains("untagged: nginx:latest") && !report.contains("untagged: busybox"), "{report}");
+    assert!(report.lines().last().unwrap().starts_with("Total reclaimed space: "), "{report}");
     assert_eq!(node.skep(&["ps", "-a", "--format", "{{.Names}}"]).ok(), "running");
     assert_eq!(node.skep(&["volume", "ls", "-q"]).ok(), "named");
     let events = node.skep(&["events", "--since", "10m", "--until", "0s", "-f", "event=prune"]).ok();
@@ -84,16 +87,16 @@ fn df_counts_and_prune_removes_what_nobody_uses() {
     assert!(node.skep(&["volume", "prune", "-af"]).ok().starts_with("Deleted Volumes:\nnamed\n"));
 }
 
-/// A file system that keeps projects within their limits.
+/// A file system that enforces project quotas.
 struct Disk(PathBuf);
 
 impl Disk {
     fn mount(image: &Path, at: &Path) -> Self {
         File::create(image).unwrap().set_len(300 << 20).unwrap();
         fs::create_dir_all(at).unwrap();
-        let (image, place) = (image.to_str().unwrap(), at.to_str().unwrap());
+        let (image, mount_point) = (image.to_str().unwrap(), at.to_str().unwrap());
         tool(&["mkfs.ext4", "-q", "-F", "-O", "project,quota", image]).unwrap();
-        tool(&["mount", "-t", "ext4", "-o", "loop,prjquota", image, place]).unwrap();
+        tool(&["mount", "-t", "ext4", "-o", "loop,prjquota", image, mount_point]).unwrap();
         Self(at.to_owned())
     }
 }
@@ -114,8 +117,8 @@ fn write_with_limit(node: &Node, option: &str) -> skep_tests::Finished {
 fn a_size_limit_is_refused_without_project_quotas() {
     let lab = Lab::new(1).unwrap();
     let (plain, run) = (lab.node(1), write_with_limit);
-    let words = "--storage-opt is supported only for overlay over xfs with 'pquota' mount option";
-    run(plain, "size=20m").fails_saying(125, &[words]);
+    let message = "--storage-opt is supported only for overlay over xfs with 'pquota' mount option";
+    run(plain, "size=20m").fails_saying(125, &[message]);
     run(plain, "dm.fs=xfs").fails_saying(125, &["unknown option dm.fs"]);
     run(plain, "size").fails_saying(125, &["invalid storage option"]);
     assert_eq!(plain.skep(&["ps", "-aq"]).ok(), "");
@@ -125,7 +128,7 @@ fn a_size_limit_is_refused_without_project_quotas() {
 }
 
 #[test]
-fn what_a_full_disk_refuses_is_done_when_there_is_room() {
+fn commands_fail_cleanly_on_full_disk_and_succeed_once_space_is_freed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let disk = SmallDisk::under(node);
@@ -136,17 +139,17 @@ fn what_a_full_disk_refuses_is_done_when_there_is_room() {
     node.skep(&["create", "--name", "made", "busybox", "sleep", "1000"]).ok();
     node.skep(&["run", "-d", "--name", "running", "-v", "kept:/kept", "busybox", "sleep", "1000"]).ok();
     node.skep(&["save", "-o", archive, "busybox"]).ok();
-    let there = || {
+    let snapshot = || {
         let listed = [&["ps", "-a", "--format", "{{.Names}}"][..], &["images", "-q"], &["volume", "ls", "-q"]];
         let files = fs::read_dir(node.root.join("volumes")).unwrap().count();
-        (listed.map(|words| node.skep(words).ok()), files)
+        (listed.map(|args| node.skep(args).ok()), files)
     };
-    let before = there();
-    // Who only looks asks for nothing that a read-only disk refuses, or a frozen one holds up.
+    let before = snapshot();
+    // A read-only command makes no call that would fail on a read-only disk or block on a frozen one.
     let (finished, log) = traced(node, &["-e", "trace=%file"], &["info"]);
     finished.ok();
     for call in log.lines().filter(|call| call.contains(node.root.to_str().unwrap())) {
-        assert!(!["mkdir", "O_WRONLY", "O_RDWR"].iter().any(|word| call.contains(word)), "{call}");
+        assert!(!["mkdir", "O_WRONLY", "O_RDWR"].iter().any(|needle| call.contains(needle)), "{call}");
     }
     let steps: [&[&str]; 10] = [
         &["create", "--name", "new", "busybox", "true"],
@@ -161,14 +164,14 @@ fn what_a_full_disk_refuses_is_done_when_there_is_room() {
         &["restart", "-t", "0", "running"],
     ];
     for step in steps {
-        // What was taken back has made a little room.
+        // Refill the disk: the previous step's rollback has freed a little space.
         disk.fill();
         let refused = node.skep(step);
         assert!(refused.code != 0 && refused.stderr.contains("No space left on device"), "{refused}");
     }
-    assert_eq!(there(), before, "something is half made");
+    assert_eq!(snapshot(), before, "something is half made");
     disk.empty();
-    // What runs again is written into.
+    // Run the steps in reverse, so that files are written into a container that is running again.
     for step in steps.iter().rev() {
         node.skep(step).ok();
     }
@@ -180,27 +183,27 @@ mod in_vm {
     use super::*;
 
     #[test]
-    fn a_containers_own_files_have_a_limit_where_the_file_system_keeps_it() {
+    fn container_and_volume_size_limits_are_enforced_with_project_quotas() {
         let lab = Lab::new(1).unwrap();
         let (limited, run, write) = (lab.node(1), write_with_limit, WRITE_30_MB);
         let sized = ["volume", "create", "-o", "size=20m", "sized"];
         let _disk = Disk::mount(&lab.directory().join("disk"), &limited.root);
         for _ in 0..2 {
-            // The second finds what the first has given back.
+            // The second run reuses the quota that the first has released.
             let full = run(limited, "size=20m");
             assert!(full.code == 1 && full.stderr.contains("head: "), "{full}");
         }
         run(limited, "size=40m").ok();
         limited.skep(&["run", "--rm", "busybox", "sh", "-c", write]).ok();
-        // Each has its own.
+        // Each container has its own quota.
         for name in ["one", "two"] {
             let write = "head -c 15000000 /dev/zero >/one";
             limited.skep(&["run", "--name", name, "--storage-opt", "size=20m", "busybox", "sh", "-c", write]).ok();
         }
-        let told = limited.skep(&["inspect", "-f", "{{.HostConfig.StorageOpt.size}}", "one"]).ok();
-        assert_eq!(told, "20m");
+        let inspected = limited.skep(&["inspect", "-f", "{{.HostConfig.StorageOpt.size}}", "one"]).ok();
+        assert_eq!(inspected, "20m");
         limited.skep(&["rm", "one", "two"]).ok();
-        // With what the image has there, the volume gets another directory.
+        // Populating the volume from the image replaces its directory.
         let fill = ["run", "--rm", "-v", "sized:/etc", "busybox", "sh", "-c", "head -c 25000000 /dev/zero >/etc/a"];
         for _ in 0..2 {
             limited.skep(&sized).ok();

@@ -1,4 +1,4 @@
-//! Compose files as people have them, by skep alone: on one machine, and on a swarm.
+//! Typical Compose files run by skep itself, on one host and on a swarm.
 
 mod config;
 mod lifecycle;
@@ -22,7 +22,7 @@ const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 struct Project<'a> {
     node: &'a Node,
     directory: PathBuf,
-    /// What programs that watch the machine find as docker's socket.
+    /// The socket that monitoring containers get as Docker's socket.
     socket: PathBuf,
 }
 
@@ -33,7 +33,7 @@ impl<'a> Project<'a> {
         Self { node: lab.node(1), directory, socket: lab.directory().join("docker.sock") }
     }
 
-    /// One of a single file.
+    /// A project that consists of a single file.
     fn written(lab: &'a Lab, name: &str, text: &str) -> Self {
         let directory = lab.directory().join(name);
         fs::create_dir(&directory).unwrap();
@@ -47,20 +47,20 @@ impl<'a> Project<'a> {
     }
 
     #[track_caller]
-    fn run(&self, words: &[&str]) -> Finished {
-        let mut command = self.node.command(words);
+    fn run(&self, args: &[&str]) -> Finished {
+        let mut command = self.node.command(args);
         finish(command.current_dir(&self.directory).env("PATH", PATH).env("SOCKET", &self.socket))
     }
 
     #[track_caller]
-    fn compose(&self, words: &[&str]) -> Finished {
-        self.run(&[&["compose"], words].concat())
+    fn compose(&self, args: &[&str]) -> Finished {
+        self.run(&[&["compose"], args].concat())
     }
 }
 
 fn page(node: &Node) -> Result<String, String> {
-    let asked = node.namespace.tool(&["curl", "-sS", "--max-time", "5", "http://127.0.0.1:8090/"]);
-    asked.map_err(|error| error.to_string())
+    let response = node.namespace.tool(&["curl", "-sS", "--max-time", "5", "http://127.0.0.1:8090/"]);
+    response.map_err(|error| error.to_string())
 }
 
 #[test]
@@ -70,16 +70,16 @@ fn compose_files_run_on_one_machine() {
     shop(&lab);
 
     let blog = Project::new(&lab, "blog");
-    let said = blog.compose(&["up", "--no-color", "--exit-code-from", "backup"]).ok();
-    assert!(said.contains("/var/lib/db") && said.contains("a post"), "{said}");
+    let output = blog.compose(&["up", "--no-color", "--exit-code-from", "backup"]).ok();
+    assert!(output.contains("/var/lib/db") && output.contains("a post"), "{output}");
     blog.compose(&["down", "-v"]).ok();
 
     let agent = Project::new(&lab, "agent");
     agent.compose(&["up", "-d"]).ok();
     wait_until(Duration::from_secs(30), "what it sees", || {
-        let said = agent.compose(&["logs", "--no-color"]).ok();
-        let all = ["node1", "/host/proc/1/comm", "there"].iter().all(|word| said.contains(word));
-        all.then_some(()).ok_or(said)
+        let output = agent.compose(&["logs", "--no-color"]).ok();
+        let all = ["node1", "/host/proc/1/comm", "there"].iter().all(|expected| output.contains(expected));
+        all.then_some(()).ok_or(output)
     });
     agent.compose(&["exec", "-T", "agent", "grep", "collector", "/etc/hosts"]).ok();
     agent.compose(&["down", "-t", "0"]).ok();
@@ -92,7 +92,7 @@ fn compose_files_run_on_one_machine() {
     nothing_is_left(lab.node(1));
 }
 
-/// One service completes before the tests begin, another one runs beside them and keeps no log.
+/// One service completes before the tests start; another runs alongside them and has no log.
 const STEPS: &str = "services:\n  first: {image: busybox, command: \"true\"}\n  quiet:\n    image: busybox\n    \
                      command: sleep 1000\n    stop_signal: SIGKILL\n    logging: {driver: none}\n    \
                      volumes: [\"kept:/kept\"]\n  inside:\n    image: busybox\n    command: sleep 1000\n    \
@@ -105,17 +105,17 @@ fn steps(lab: &Lab) {
     steps.run(&["volume", "create", "--label", "com.docker.compose.project=steps", "steps_kept"]).ok();
     steps.compose(&["up", "--exit-code-from", "tests"]).fails(3);
 
-    let only = ["up", "-d", "quiet", "inside"];
+    let up_subset = ["up", "-d", "quiet", "inside"];
     let id = |service: &str| steps.compose(&["ps", "-q", service]).ok();
-    steps.compose(&only).ok();
+    steps.compose(&up_subset).ok();
     let (quiet, inside) = (id("quiet"), id("inside"));
     assert!(!quiet.is_empty() && !inside.is_empty());
-    // Whoever is in the network of another container is made anew with it.
+    // A container that shares another's network namespace is recreated along with it.
     steps.compose(&["up", "-d", "--force-recreate", "quiet"]).ok();
-    steps.compose(&only).ok();
+    steps.compose(&up_subset).ok();
     assert_ne!(id("inside"), inside);
 
-    // Whoever was to replace it was killed before there was another one.
+    // Simulate a recreation that was killed before the new container existed.
     let quiet = id("quiet");
     let name = || steps.run(&["inspect", "--format", "{{.Name}}", &quiet]).ok();
     let short: String = quiet.chars().take(12).collect();
@@ -123,9 +123,9 @@ fn steps(lab: &Lab) {
     steps.compose(&["up", "-d", "quiet"]).ok();
     assert_eq!((id("quiet"), name().as_str()), (quiet.clone(), "/steps-quiet-1"));
 
-    // What cannot be replaced goes on.
-    let guest = ["run", "-d", "--name", "guest", "--network", "steps_default", "busybox", "sleep", "1000"];
-    steps.run(&guest).ok();
+    // A container that cannot be replaced keeps running.
+    let run_outsider = ["run", "-d", "--name", "guest", "--network", "steps_default", "busybox", "sleep", "1000"];
+    steps.run(&run_outsider).ok();
     let quiet = id("quiet");
     steps.file("compose.yaml", &STEPS.replace("  quiet:\n", "  quiet:\n    container_name: guest\n"));
     let refused = steps.compose(&["up", "-d", "quiet"]);
@@ -134,9 +134,9 @@ fn steps(lab: &Lab) {
     steps.compose(&["restart", "quiet"]).ok();
     assert_eq!(id("quiet"), quiet);
 
-    // Neither what others use goes, nor what is external.
-    let said = steps.compose(&["down", "-v"]);
-    assert!(said.code == 0 && said.stderr.contains("steps_default  Resource is still in use"), "{said}");
+    // `down` removes neither resources that are in use nor external ones.
+    let output = steps.compose(&["down", "-v"]);
+    assert!(output.code == 0 && output.stderr.contains("steps_default  Resource is still in use"), "{output}");
     steps.run(&["rm", "-f", "guest"]).ok();
     steps.run(&["network", "rm", "steps_default"]).ok();
     steps.run(&["volume", "rm", "steps_kept"]).ok();
@@ -149,20 +149,20 @@ const TOGETHER: &str = "x-idle: &idle {image: busybox, command: sleep 1000, stop
 
 fn together(lab: &Lab) {
     let project = Project::written(lab, "together", TOGETHER);
-    let begun = |service: &str| {
+    let start_info = |service: &str| {
         let name = format!("together-{service}-1");
         project.run(&["inspect", "--format", "{{.Id}} {{.State.StartedAt}}", &name]).ok()
     };
-    let id = |begun: &str| begun.split(' ').next().unwrap().to_owned();
+    let id = |start_info: &str| start_info.split(' ').next().unwrap().to_owned();
     project.compose(&["up", "-d"]).ok();
-    let (app, other) = (begun("app"), begun("other"));
+    let (app, other) = (start_info("app"), start_info("other"));
     project.file("compose.yaml", &TOGETHER.replace("db: {<<: *idle}", "db: {<<: *idle, environment: {A: b}}"));
     project.compose(&["up", "-d"]).ok();
-    let restarted = begun("app");
+    let restarted = start_info("app");
     assert!(restarted != app && id(&restarted) == id(&app), "{app}: {restarted}");
     project.compose(&["restart", "db"]).ok();
-    assert_ne!(begun("app"), restarted);
-    assert_eq!(begun("other"), other);
+    assert_ne!(start_info("app"), restarted);
+    assert_eq!(start_info("other"), other);
     project.compose(&["down"]).ok();
 }
 
@@ -182,17 +182,17 @@ fn hooks(lab: &Lab) {
 }
 
 #[test]
-fn tasks_have_the_hooks_of_their_file() {
+fn stack_tasks_run_post_start_and_pre_stop_hooks() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let project = Project::written(&lab, "hooks", HOOKS);
     fs::create_dir(project.directory.join("said")).unwrap();
-    let said = || fs::read_to_string(project.directory.join("said/log")).unwrap_or_default();
+    let hook_log = || fs::read_to_string(project.directory.join("said/log")).unwrap_or_default();
     project.run(&["stack", "deploy", "-c", "compose.yaml", "--detach=false", "hooks"]).ok();
-    assert_eq!(said(), "begun\n");
-    // Another change keeps them.
+    assert_eq!(hook_log(), "begun\n");
+    // An unrelated update preserves the hooks.
     project.run(&["service", "update", "--env-add", "A=b", "hooks_a"]).ok();
-    assert_eq!(said(), "begun\nends\nbegun\n");
+    assert_eq!(hook_log(), "begun\nends\nbegun\n");
     project.file("compose.yaml", &HOOKS.replace("echo $$WHAT", "exit 3; echo"));
     project.run(&["stack", "deploy", "-c", "compose.yaml", "hooks"]).ok();
     wait_until(Duration::from_secs(30), "a task to fail by its hook", || {
@@ -200,69 +200,69 @@ fn tasks_have_the_hooks_of_their_file() {
         let has_failed = listed.contains("post_start hook") && listed.contains("exited (3)");
         has_failed.then_some(()).ok_or(listed)
     });
-    assert!(said().starts_with("begun\nends\nbegun\nends\n"), "{}", said());
+    assert!(hook_log().starts_with("begun\nends\nbegun\nends\n"), "{}", hook_log());
 }
 
-/// One service is built here, has a name of its own and a port; the other one is as the registry has it.
+/// One service is built locally, with its own image name and a port; the other uses a registry image.
 const TYPED: &str = "x-idle: &idle {command: sleep 1000, stop_signal: SIGKILL}\nservices:\n  db: {<<: *idle, image: busybox}\n  \
                      web:\n    <<: *idle\n    image: typed-web\n    build: .\n    ports: [\"127.0.0.1:8070:80\"]\n";
 
 #[test]
-fn a_project_is_looked_at_and_its_parts_are_handled_as_by_dockers_compose() {
+fn compose_inspection_and_lifecycle_commands_match_docker_compose() {
     let lab = Lab::new(1).unwrap();
     let project = Project::written(&lab, "typed", TYPED);
     project.file("Dockerfile", "FROM busybox\nENV A=b\n");
-    let said = |words: &[&str]| project.compose(words).ok();
-    let json = |words: &[&str]| -> serde_json::Value {
-        serde_json::from_str(&said(&[words, &["--format", "json"]].concat())).unwrap()
+    let output_of = |args: &[&str]| project.compose(args).ok();
+    let json = |args: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&output_of(&[args, &["--format", "json"]].concat())).unwrap()
     };
     assert_eq!(json(&["config"])["services"]["db"]["image"], "busybox");
-    said(&["create"]);
-    assert_eq!(said(&["ps", "-a", "--format", "{{.Service}} {{.State}}"]), "db created\nweb created");
-    said(&["start"]);
-    assert_eq!(said(&["ps", "--services"]), "db\nweb");
+    output_of(&["create"]);
+    assert_eq!(output_of(&["ps", "-a", "--format", "{{.Service}} {{.State}}"]), "db created\nweb created");
+    output_of(&["start"]);
+    assert_eq!(output_of(&["ps", "--services"]), "db\nweb");
 
     let listed = &json(&["ls"])[0];
     assert!(listed["Name"] == "typed" && listed["Status"] == "running(2)", "{listed}");
     assert!(listed["ConfigFiles"].as_str().unwrap().ends_with("/typed/compose.yaml"), "{listed}");
     assert_eq!(json(&["images", "web"])[0]["Repository"], "typed-web");
-    assert_eq!(said(&["images", "-q"]).lines().count(), 2);
-    let top = said(&["top"]);
+    assert_eq!(output_of(&["images", "-q"]).lines().count(), 2);
+    let top = output_of(&["top"]);
     assert!(top.starts_with("SERVICE") && top.matches("sleep 1000").count() == 2, "{top}");
-    assert_eq!(said(&["port", "web", "80"]), "127.0.0.1:8070");
+    assert_eq!(output_of(&["port", "web", "80"]), "127.0.0.1:8070");
     let refused = project.compose(&["port", "web", "81"]);
     refused.fails_saying(1, &["no port 81/tcp for container typed-web-1: 80/tcp"]);
 
     project.file("word", "a word");
-    said(&["cp", "word", "web:/word"]);
-    said(&["cp", "web:/word", "copied"]);
+    output_of(&["cp", "word", "web:/word"]);
+    output_of(&["cp", "web:/word", "copied"]);
     assert_eq!(fs::read_to_string(project.directory.join("copied")).unwrap(), "a word");
     let pushed = project.compose(&["push"]);
     assert!(pushed.code == 0 && pushed.stderr.contains("db  Skipped"), "{pushed}");
-    assert_eq!(said(&["run", "--rm", "-v", "./word:/other", "db", "cat", "/other"]), "a word");
-    parts_go(&project, &said);
+    assert_eq!(output_of(&["run", "--rm", "-v", "./word:/other", "db", "cat", "/other"]), "a word");
+    parts_go(&project, &output_of);
 }
 
-/// One after the other: a container, its service, the rest, and the images.
-fn parts_go(project: &Project<'_>, said: &dyn Fn(&[&str]) -> String) {
-    let port = |name: &str, more: &[&str], service: &str, port: &str| {
-        said(&[&["run", "-d", "--name", name], more, &[service]].concat());
+/// Removes, in order, a container, its service, the rest, and the images.
+fn parts_go(project: &Project<'_>, output_of: &dyn Fn(&[&str]) -> String) {
+    let port = |name: &str, flags: &[&str], service: &str, port: &str| {
+        output_of(&[&["run", "-d", "--name", name], flags, &[service]].concat());
         project.run(&["port", name, port]).ok()
     };
     assert_eq!(port("one", &["-p", "127.0.0.1:8071:90"], "db", "90"), "127.0.0.1:8071");
-    said(&["kill", "web"]);
+    output_of(&["kill", "web"]);
     assert_eq!(project.run(&["wait", "typed-web-1"]).ok(), "137");
-    assert_eq!(said(&["rm", "-f"]), "Going to remove typed-web-1");
+    assert_eq!(output_of(&["rm", "-f"]), "Going to remove typed-web-1");
     assert_eq!(port("two", &["--service-ports"], "web", "80"), "127.0.0.1:8070");
-    assert_eq!(said(&["rm", "-s", "-f"]), "Going to remove typed-db-1");
+    assert_eq!(output_of(&["rm", "-s", "-f"]), "Going to remove typed-db-1");
     let nothing = project.compose(&["rm", "-f"]);
     assert!(nothing.code == 0 && nothing.stderr.contains("No stopped containers"), "{nothing}");
 
     let images = || project.run(&["images", "--format", "{{.Repository}}"]).ok();
     project.file("compose.yaml", &TYPED.replace("    image: typed-web\n", ""));
-    said(&["down", "--rmi", "local"]);
+    output_of(&["down", "--rmi", "local"]);
     assert_eq!(images(), "busybox");
-    said(&["down", "--rmi", "all"]);
+    output_of(&["down", "--rmi", "all"]);
     assert_eq!(images(), "");
 }
 
@@ -273,17 +273,17 @@ fn kept(lab: &Lab) {
     let project = Project::written(lab, "kept", text);
     let up = || project.compose(&["up", "--no-start"]);
     up().ok();
-    let again = up();
-    assert!(again.code == 0 && !again.stderr.contains("WARNING"), "{again}");
+    let second_up = up();
+    assert!(second_up.code == 0 && !second_up.stderr.contains("WARNING"), "{second_up}");
     project.file("compose.yaml", &text.replace("internal: false", "internal: true").replace("a: b", "a: c"));
     let changed = up();
-    for words in ["Network kept_default  Recreated", "volume kept_data stays as it is", "(labels)"] {
-        assert!(changed.code == 0 && changed.stderr.contains(words), "{changed}");
+    for expected in ["Network kept_default  Recreated", "volume kept_data stays as it is", "(labels)"] {
+        assert!(changed.code == 0 && changed.stderr.contains(expected), "{changed}");
     }
     project.compose(&["down", "-v"]).ok();
 }
 
-/// A Dockerfile that is in the project's file is beside nothing, and the rest where it always is.
+/// An inline Dockerfile has no directory of its own; the build context stays the usual one.
 fn inline(lab: &Lab) {
     let text = "services:\n  a:\n    build:\n      dockerfile_inline: |\n        FROM busybox\n        COPY word /word\n    \
                 command: cat /word\n";
@@ -294,7 +294,7 @@ fn inline(lab: &Lab) {
     project.compose(&["down"]).ok();
 }
 
-/// A registry is asked again once the last time is long enough ago.
+/// The image is pulled again once the last pull is old enough.
 fn daily(lab: &Lab) {
     let push = |content: &str| {
         let image = tutorial::busybox(content, Format::Docker).unwrap();
@@ -303,22 +303,22 @@ fn daily(lab: &Lab) {
     push("first");
     let text = "services:\n  a: {image: \"busybox:moves\", pull_policy: daily, command: cat /etc/busybox-tag}\n";
     let project = Project::written(lab, "daily", text);
-    let said = || project.compose(&["run", "--rm", "a"]).ok();
-    assert_eq!(said(), "first");
+    let output = || project.compose(&["run", "--rm", "a"]).ok();
+    assert_eq!(output(), "first");
     push("second");
-    assert_eq!(said(), "first");
+    assert_eq!(output(), "first");
     let id = project.run(&["images", "-q", "--no-trunc", "busybox:moves"]).ok();
     let config = project.node.root.join("images/blobs/sha256").join(id.trim_start_matches("sha256:"));
     let yesterday = SystemTime::now() - Duration::from_secs(25 * 60 * 60);
     fs::File::open(config).unwrap().set_modified(yesterday).unwrap();
-    assert_eq!(said(), "second");
+    assert_eq!(output(), "second");
     project.compose(&["down"]).ok();
 }
 
 fn shop(lab: &Lab) {
     let shop = Project::new(lab, "shop");
-    for words in [&["config", "-q"][..], &["pull"], &["build"], &["up", "-d"]] {
-        shop.compose(words).ok();
+    for args in [&["config", "-q"][..], &["pull"], &["build"], &["up", "-d"]] {
+        shop.compose(args).ok();
     }
     wait_until(Duration::from_secs(30), "the proxy to answer", || {
         page(shop.node).and_then(|page| (page == "hello").then_some(()).ok_or(page))
@@ -330,15 +330,15 @@ fn shop(lab: &Lab) {
     assert_eq!(shop.compose(&nearby).ok(), "hello");
     shop.compose(&["exec", "-T", "store", "sh", "-c", "echo a word >/usr/share/nginx/html/word; exit 3"]).fails(3);
 
-    // What has not changed stays, and what is made anew has the data of before.
+    // Unchanged containers stay, and recreated ones keep their data.
     let all = || shop.compose(&["ps", "-q"]).ok();
     let before = all();
     shop.compose(&["up", "-d"]).ok();
     assert_eq!(all(), before);
     shop.compose(&["up", "-d", "--force-recreate", "--no-deps", "store"]).ok();
     wait_until(Duration::from_secs(30), "the new store to answer", || {
-        let asked = shop.compose(&["exec", "-T", "app", "sh", "-c", "wget -q -O - $STORE"]);
-        (asked.code == 0 && asked.stdout.trim() == "a word").then_some(()).ok_or_else(|| asked.to_string())
+        let fetched = shop.compose(&["exec", "-T", "app", "sh", "-c", "wget -q -O - $STORE"]);
+        (fetched.code == 0 && fetched.stdout.trim() == "a word").then_some(()).ok_or_else(|| fetched.to_string())
     });
     shop.compose(&["up", "-d", "--scale", "app=2"]).ok();
     assert_eq!(shop.compose(&["ps", "-q", "app"]).ok().lines().count(), 2);
@@ -352,21 +352,21 @@ fn shop(lab: &Lab) {
 
 #[track_caller]
 fn nothing_is_left(node: &Node) {
-    for words in [["ps", "-aq"], ["network", "ls"], ["volume", "ls"]] {
+    for args in [["ps", "-aq"], ["network", "ls"], ["volume", "ls"]] {
         let filter = ["--filter", "label=com.docker.compose.project", "--format", "{{.Name}}"];
-        assert_eq!(node.skep(&[&words[..], &filter].concat()).ok(), "", "{words:?}");
+        assert_eq!(node.skep(&[&args[..], &filter].concat()).ok(), "", "{args:?}");
     }
 }
 
-/// What the shop needs to be on several machines: a port that is everywhere.
+/// The shop's override for a swarm: a port published on all nodes.
 const SHOP: &str = "services:\n  proxy: {ports: !override [\"8090:80\"]}\n";
 
-/// What the blog needs: volumes of its own for everybody.
+/// The blog's override for a swarm: each service gets its own volumes.
 const BLOG: &str =
     "services:\n  backup:\n    volumes_from: !reset null\n    volumes: [\"/var/lib/db\"]\n    restart: \"no\"\n";
 
 #[test]
-fn the_same_files_run_on_a_swarm() {
+fn compose_files_run_as_stacks_on_a_swarm() {
     let lab = Lab::new(3).unwrap();
     let _socket = UnixListener::bind(lab.directory().join("docker.sock")).unwrap();
     swarm::form(&lab, 3);
@@ -377,10 +377,10 @@ fn the_same_files_run_on_a_swarm() {
     early.fails_saying(1, &["services.app.build: ", "shop-app is not here: run `skep compose build` first"]);
     shop.compose(&["build"]).ok();
     shop.run(&["push", "shop-app"]).ok();
-    let deploy = |more: &[&str]| shop.run(&[&["stack", "deploy"], &files[..], more, &["shop"]].concat()).ok();
-    let said = deploy(&["--detach=false"]);
+    let deploy = |flags: &[&str]| shop.run(&[&["stack", "deploy"], &files[..], flags, &["shop"]].concat()).ok();
+    let output = deploy(&["--detach=false"]);
     for line in ["Creating network shop_back", "Creating service shop_store", "Creating service shop_proxy"] {
-        assert!(said.contains(line), "{said}");
+        assert!(output.contains(line), "{output}");
     }
     for node in &lab.nodes {
         wait_until(Duration::from_secs(30), "the proxy to answer", || {
@@ -396,17 +396,17 @@ fn the_same_files_run_on_a_swarm() {
     let agent = Project::new(&lab, "agent");
     agent.run(&["stack", "deploy", "-c", "docker-compose.yml", "agent"]).ok();
     wait_until(Duration::from_secs(30), "what it sees", || {
-        let said = agent.run(&["service", "logs", "--raw", "agent_agent"]);
-        said.stdout.contains("there").then_some(()).ok_or(said.to_string())
+        let output = agent.run(&["service", "logs", "--raw", "agent_agent"]);
+        output.stdout.contains("there").then_some(()).ok_or(output.to_string())
     });
     shop.run(&["stack", "rm", "--detach=false", "shop", "blog", "agent"]).ok();
     wait_until(Duration::from_secs(30), "the stacks to be gone", || {
-        let left = shop.run(&["network", "ls", "-q", "--filter", "label=com.docker.stack.namespace"]);
-        left.stdout.is_empty().then_some(()).ok_or(left.to_string())
+        let remaining = shop.run(&["network", "ls", "-q", "--filter", "label=com.docker.stack.namespace"]);
+        remaining.stdout.is_empty().then_some(()).ok_or(remaining.to_string())
     });
 }
 
-/// The same again touches nothing; a plan says what will be, and holds as long as that is so.
+/// An identical deploy changes nothing; a plan shows the changes, and is valid only while they still apply.
 fn unchanged_and_changed(shop: &Project<'_>, files: &[&str], deploy: &impl Fn(&[&str]) -> String) {
     let versions = || {
         let format = "{{.ID}} {{.Version.Index}} {{.UpdatedAt}}";
@@ -421,50 +421,52 @@ fn unchanged_and_changed(shop: &Project<'_>, files: &[&str], deploy: &impl Fn(&[
     assert!(plan().contains("Nothing changes: 3 services"));
     shop.file("swarm.yaml", &format!("{SHOP}  store: {{environment: {{COLOUR: blue}}}}\n"));
     let planned = plan();
-    for words in
+    for expected in
         ["! service shop_store changes", "+ TaskTemplate.ContainerSpec.Env: COLOUR=blue", "tasks: shop_store.1"]
     {
-        assert!(planned.contains(words), "{planned}");
+        assert!(planned.contains(expected), "{planned}");
     }
     let index = planned.lines().last().unwrap().trim_start_matches("Check index: ").to_owned();
     shop.file("swarm.yaml", &format!("{SHOP}  store: {{environment: {{COLOUR: red}}}}\n"));
-    let late = [&["stack", "deploy", "--check-index", &index], files, &["shop"]].concat();
-    shop.run(&late).fails_saying(1, &["no longer holds"]);
+    let stale_deploy = [&["stack", "deploy", "--check-index", &index], files, &["shop"]].concat();
+    shop.run(&stale_deploy).fails_saying(1, &["no longer holds"]);
     assert_eq!(deploy(&[]), "Updating service shop_store");
 }
 
 fn blog(lab: &Lab) {
     let blog = Project::new(lab, "blog");
-    let alone = blog.run(&["stack", "deploy", "-c", "docker-compose.yml", "blog"]);
-    alone.fails_saying(1, &["docker-compose.yml:30: services.backup.volumes_from: tasks may be on different nodes"]);
+    let without_override = blog.run(&["stack", "deploy", "-c", "docker-compose.yml", "blog"]);
+    without_override
+        .fails_saying(1, &["docker-compose.yml:30: services.backup.volumes_from: tasks may be on different nodes"]);
     blog.file("swarm.yaml", BLOG);
     blog.run(&["stack", "deploy", "-c", "docker-compose.yml,swarm.yaml", "blog"]).ok();
     wait_until(Duration::from_secs(60), "the post to be read", || {
-        let said = blog.run(&["service", "logs", "--raw", "blog_backup"]);
-        said.stdout.contains("a post").then_some(()).ok_or(said.to_string())
+        let logs = blog.run(&["service", "logs", "--raw", "blog_backup"]);
+        logs.stdout.contains("a post").then_some(()).ok_or(logs.to_string())
     });
 }
 
 #[test]
-fn another_secret_or_config_reaches_a_stack_by_its_file() {
+fn stack_deploy_updates_secret_or_config_when_its_file_changes() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::new(&lab, "stack");
     let deploy = || stack.run(&["stack", "deploy", "-c", "stack.yaml", "--detach=false", "app"]).ok();
     assert!(deploy().contains("Creating secret app_password"));
     let page = || swarm::fetch(stack.node, stack.node, 8081, "/page.html");
-    // A task that runs is known to the managers before its node has been told of it.
+    // The managers know that a task is running before its node has been notified.
     assert_eq!(wait_until(Duration::from_secs(30), "the page", page), "A page of the stack.\n");
     let plan = || stack.run(&["stack", "plan", "-c", "stack.yaml", "app"]).ok();
     assert!(plan().contains("Nothing changes: 2 services"), "{}", plan());
     stack.file("page.html", "Another page.\n");
     let planned = plan();
-    for words in ["~ config app_page", "- Data: A page", "+ Data: Another page", "! service app_web", "tasks: app_web."]
+    for expected in
+        ["~ config app_page", "- Data: A page", "+ Data: Another page", "! service app_web", "tasks: app_web."]
     {
-        assert!(planned.contains(words), "{planned}");
+        assert!(planned.contains(expected), "{planned}");
     }
-    let said = deploy();
-    assert!(said.contains("Updating config app_page") && !said.contains("app_password"), "{said}");
+    let output = deploy();
+    assert!(output.contains("Updating config app_page") && !output.contains("app_password"), "{output}");
     wait_until(Duration::from_secs(30), "the other page", || {
         page().and_then(|page| (page == "Another page.\n").then_some(()).ok_or(page))
     });
@@ -476,7 +478,7 @@ fn another_secret_or_config_reaches_a_stack_by_its_file() {
     refused_before_anything_is_done(&stack);
     tried_alone(&stack);
 
-    // A plan in a file is carried out as it was shown, whatever the other files say by then, and once.
+    // A saved plan is applied exactly as shown, even if the source files have changed, and only once.
     stack.file("page.html", "A third page.\n");
     stack.run(&["stack", "plan", "-c", "stack.yaml", "--out", "plan.json", "app"]).ok();
     let mode = fs::metadata(stack.directory.join("plan.json")).unwrap().permissions().mode();
@@ -494,53 +496,54 @@ fn another_secret_or_config_reaches_a_stack_by_its_file() {
     pruned(&stack);
 }
 
-/// What the file has no more stays, unless it is to go.
+/// Services removed from the file stay, unless they are pruned.
 fn pruned(stack: &Project<'_>) {
     stack.file("less.yaml", "services:\n  web: !reset null\n");
-    let deploy =
-        |more: &[&str]| stack.run(&[&["stack", "deploy", "-c", "stack.yaml,less.yaml"], more, &["app"]].concat()).ok();
+    let deploy = |flags: &[&str]| {
+        stack.run(&[&["stack", "deploy", "-c", "stack.yaml,less.yaml"], flags, &["app"]].concat()).ok()
+    };
     let services = || stack.run(&["stack", "services", "--format", "{{.Name}}", "app"]).ok();
     assert_eq!((deploy(&[]).as_str(), services().as_str()), ("", "app_web\napp_worker"));
     assert_eq!((deploy(&["--prune"]).as_str(), services().as_str()), ("Removing service app_web", "app_worker"));
     wait_until(Duration::from_secs(30), "its containers to be gone", || {
-        let left = swarm::containers(stack.node);
-        (!left.iter().any(|name| name.starts_with("app_web."))).then_some(()).ok_or(format!("{left:?}"))
+        let remaining = swarm::containers(stack.node);
+        (!remaining.iter().any(|name| name.starts_with("app_web."))).then_some(()).ok_or(format!("{remaining:?}"))
     });
 }
 
-/// The managers say what they would refuse, and a stack is not left half made.
+/// The managers report in advance what they would reject, so that no partial stack is created.
 fn refused_before_anything_is_done(stack: &Project<'_>) {
     stack.file("taken.yaml", "services:\n  first: {image: busybox}\n  web: {image: busybox, ports: [\"8081:80\"]}\n");
-    let taken = "port '8081' is already in use by service 'app_web'";
-    let refused = |words: &[&str]| {
-        let plan = stack.run(words);
+    let port_in_use = "port '8081' is already in use by service 'app_web'";
+    let refused = |args: &[&str]| {
+        let plan = stack.run(args);
         assert_eq!(plan.code, 1, "{plan}");
         plan.stdout
     };
     let planned = refused(&["stack", "deploy", "--plan", "-c", "taken.yaml", "other"]);
-    assert!(planned.contains("+ service other_first") && planned.contains(taken), "{planned}");
-    let words = ["stack", "deploy", "--plan", "--format", "json", "-c", "taken.yaml", "other"];
-    let planned: serde_json::Value = serde_json::from_str(&refused(&words)).unwrap();
+    assert!(planned.contains("+ service other_first") && planned.contains(port_in_use), "{planned}");
+    let args = ["stack", "deploy", "--plan", "--format", "json", "-c", "taken.yaml", "other"];
+    let planned: serde_json::Value = serde_json::from_str(&refused(&args)).unwrap();
     assert_eq!(planned["Stack"], "other");
     let image = |resolve: &str| {
-        let words = ["stack", "plan", "--resolve-image", resolve, "-c", "taken.yaml", "other"];
-        refused(&words).contains("Image: busybox:latest@sha256:")
+        let args = ["stack", "plan", "--resolve-image", resolve, "-c", "taken.yaml", "other"];
+        refused(&args).contains("Image: busybox:latest@sha256:")
     };
     assert!(image("always") && image("changed") && !image("never"));
     let deployed = stack.run(&["stack", "deploy", "-c", "taken.yaml", "other"]);
-    deployed.fails_saying(1, &["failed to create service other_web", taken]);
+    deployed.fails_saying(1, &["failed to create service other_web", port_in_use]);
     assert_eq!(stack.run(&["stack", "ls", "--format", "{{.Name}}"]).ok(), "app");
 }
 
 fn tried_alone(stack: &Project<'_>) {
-    let update = |more: &[&str]| {
-        let words = ["service", "update", "--dry-run", "--env-add", "COLOUR=blue", "app_worker"];
-        stack.run(&[&words[..], more].concat()).ok()
+    let update = |flags: &[&str]| {
+        let items = ["service", "update", "--dry-run", "--env-add", "COLOUR=blue", "app_worker"];
+        stack.run(&[&items[..], flags].concat()).ok()
     };
     let planned = update(&[]);
-    for words in ["! service app_worker changes", "+ TaskTemplate.ContainerSpec.Env: COLOUR=blue", "tasks: app_worker."]
+    for items in ["! service app_worker changes", "+ TaskTemplate.ContainerSpec.Env: COLOUR=blue", "tasks: app_worker."]
     {
-        assert!(planned.contains(words), "{planned}");
+        assert!(planned.contains(items), "{planned}");
     }
     let command = stack.node.command(&["service", "update", "--dry-run", "--env-add", "COLOUR=blue", "app_worker"]);
     let mut terminal = Terminal::start(&command, 30, 100).unwrap();
@@ -571,53 +574,53 @@ networks:
 ";
 
 #[test]
-fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
+fn stack_deploy_converges_to_its_file_from_any_previous_state() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "rolled", ROLLED);
     let deploy = || stack.run(&["stack", "deploy", "-c", "compose.yaml", "--detach=false", "app"]);
     let plan = || stack.run(&["stack", "plan", "-c", "compose.yaml", "app"]).ok();
-    let says = |script: &str, expected: &str| {
+    let wait_for_output = |script: &str, expected: &str| {
         wait_until(Duration::from_secs(30), expected, || {
-            let said = stack.run(&["service", "exec", "app_reader", "sh", "-c", script]);
-            said.stdout.contains(expected).then_some(()).ok_or(said.to_string())
+            let output = stack.run(&["service", "exec", "app_reader", "sh", "-c", script]);
+            output.stdout.contains(expected).then_some(()).ok_or(output.to_string())
         });
     };
-    for word in ["first", "second"] {
-        stack.file("word", word);
+    for content in ["first", "second"] {
+        stack.file("word", content);
         deploy().ok();
-        says("cat /word", word);
+        wait_for_output("cat /word", content);
     }
     // The first subnet that the swarm would choose, and the first addresses in it.
-    says("timeout 3 wget -q -O - http://10.0.0.3/", "nginx");
+    wait_for_output("timeout 3 wget -q -O - http://10.0.0.3/", "nginx");
     stack.run(&["service", "rollback", "app_reader"]).ok();
-    says("cat /word", "first");
+    wait_for_output("cat /word", "first");
     assert!(plan().contains("tasks: app_reader.1"), "{}", plan());
     stack.file("compose.yaml", &ROLLED.replace("10.0.0.3", "10.0.0.200"));
     deploy().ok();
-    says("cat /word", "second");
-    says("timeout 3 wget -q -O - http://10.0.0.200/", "nginx");
+    wait_for_output("cat /word", "second");
+    wait_for_output("timeout 3 wget -q -O - http://10.0.0.200/", "nginx");
     assert!(plan().contains("Nothing changes"), "{}", plan());
     assert_eq!(deploy().ok(), "", "there is nothing to wait for");
-    let taken = ["service", "create", "-d", "--network", "name=app_fixed,ip=10.0.0.200", "nginx"];
-    stack.run(&taken).fails_saying(1, &["address 10.0.0.200 is already in use on network app_fixed"]);
+    let conflicting = ["service", "create", "-d", "--network", "name=app_fixed,ip=10.0.0.200", "nginx"];
+    stack.run(&conflicting).fails_saying(1, &["address 10.0.0.200 is already in use on network app_fixed"]);
 
-    // Who goes leaves his port to who comes, and a network its subnet.
-    let alone = |name: &str| {
+    // A removed service frees its port for a new one, and a removed network its subnet.
+    let single_service_file = |name: &str| {
         let service = "{image: busybox, command: sleep 100000, stop_grace_period: 3s, ports: [\"8082:80\"]}";
         format!(
             "services: {{{name}: {service}}}\nnetworks: {{default: {{ipam: {{config: [{{subnet: 10.44.0.0/24}}]}}}}}}\n"
         )
     };
     for name in ["first", "second"] {
-        stack.file("alone.yaml", &alone(name));
+        stack.file("alone.yaml", &single_service_file(name));
         stack.run(&["stack", "deploy", "--prune", "-c", "alone.yaml", "other"]).ok();
         swarm::wait_running(stack.node, &format!("other_{name}"), 1);
     }
     stack.run(&["stack", "rm", "other"]).ok();
     stack.run(&["stack", "deploy", "-c", "alone.yaml", "other"]).ok();
 
-    // Nobody waits for a task that has done its work.
+    // The deploy does not wait for a task that has completed.
     stack.file("compose.yaml", "services: {once: {image: busybox, command: 'true', restart: on-failure}}\n");
     stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
     wait_until(Duration::from_secs(30), "it to be done", || {
@@ -626,7 +629,7 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
     });
     deploy().ok();
 
-    // What has failed is no better for being deployed again.
+    // A failed job still counts as failed when it is deployed again.
     let job = "services:\n  job: {image: busybox, command: 'false', restart: 'no', deploy: {mode: replicated-job}}\n";
     stack.file("compose.yaml", job);
     for _ in 0..2 {
@@ -644,7 +647,7 @@ fn a_deploy_leads_to_what_its_file_says_whatever_was_before() {
 }
 
 #[test]
-fn volumes_without_a_name_go_with_whoever_has_them_last() {
+fn compose_anonymous_volumes_survive_recreate_and_are_removed_with_v() {
     let lab = Lab::new(1).unwrap();
     let text = "services:\n  db: {image: busybox, command: sleep 100000, stop_grace_period: 0s, volumes: [/data]}\n";
     let project = Project::written(&lab, "kept", text);
@@ -657,10 +660,13 @@ fn volumes_without_a_name_go_with_whoever_has_them_last() {
         project.compose(removal).ok();
         assert_eq!(project.run(&["volume", "ls", "-q"]).ok(), "", "{removal:?}");
     }
-    // One that was named by its id is not the project's, whatever the file says later.
+    // A volume that was referenced by its ID does not belong to the project, even if the file changes later.
     let other = project.run(&["volume", "create"]).ok();
-    let named = text.replace("[/data]", "[\"data:/data\"]");
-    project.file("compose.yaml", &format!("{named}volumes: {{data: {{external: true, name: \"{other}\"}}}}\n"));
+    let with_named_volume = text.replace("[/data]", "[\"data:/data\"]");
+    project.file(
+        "compose.yaml",
+        &format!("{with_named_volume}volumes: {{data: {{external: true, name: \"{other}\"}}}}\n"),
+    );
     project.compose(&["up", "-d"]).ok();
     project.file("compose.yaml", text);
     project.compose(&["up", "-d"]).ok();
@@ -669,21 +675,21 @@ fn volumes_without_a_name_go_with_whoever_has_them_last() {
 }
 
 #[test]
-fn hooks_and_pulls_of_one_machine_end_as_they_say() {
+fn compose_handles_failed_pulls_and_failing_or_hanging_hooks() {
     let lab = Lab::new(1).unwrap();
     let text = "services:\n  a: {image: nowhere/nothing}\n  b: {image: busybox, build: .}\n";
     let project = Project::written(&lab, "hooked", text);
     project.compose(&["pull", "-q"]).fails_saying(1, &["nowhere/nothing"]);
     project.run(&["image", "inspect", "busybox"]).ok();
     project.compose(&["pull", "-q", "--ignore-pull-failures"]).ok();
-    let with = |hook: &str| {
+    let with_hook = |hook: &str| {
         format!("services:\n  a: {{image: busybox, command: sleep 100000, stop_grace_period: 0s, {hook}}}\n")
     };
-    project.file("compose.yaml", &with("post_start: [{command: 'false'}]"));
+    project.file("compose.yaml", &with_hook("post_start: [{command: 'false'}]"));
     for _ in 0..2 {
         project.compose(&["up", "-d"]).fails_saying(1, &["post_start hook"]);
     }
-    project.file("compose.yaml", &with("pre_stop: [{command: sleep 100000}]"));
+    project.file("compose.yaml", &with_hook("pre_stop: [{command: sleep 100000}]"));
     project.compose(&["up", "-d"]).ok();
     project.compose(&["down"]).ok();
 }
@@ -695,46 +701,48 @@ configs: {word: {file: word}}
 ";
 
 #[test]
-fn a_deploy_changes_what_its_file_does_at_once_and_nothing_else() {
+fn stack_redeploy_changes_only_settings_that_differ() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "again", AGAIN);
     let deploy = || stack.run(&["stack", "deploy", "--with-registry-auth", "-c", "compose.yaml", "app"]).ok();
-    let told = || {
-        let asked = [
+    let snapshot = || {
+        let queries = [
             ("app_job", ".JobStatus.JobIteration"),
             ("app_web", ".Spec.UpdateConfig.Canary"),
             ("app_web", ".Spec.TaskTemplate.ForceUpdate"),
         ];
-        asked.map(|(name, what)| stack.run(&["service", "inspect", "-f", &format!("{{{{json {what}}}}}"), name]).stdout)
+        queries.map(|(name, field)| {
+            stack.run(&["service", "inspect", "-f", &format!("{{{{json {field}}}}}"), name]).stdout
+        })
     };
     stack.file("word", "first");
     deploy();
     stack.run(&["service", "update", "--force", "--update-canary", "1", "app_web"]).ok();
-    let before = told();
-    assert!(before.iter().all(|told| told.contains(|it: char| it.is_ascii_digit() || it == '{')), "{before:?}");
+    let before = snapshot();
+    assert!(before.iter().all(|snapshot| snapshot.contains(|it: char| it.is_ascii_digit() || it == '{')), "{before:?}");
     deploy();
-    assert_eq!(told(), before);
+    assert_eq!(snapshot(), before);
 }
 
 #[test]
-fn a_deploy_of_an_image_and_its_config_is_rolled_back_whole() {
+fn stack_rollback_restores_image_and_config_together() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "whole", AGAIN);
-    let word = || stack.run(&["service", "exec", "app_web", "cat", "/word"]).ok();
+    let config_text = || stack.run(&["service", "exec", "app_web", "cat", "/word"]).ok();
     for image in ["nginx", "'nginx:alpine'"] {
         stack.file("word", image);
         stack.file("compose.yaml", &AGAIN.replace("nginx", image));
         stack.run(&["stack", "deploy", "--detach=false", "-c", "compose.yaml", "app"]).ok();
-        assert_eq!(word(), image);
+        assert_eq!(config_text(), image);
     }
     stack.run(&["service", "rollback", "app_web"]).ok();
-    assert_eq!(word(), "nginx");
+    assert_eq!(config_text(), "nginx");
 }
 
 #[test]
-fn a_stack_is_removed_without_a_node_that_is_down() {
+fn stack_rm_does_not_wait_for_a_down_node() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "lost", "services:\n  web: {image: nginx, deploy: {mode: global}}\n");

@@ -65,8 +65,8 @@ fn a_failed_job_and_a_wrong_port_are_listed_until_they_are_corrected() {
     deploy_job(&lab, "false").fails(1);
     wait_problems(node, &["job-failed shop_migrate", "release-failed shop", "route web.internal"]);
     let table = remote.skep(lab.node(2), &["status"]);
-    for words in ["SINCE", "non-zero exit (1)", "refused on port 81", "`skep service logs shop_migrate`"] {
-        assert!(table.code == 1 && table.stdout.contains(words), "{words}: {table}");
+    for expected in ["SINCE", "non-zero exit (1)", "refused on port 81", "`skep service logs shop_migrate`"] {
+        assert!(table.code == 1 && table.stdout.contains(expected), "{expected}: {table}");
     }
     let job: Value =
         serde_json::from_str(&run(node, "status --stack shop --kind job-failed --format json").stdout).unwrap();
@@ -232,12 +232,12 @@ fn the_commands_and_flags_in_remedies_exist() {
     let commands: Vec<&str> = source.split("`skep ").skip(1).filter_map(|rest| rest.split('`').next()).collect();
     assert!(commands.len() > 30, "{commands:?}");
     for command in commands {
-        let words = || command.split_whitespace().filter(|word| *word != "\\");
-        let path: Vec<&str> = words().take_while(|word| word.starts_with(char::is_lowercase)).collect();
+        let tokens = || command.split_whitespace().filter(|token| *token != "\\");
+        let path: Vec<&str> = tokens().take_while(|token| token.starts_with(char::is_lowercase)).collect();
         let help = program::run(Command::new(skep::binary().unwrap()).args(&path).arg("--help")).unwrap().ok();
         assert!(help.contains(&format!("skep {}", path.join(" "))), "{command}");
-        for flag in words().filter(|word| word.starts_with("--")) {
-            assert!(help.split([' ', '[']).any(|word| word == flag), "{command}: {flag}");
+        for flag in tokens().filter(|token| token.starts_with("--")) {
+            assert!(help.split([' ', '[']).any(|token| token == flag), "{command}: {flag}");
         }
     }
 }
@@ -252,7 +252,7 @@ mod extended {
         deploy_job(&lab, "false").fails(1);
         let metrics = scrape(lab.node(1));
         let series =
-            |words: &str| metrics.lines().find(|line| line.contains(words)).unwrap().rsplit_once(' ').unwrap().0;
+            |needle: &str| metrics.lines().find(|line| line.contains(needle)).unwrap().rsplit_once(' ').unwrap().0;
         let (problem, leader, incomplete) =
             (series("release-failed"), series("skep_raft_leader{"), series("skep_status_incomplete{"));
         let firing = |minute: f64, name: &str| {

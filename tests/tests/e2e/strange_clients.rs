@@ -1,4 +1,4 @@
-//! What no client of docker's sends to `skep api`, and what hundreds of them do at once.
+//! Requests to `skep api` that no Docker client would send, and hundreds of concurrent clients.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,26 +11,26 @@ use serde_json::{Value, json};
 use skep_tests::api::{Api, finish};
 use skep_tests::{Lab, wait_until};
 
-/// The status and the body that curl gets for `words`, the last of which is an address.
-pub(crate) fn curl(api: &Api, words: &[&str]) -> (u16, String) {
+/// The status and body that curl gets for `curl_args`, the last of which is the request path.
+pub(crate) fn curl(api: &Api, curl_args: &[&str]) -> (u16, String) {
     let mut command = api.command("curl");
     command.args(["-sS", "--max-time", "60", "-w", "\n%{http_code}", "--unix-socket"]).arg(&api.socket);
-    let (address, options) = words.split_last().unwrap();
-    let said = finish(command.args(options).arg(format!("http://docker{address}"))).ok();
-    let (body, status) = said.rsplit_once('\n').unwrap();
+    let (address, options) = curl_args.split_last().unwrap();
+    let response = finish(command.args(options).arg(format!("http://docker{address}"))).ok();
+    let (body, status) = response.rsplit_once('\n').unwrap();
     (status.parse().unwrap(), body.to_owned())
 }
 
 #[track_caller]
-fn refused(api: &Api, words: &[&str], status: u16, reason: &str) {
-    let (found, body) = curl(api, words);
+fn refused(api: &Api, args: &[&str], status: u16, reason: &str) {
+    let (found, body) = curl(api, args);
     let message =
-        serde_json::from_str::<Value>(&body).map(|said| said["message"].as_str().unwrap_or_default().to_owned());
-    assert!(found == status && message.is_ok_and(|message| message.contains(reason)), "{words:?}: {found} {body}");
+        serde_json::from_str::<Value>(&body).map(|error| error["message"].as_str().unwrap_or_default().to_owned());
+    assert!(found == status && message.is_ok_and(|message| message.contains(reason)), "{args:?}: {found} {body}");
 }
 
 #[test]
-fn what_cannot_be_read_is_refused_with_a_reason() {
+fn api_rejects_malformed_requests_with_a_reason() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "curl").unwrap();
     assert_eq!(curl(&api, &["/_ping"]), (200, "OK".to_owned()));
@@ -61,7 +61,7 @@ fn what_cannot_be_read_is_refused_with_a_reason() {
     let long = lab.directory().join("long");
     fs::write(&long, format!("{{\"Image\": \"{}\"}}", "a".repeat(5 << 20))).unwrap();
     refused(&api, &["-d", &format!("@{}", long.display()), "/containers/create"], 413, "");
-    // More than twice what is read at once.
+    // More than twice the size of one read.
     let long = ["X-One", "X-Two", "X-Three"].map(|name| format!("{name}: {}", "a".repeat(120_000)));
     let (status, _) = curl(&api, &["-H", &long[0], "-H", &long[1], "-H", &long[2], "/info"]);
     assert_eq!(status, 431);
@@ -69,7 +69,7 @@ fn what_cannot_be_read_is_refused_with_a_reason() {
     assert_eq!(curl(&api, &["/_ping"]).0, 200, "and others are served all the same");
 }
 
-/// Makes an archive of one thing, a link or an empty file.
+/// Creates an archive with one entry: a link or an empty file.
 fn pack(archive: &Path, name: &str, target: Option<&str>) -> String {
     let mut builder = tar::Builder::new(fs::File::create(archive).unwrap());
     let mut header = tar::Header::new_gnu();
@@ -89,7 +89,7 @@ fn pack(archive: &Path, name: &str, target: Option<&str>) -> String {
 }
 
 #[test]
-fn no_path_leads_out() {
+fn api_rejects_path_traversal_in_dockerfile_and_object_names() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "out").unwrap();
     let context = pack(&lab.directory().join("out.tar"), "Dockerfile", Some("/etc/shadow"));
@@ -97,7 +97,7 @@ fn no_path_leads_out() {
         let address = format!("/build?dockerfile={file}");
         refused(&api, &["-X", "POST", "-T", &context, &address], 400, "Cannot locate specified Dockerfile");
     }
-    // What is named there is beside what is looked for.
+    // These names would resolve to a sibling of the directory being searched.
     for (address, status, reason) in [
         ("/containers/..%2Fvolumes", 404, "No such container"),
         ("/images/..%2Fvolumes", 400, "invalid reference format"),
@@ -118,47 +118,52 @@ fn no_path_leads_out() {
 }
 
 #[test]
-fn a_request_is_read_as_go_reads_it() {
+fn api_parses_json_like_go_ignoring_key_case_and_nulls() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "go").unwrap();
     api.docker(&["pull", "-q", "busybox"]).ok();
     let body =
         r#"{"image": "busybox", "Hostname": null, "Tty": null, "cmd": ["true"], "hostconfig": {"MaskedPaths": []}}"#;
-    let (status, made) = curl(&api, &["-d", body, "/containers/create?name=go"]);
-    assert_eq!(status, 201, "{made}");
-    let told: Value = serde_json::from_str(&curl(&api, &["/containers/go/json"]).1).unwrap();
-    let guarded = ["MaskedPaths", "ReadonlyPaths"].map(|name| told["HostConfig"][name].as_array().map(Vec::len));
-    assert_eq!((&told["Config"]["Cmd"][0], guarded), (&Value::from("true"), [Some(0), Some(5)]));
+    let (status, created) = curl(&api, &["-d", body, "/containers/create?name=go"]);
+    assert_eq!(status, 201, "{created}");
+    let inspected: Value = serde_json::from_str(&curl(&api, &["/containers/go/json"]).1).unwrap();
+    let guarded = ["MaskedPaths", "ReadonlyPaths"].map(|name| inspected["HostConfig"][name].as_array().map(Vec::len));
+    assert_eq!((&inspected["Config"]["Cmd"][0], guarded), (&Value::from("true"), [Some(0), Some(5)]));
 
     let archive = pack(&lab.directory().join("home.tar"), "home", None);
-    let place = "/containers/go/archive?path=%2F";
-    refused(&api, &["-T", &archive, &format!("{place}&noOverwriteDirNonDir=1")], 400, "cannot overwrite a directory");
-    // A directory gives way to a file.
-    let (status, said) = curl(&api, &["-T", &archive, place]);
-    assert_eq!(status, 200, "{said}");
+    let archive_url = "/containers/go/archive?path=%2F";
+    refused(
+        &api,
+        &["-T", &archive, &format!("{archive_url}&noOverwriteDirNonDir=1")],
+        400,
+        "cannot overwrite a directory",
+    );
+    // Without that option, a file replaces a directory.
+    let (status, response) = curl(&api, &["-T", &archive, archive_url]);
+    assert_eq!(status, 200, "{response}");
     api.docker(&["rm", "go"]).ok();
 }
 
 #[test]
-fn a_program_is_started_once() {
+fn api_exec_instance_can_only_be_started_once() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "twice").unwrap();
     api.docker(&["run", "-d", "--name", "twice", "busybox", "sleep", "1000"]).ok();
-    let (status, made) = curl(&api, &["-d", r#"{"Cmd": ["true"], "AttachStdout": true}"#, "/containers/twice/exec"]);
-    assert_eq!(status, 201, "{made}");
-    let made: Value = serde_json::from_str(&made).unwrap();
-    let start = format!("/exec/{}/start", made["Id"].as_str().unwrap());
+    let (status, created) = curl(&api, &["-d", r#"{"Cmd": ["true"], "AttachStdout": true}"#, "/containers/twice/exec"]);
+    assert_eq!(status, 201, "{created}");
+    let created: Value = serde_json::from_str(&created).unwrap();
+    let start = format!("/exec/{}/start", created["Id"].as_str().unwrap());
     assert_eq!(curl(&api, &["-d", "{}", &start]), (200, String::new()));
-    // Who is to hear its output is connected before it is looked whether there will be any.
-    let (status, said) = curl(&api, &["-d", "{}", &start]);
-    assert!(status == 200 && said.contains("has already run"), "{status} {said}");
+    // An attached client is connected before the check, so the error arrives in the stream.
+    let (status, response) = curl(&api, &["-d", "{}", &start]);
+    assert!(status == 200 && response.contains("has already run"), "{status} {response}");
     refused(&api, &["-d", r#"{"Detach": true}"#, &start], 409, "has already run");
     api.docker(&["stop", "-t", "0", "twice"]).ok();
     refused(&api, &["-d", "{}", &start], 409, "is not running");
     api.docker(&["rm", "twice"]).ok();
 }
 
-/// A request as it goes over the wire, and what comes back.
+/// Sends a raw request, and returns a reader for the response.
 pub(crate) fn connect(api: &Api, request: &str) -> BufReader<UnixStream> {
     let mut stream = UnixStream::connect(&api.socket).unwrap();
     stream.set_read_timeout(Some(skep_tests::slow(Duration::from_secs(60)))).unwrap();
@@ -166,9 +171,9 @@ pub(crate) fn connect(api: &Api, request: &str) -> BufReader<UnixStream> {
     BufReader::new(stream)
 }
 
-/// The lines up to the empty one.
-pub(crate) fn head(answer: &mut BufReader<UnixStream>) -> String {
-    let lines = answer.by_ref().lines().map(Result::unwrap);
+/// Reads the response head, up to the empty line.
+pub(crate) fn head(response: &mut BufReader<UnixStream>) -> String {
+    let lines = response.by_ref().lines().map(Result::unwrap);
     lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
@@ -195,46 +200,47 @@ fn memory(api: &Api) -> u32 {
 #[track_caller]
 fn wait_left(api: &Api, before: usize) {
     wait_until(Duration::from_secs(60), "their descriptors to be closed", || {
-        let left = descriptors(api);
-        (left <= before).then_some(()).ok_or(format!("{left} of {before}"))
+        let open = descriptors(api);
+        (open <= before).then_some(()).ok_or(format!("{open} of {before}"))
     });
 }
 
-/// What a container says on its output until it ends. How much of that goes into one frame depends on who is faster.
+/// A container's output until it exits. How it is split into frames depends on timing.
 fn output(mut frames: impl Read) -> String {
-    let (mut said, mut head) = (Vec::new(), [0; 8]);
+    let (mut bytes, mut head) = (Vec::new(), [0; 8]);
     while frames.read_exact(&mut head).is_ok() {
         let [1, 0, 0, 0, length @ ..] = head else { panic!("a frame of standard output begins otherwise: {head:?}") };
-        let before = said.len();
-        frames.by_ref().take(u32::from_be_bytes(length).into()).read_to_end(&mut said).unwrap();
-        assert_eq!(said.len() - before, u32::from_be_bytes(length) as usize, "a frame is cut off");
+        let before = bytes.len();
+        frames.by_ref().take(u32::from_be_bytes(length).into()).read_to_end(&mut bytes).unwrap();
+        assert_eq!(bytes.len() - before, u32::from_be_bytes(length) as usize, "a frame is cut off");
     }
-    String::from_utf8(said).unwrap()
+    String::from_utf8(bytes).unwrap()
 }
 
 #[test]
-fn who_says_no_more_hears_the_rest() {
+fn api_attach_keeps_sending_output_after_client_half_close() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "half").unwrap();
     let script = "cat; echo rest; sleep 1; echo end";
-    for (asked, status) in [("HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp", 101), ("HTTP/1.1", 200)] {
+    for (request_tail, status) in [("HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp", 101), ("HTTP/1.1", 200)] {
         api.docker(&["create", "--name", "half", "-i", "busybox", "sh", "-c", script]).ok();
-        let mut answer = connect(&api, &format!("POST /containers/half/attach?stream=1&stdin=1&stdout=1 {asked}"));
-        assert!(head(&mut answer).starts_with(&format!("HTTP/1.1 {status}")));
+        let mut response =
+            connect(&api, &format!("POST /containers/half/attach?stream=1&stdin=1&stdout=1 {request_tail}"));
+        assert!(head(&mut response).starts_with(&format!("HTTP/1.1 {status}")));
         api.docker(&["start", "half"]).ok();
-        answer.get_mut().write_all(b"typed\n").unwrap();
-        answer.get_mut().shutdown(Shutdown::Write).unwrap();
-        assert_eq!(output(answer), "typed\nrest\nend\n");
+        response.get_mut().write_all(b"typed\n").unwrap();
+        response.get_mut().shutdown(Shutdown::Write).unwrap();
+        assert_eq!(output(response), "typed\nrest\nend\n");
         api.docker(&["rm", "half"]).ok();
     }
 }
 
 #[test]
-fn two_hundred_clients_are_told_at_once_and_leave_nothing() {
+fn api_streams_to_two_hundred_clients_without_leaks() {
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "many").unwrap();
     api.docker(&["run", "-d", "--name", "many", "busybox", "sh", "-c", "while :; do echo line; sleep 0.1; done"]).ok();
-    // And one by which it knows from now on whether the container still runs.
+    // Plus one descriptor by which the server tracks whether the container is still running.
     let before = descriptors(&api) + 1;
     let filters = "%7B%22volume%22:%5B%22many%22%5D%7D";
     let mut clients: Vec<_> =
@@ -243,15 +249,15 @@ fn two_hundred_clients_are_told_at_once_and_leave_nothing() {
         .iter()
         .cycle()
         .take(100)
-        .map(|asked| connect(&api, &format!("GET /containers/many/{asked} HTTP/1.1")))
+        .map(|endpoint| connect(&api, &format!("GET /containers/many/{endpoint} HTTP/1.1")))
         .collect();
     for client in clients.iter_mut().chain(&mut others) {
         assert!(head(client).starts_with("HTTP/1.1 200"));
     }
     api.docker(&["volume", "create", "many"]).ok();
     for client in &mut clients {
-        let told = client.by_ref().lines().map(Result::unwrap).find(|line| line.contains("\"Action\"")).unwrap();
-        assert!(told.contains("\"create\"") && told.contains("many"), "{told}");
+        let event = client.by_ref().lines().map(Result::unwrap).find(|line| line.contains("\"Action\"")).unwrap();
+        assert!(event.contains("\"create\"") && event.contains("many"), "{event}");
     }
     let used = memory(&api);
     assert!(used < 12 << 10, "{used} KiB");
@@ -266,7 +272,7 @@ fn two_hundred_clients_are_told_at_once_and_leave_nothing() {
 }
 
 #[test]
-fn a_flood_is_not_kept_for_who_never_reads() {
+fn api_memory_stays_bounded_when_clients_never_read() {
     const EACH: usize = 10;
     let lab = Lab::shared(1);
     let api = Api::serve(lab.node(1), "flood").unwrap();
@@ -274,27 +280,27 @@ fn a_flood_is_not_kept_for_who_never_reads() {
     let script = format!("read word; {flood}; echo end; exec sleep 1000");
     api.docker(&["run", "-d", "-i", "--name", "flood", "busybox", "sh", "-c", &script]).ok();
     let before = descriptors(&api);
-    let ask = |request: &str| {
-        let mut answer = connect(&api, &format!("{request} HTTP/1.1"));
-        assert!(head(&mut answer).starts_with("HTTP/1.1 200"), "{request}");
-        answer
+    let send = |request: &str| {
+        let mut response = connect(&api, &format!("{request} HTTP/1.1"));
+        assert!(head(&mut response).starts_with("HTTP/1.1 200"), "{request}");
+        response
     };
     let exec = json!({"Cmd": ["sh", "-c", flood], "AttachStdout": true}).to_string();
     let mut clients = Vec::new();
     for _ in 0..EACH {
-        clients.push(ask("POST /containers/flood/attach?stream=1&stdin=1&stdout=1"));
-        clients.push(ask("GET /containers/flood/logs?stdout=1&follow=1"));
-        let made: Value = serde_json::from_str(&curl(&api, &["-d", &exec, "/containers/flood/exec"]).1).unwrap();
-        clients.push(ask(&format!("POST /exec/{}/start", made["Id"].as_str().unwrap())));
+        clients.push(send("POST /containers/flood/attach?stream=1&stdin=1&stdout=1"));
+        clients.push(send("GET /containers/flood/logs?stdout=1&follow=1"));
+        let created: Value = serde_json::from_str(&curl(&api, &["-d", &exec, "/containers/flood/exec"]).1).unwrap();
+        clients.push(send(&format!("POST /exec/{}/start", created["Id"].as_str().unwrap())));
     }
     clients[0].get_mut().write_all(b"word\n").unwrap();
     wait_until(Duration::from_secs(60), "all to be said", || {
-        let said = api.docker(&["logs", "--tail", "1", "flood"]).stdout;
-        (said == "end\n").then_some(()).ok_or_else(|| format!("{} bytes", said.len()))
+        let last_line = api.docker(&["logs", "--tail", "1", "flood"]).stdout;
+        (last_line == "end\n").then_some(()).ok_or_else(|| format!("{} bytes", last_line.len()))
     });
-    // For who comes now, there is a lot to be read at once.
+    // Clients that connect now have a large backlog to read.
     for _ in 0..EACH {
-        let mut client = ask("GET /containers/flood/logs?stdout=1&follow=1");
+        let mut client = send("GET /containers/flood/logs?stdout=1&follow=1");
         client.read_exact(&mut [0]).unwrap();
         clients.push(client);
     }

@@ -1,32 +1,32 @@
-//! Where the networks of one machine have their addresses from, if its owner wants others than docker's, and the mesh's network made anew.
+//! Custom subnets and address pools for a host's networks, and recreating the ingress network.
 
 use std::process::Command;
 use std::time::Duration;
 
 use skep_tests::{Lab, program, swarm, wait_until};
 
-/// Runs its arguments on a machine whose settings for docker have pools.
+/// Runs its arguments with a Docker daemon.json that defines address pools.
 const WITH_POOLS: &str = "cp -a /etc \"$0\" && mkdir -p \"$0/docker\" && \
     echo '{\"default-address-pools\": [{\"base\": \"10.213.0.0/23\", \"size\": 24}]}' >\"$0/docker/daemon.json\" && \
     mount --bind \"$0\" /etc && exec \"$@\"";
 const SUBNET: &str = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
 
 #[test]
-fn the_default_bridge_gets_other_settings_while_nobody_is_on_it() {
+fn default_bridge_can_be_reconfigured_only_while_unused() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let of_bridge = |format: &str| node.skep(&["network", "inspect", "-f", format, "bridge"]).ok();
     let (id, before) = (of_bridge("{{.Id}}"), of_bridge(SUBNET));
     let set = |flags: &[&str]| node.skep(&[&["network", "create"], flags, &["bridge"]].concat());
-    let wanted = ["--subnet", "10.214.0.0/24", "-o", "com.docker.network.driver.mtu=1400"];
+    let settings = ["--subnet", "10.214.0.0/24", "-o", "com.docker.network.driver.mtu=1400"];
     set(&[]).fails_saying(1, &["bridge"]);
     node.skep(&["run", "-d", "--name", "resident", "busybox", "sleep", "1000"]).ok();
-    set(&wanted).fails_saying(1, &["resident"]);
+    set(&settings).fails_saying(1, &["resident"]);
     node.skep(&["stop", "-t", "0", "resident"]).ok();
     set(&["--subnet", &format!("{}/24", node.address)]).fails(1);
     assert_eq!(of_bridge(SUBNET), before);
 
-    assert_eq!(set(&wanted).ok(), id);
+    assert_eq!(set(&settings).ok(), id);
     node.skep(&["start", "resident"]).ok();
     let link = node.skep(&["exec", "resident", "ip", "address", "show", "eth0"]).ok();
     assert!(link.contains("mtu 1400") && link.contains("inet 10.214.0.2/24"), "{link}");
@@ -51,13 +51,15 @@ fn a_subnet_that_another_bridge_has_taken_is_refused_and_reported() {
 }
 
 #[test]
-fn subnets_are_taken_from_the_pools_that_docker_is_set_to() {
+fn subnets_are_allocated_from_docker_default_address_pools() {
     let lab = Lab::without_images(1).unwrap();
-    let skep = |words: &[&str]| {
-        let own = tempfile::tempdir_in(lab.directory()).unwrap();
-        let mut machine = Command::new("/usr/bin/unshare");
-        machine.args(["--mount", "--propagation", "slave", "/bin/sh", "-c", WITH_POOLS]).arg(own.path().join("etc"));
-        program::run(lab.node(1).command_by(machine, words).env("PATH", "/usr/bin:/bin")).unwrap()
+    let skep = |arguments: &[&str]| {
+        let temp_dir = tempfile::tempdir_in(lab.directory()).unwrap();
+        let mut wrapper = Command::new("/usr/bin/unshare");
+        wrapper
+            .args(["--mount", "--propagation", "slave", "/bin/sh", "-c", WITH_POOLS])
+            .arg(temp_dir.path().join("etc"));
+        program::run(lab.node(1).command_by(wrapper, arguments).env("PATH", "/usr/bin:/bin")).unwrap()
     };
     skep(&["network", "create", "first"]).ok();
     assert_eq!(skep(&["network", "inspect", "-f", SUBNET, "bridge", "first"]).ok(), "10.213.0.0/24\n10.213.1.0/24");
@@ -65,7 +67,7 @@ fn subnets_are_taken_from_the_pools_that_docker_is_set_to() {
 }
 
 #[test]
-fn the_mesh_gets_no_second_network_while_a_task_stops_on_the_first() {
+fn ingress_network_cannot_be_recreated_while_task_stops_on_old_one() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
@@ -75,12 +77,12 @@ fn the_mesh_gets_no_second_network_while_a_task_stops_on_the_first() {
     let container = swarm::container_of(node, "slow");
     node.skep(&["service", "rm", "slow"]).ok();
     node.skep(&["network", "rm", "-f", "ingress"]).ok();
-    let anew = ["network", "create", "-d", "overlay", "--ingress", "ingress"];
-    node.skep(&anew).fails_saying(1, &["the routing mesh has network ingress, which is being removed"]);
+    let recreate = ["network", "create", "-d", "overlay", "--ingress", "ingress"];
+    node.skep(&recreate).fails_saying(1, &["the routing mesh has network ingress, which is being removed"]);
     node.skep(&["kill", &container]).ok();
     wait_until(Duration::from_secs(60), "room for another", || {
-        let made = node.skep(&anew);
-        (made.code == 0).then_some(()).ok_or(made.to_string())
+        let created = node.skep(&recreate);
+        (created.code == 0).then_some(()).ok_or(created.to_string())
     });
     node.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
     swarm::wait_mesh(&lab, 8080, "nginx:latest");

@@ -47,33 +47,33 @@ fn serve_over_https(lab: &Lab) {
     }
 }
 
-/// From nothing to three nodes, by the very commands that are printed.
+/// Forms a three-node swarm with exactly the commands that skep prints.
 #[test]
-fn the_tutorial() {
+fn swarm_tutorial_works_on_three_nodes() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
-    let said = swarm::init(one);
-    assert!(said.contains("Swarm initialized: current node (") && said.contains(") is now a manager."), "{said}");
-    assert!(said.contains("To add a worker to this swarm, run the following command:"), "{said}");
-    let printed = said.lines().find(|line| line.contains("swarm join --token")).unwrap();
-    let words: Vec<&str> = printed.split_whitespace().collect();
-    assert_eq!(words[0], "skep", "the printed command can be pasted");
-    assert_eq!(*words.last().unwrap(), format!("{}:2377", one.address));
+    let output = swarm::init(one);
+    assert!(output.contains("Swarm initialized: current node (") && output.contains(") is now a manager."), "{output}");
+    assert!(output.contains("To add a worker to this swarm, run the following command:"), "{output}");
+    let printed = output.lines().find(|line| line.contains("swarm join --token")).unwrap();
+    let parts: Vec<&str> = printed.split_whitespace().collect();
+    assert_eq!(parts[0], "skep", "the printed command can be pasted");
+    assert_eq!(*parts.last().unwrap(), format!("{}:2377", one.address));
     for node in [two, three] {
-        assert_eq!(node.skep(&words[1..]).ok(), "This node joined a swarm as a worker.");
+        assert_eq!(node.skep(&parts[1..]).ok(), "This node joined a swarm as a worker.");
     }
     for node in &lab.nodes {
         wait_status(one, &node.name, "Ready");
     }
     let listed = one.skep(&["node", "ls"]).ok();
     assert_eq!(columns(&listed), "ID HOSTNAME STATUS AVAILABILITY MANAGER STATUS ENGINE VERSION");
-    let own = listed.lines().find(|line| line.contains("node1")).unwrap();
-    assert!(own.contains(" * ") && own.contains("Leader") && own.contains("Active"), "{listed}");
+    let self_row = listed.lines().find(|line| line.contains("node1")).unwrap();
+    assert!(self_row.contains(" * ") && self_row.contains("Leader") && self_row.contains("Active"), "{listed}");
 
-    let said =
+    let output =
         one.skep(&["service", "create", "--name", "nginx", "--replicas", "2", "--publish", "8080:80", "nginx"]).ok();
-    assert!(said.contains("overall progress: 2 out of 2 tasks"), "{said}");
-    assert!(said.contains("verify: Service") && said.contains("converged"), "{said}");
+    assert!(output.contains("overall progress: 2 out of 2 tasks"), "{output}");
+    assert!(output.contains("verify: Service") && output.contains("converged"), "{output}");
     let listed = one.skep(&["service", "ls"]).ok();
     assert_eq!(columns(&listed), "ID NAME MODE REPLICAS IMAGE PORTS");
     let line: Vec<&str> = listed.lines().nth(1).unwrap().split_whitespace().collect();
@@ -82,7 +82,7 @@ fn the_tutorial() {
     assert_eq!(columns(&listed), "ID NAME IMAGE NODE DESIRED STATE CURRENT STATE ERROR PORTS");
     assert_eq!(nodes_of(one, "nginx").len(), 2, "two tasks are spread over two nodes");
     let pretty = one.skep(&["service", "inspect", "--pretty", "nginx"]).ok();
-    for words in [
+    for parts in [
         "Name:",
         "nginx",
         "Service Mode:",
@@ -94,15 +94,15 @@ fn the_tutorial() {
         "Endpoint Mode:",
         "nginx:latest@sha256:",
     ] {
-        assert!(pretty.contains(words), "no {words:?} in:\n{pretty}");
+        assert!(pretty.contains(parts), "no {parts:?} in:\n{pretty}");
     }
     let image =
         one.skep(&["service", "inspect", "--format", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "nginx"]).ok();
     assert!(image.starts_with("nginx:latest@sha256:"), "{image}");
     wait_mesh(&lab, 8080, &welcome("latest"));
 
-    let said = one.skep(&["service", "update", "--image", "nginx:alpine", "nginx"]).ok();
-    assert!(said.contains("converged"), "{said}");
+    let output = one.skep(&["service", "update", "--image", "nginx:alpine", "nginx"]).ok();
+    assert!(output.contains("converged"), "{output}");
     assert_eq!(images(one, "nginx"), BTreeSet::from(["nginx:alpine".to_owned()]));
     wait_mesh(&lab, 8080, &welcome("alpine"));
     one.skep(&["service", "update", "--env-add", "COLOUR=blue", "nginx"]).ok();
@@ -111,8 +111,8 @@ fn the_tutorial() {
     let container = swarm::container_of(holder, "nginx");
     assert_eq!(holder.skep(&["exec", &container, "sh", "-c", "echo $COLOUR"]).ok(), "blue");
 
-    let said = one.skep(&["service", "scale", "nginx=5"]).ok();
-    assert!(said.contains("nginx scaled to 5") && said.contains("converged"), "{said}");
+    let output = one.skep(&["service", "scale", "nginx=5"]).ok();
+    assert!(output.contains("nginx scaled to 5") && output.contains("converged"), "{output}");
     wait_running(one, "nginx", 5);
     assert_eq!(nodes_of(one, "nginx").len(), 3);
     let logs = wait_until(Duration::from_secs(20), "service logs", || {
@@ -140,8 +140,8 @@ fn the_tutorial() {
     assert_eq!(one.skep(&["swarm", "leave", "--force"]).ok(), "Node left the swarm.");
     for node in &lab.nodes {
         wait_until(Duration::from_secs(60), "everything of the swarm to be gone", || {
-            let left = node.leftovers();
-            left.is_empty().then_some(()).ok_or(format!("{}: {left:#?}", node.name))
+            let leftovers = node.leftovers();
+            leftovers.is_empty().then_some(()).ok_or(format!("{}: {leftovers:#?}", node.name))
         });
     }
     // And once more, on the same machines.
@@ -150,13 +150,13 @@ fn the_tutorial() {
 
 /// Tasks that fail, nodes that drain, global services, labels and constraints, modes of updating.
 #[test]
-fn services_follow_their_nodes() {
+fn services_react_to_constraints_task_failures_and_node_drain() {
     let lab = Lab::new(3).unwrap();
     let (one, three) = (lab.node(1), lab.node(3));
     swarm::form(&lab, 1);
-    let create = |words: &[&str]| {
+    let create = |args: &[&str]| {
         let mut all = vec!["service", "create", "-d", "--restart-delay", "100ms", "--name"];
-        all.extend_from_slice(words);
+        all.extend_from_slice(args);
         one.skep(&all).ok()
     };
     create(&["web", "--replicas", "3", "nginx"]);
@@ -170,9 +170,9 @@ fn services_follow_their_nodes() {
     assert_eq!(nodes_of(one, "picky"), BTreeSet::from(["node3".to_owned()]));
     wait_until(Duration::from_secs(60), "the reason to be told", || {
         let tasks = swarm::tasks(one, "nowhere");
-        let told =
+        let is_reported =
             tasks.iter().any(|task| task.current.starts_with("Pending") && task.error.contains("no suitable node"));
-        told.then_some(()).ok_or(format!("{tasks:?}"))
+        is_reported.then_some(()).ok_or(format!("{tasks:?}"))
     });
 
     // A task whose process dies is replaced in its slot.
@@ -186,11 +186,11 @@ fn services_follow_their_nodes() {
         (failed && replaced).then_some(()).ok_or(format!("{tasks:#?}"))
     });
 
-    // A drained node gives its tasks away; one that comes back gets its global ones.
+    // A drained node's tasks move away; when it is active again, it gets its global tasks back.
     one.skep(&["node", "update", "--availability", "drain", "node3"]).ok();
     wait_until(Duration::from_secs(40), "node3 to be drained", || {
-        let left = swarm::containers(three);
-        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        let remaining = swarm::containers(three);
+        remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
     });
     wait_running(one, "web", 3);
     assert_eq!(wait_running(one, "everywhere", 2).len(), 2);
@@ -202,7 +202,7 @@ fn services_follow_their_nodes() {
     let listed = one.skep(&["node", "ps", "node3", "--filter", "desired-state=running", "--format", "{{.Name}}"]).ok();
     assert!(listed.contains("picky.1") && listed.contains("everywhere."), "{listed}");
 
-    // An update to an image that fails is paused, and the others go on.
+    // An update to a failing image is paused, and the other tasks keep running.
     one.skep(&[
         "service",
         "update",
@@ -246,9 +246,9 @@ fn services_follow_their_nodes() {
     });
 }
 
-/// Credentials travel with the service where they are asked to, and a terminal sees the progress.
+/// With `--with-registry-auth`, credentials are sent with the service; progress is shown on a terminal.
 #[test]
-fn images_behind_a_password() {
+fn service_pulls_private_image_only_with_registry_auth() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -259,26 +259,26 @@ fn images_behind_a_password() {
     let reference = format!("{address}/library/busybox");
     one.skep(&["login", "-u", "someone", "-p", "a secret", &address.to_string()]).ok();
     let create = ["service", "create", "--constraint", "node.hostname==node2", "--restart-delay", "100ms"];
-    let with = |more: &[&str]| {
+    let create_with = |flags: &[&str]| {
         let mut all = create.to_vec();
-        all.extend_from_slice(more);
+        all.extend_from_slice(flags);
         all.extend_from_slice(&[&reference, "sleep", "100000"]);
         one.command(&all)
     };
-    let command = with(&["--name", "known", "--with-registry-auth"]);
+    let command = create_with(&["--name", "known", "--with-registry-auth"]);
     let mut terminal = Terminal::start(&command, 30, 100).unwrap();
     terminal.expect("overall progress: 1 out of 1 tasks").unwrap();
     assert_eq!(terminal.finish().unwrap(), 0);
     assert!(terminal.screen().contains("converged"), "{}", terminal.screen());
     let login = ["login", "-u", "someone", "-p", "a secret", &address.to_string()];
     let renewed = "The swarm's services pull with the new credentials, too.";
-    let again = one.skep(&login);
-    assert!(again.code == 0 && again.stderr.contains(renewed), "{again}");
+    let relogin = one.skep(&login);
+    assert!(relogin.code == 0 && relogin.stderr.contains(renewed), "{relogin}");
     an_old_password_is_found_out(&lab, &address.to_string());
     one.skep(&["service", "rm", "known"]).ok();
     assert!(!one.skep(&login).stderr.contains(renewed), "no service uses them any more");
     wait_until(Duration::from_secs(30), "the image to be out of use", || {
-        // As long as a container is there, removal takes the image's names only.
+        // While a container exists, `rmi` only removes the image's names.
         let containers = lab.node(2).skep(&["ps", "-a", "-q"]).ok();
         if !containers.is_empty() {
             return Err(containers);
@@ -288,25 +288,25 @@ fn images_behind_a_password() {
         let removed = lab.node(2).skep(&["rmi", "-f", &image]);
         (removed.code == 0).then_some(()).ok_or(removed.to_string())
     });
-    skep_tests::program::run(&mut with(&["--name", "unknown", "-d"])).unwrap().ok();
+    skep_tests::program::run(&mut create_with(&["--name", "unknown", "-d"])).unwrap().ok();
     wait_until(Duration::from_secs(30), "the refusal to be told", || {
         let tasks = swarm::tasks(one, "unknown");
-        let told = tasks.iter().any(|task| task.current.starts_with("Rejected") && !task.error.is_empty());
-        told.then_some(()).ok_or(format!("{tasks:?}"))
+        let is_reported = tasks.iter().any(|task| task.current.starts_with("Rejected") && !task.error.is_empty());
+        is_reported.then_some(()).ok_or(format!("{tasks:?}"))
     });
 
-    // A stack that was deployed without them gets them when it is deployed with them.
+    // A stack deployed without credentials gets them when it is redeployed with them.
     let placed = "{placement: {constraints: [node.hostname==node2]}, restart_policy: {delay: 100ms}}";
     let file = lab.directory().join("stack.yaml");
     let text = format!("services:\n  web: {{image: \"{reference}\", command: sleep 100000, deploy: {placed}}}\n");
     fs::write(&file, text).unwrap();
-    for more in [&[][..], &["--with-registry-auth"]] {
-        one.skep(&[&["stack", "deploy", "-c", file.to_str().unwrap()], more, &["app"]].concat()).ok();
+    for flags in [&[][..], &["--with-registry-auth"]] {
+        one.skep(&[&["stack", "deploy", "-c", file.to_str().unwrap()], flags, &["app"]].concat()).ok();
     }
     wait_running(one, "app_web", 1);
 }
 
-/// So it does not become the password of the account's other services.
+/// An outdated password is detected, so that it does not replace the password of the account's other services.
 fn an_old_password_is_found_out(lab: &Lab, registry: &str) {
     let directory = lab.directory().join("old");
     fs::create_dir(&directory).unwrap();
@@ -314,14 +314,14 @@ fn an_old_password_is_found_out(lab: &Lab, registry: &str) {
     let old = serde_json::json!({"auths": {registry: {"auth": "c29tZW9uZTpvbGQ="}}});
     fs::write(directory.join("config.json"), old.to_string()).unwrap();
     let mut update = lab.node(1).command(&["service", "update", "-d", "--with-registry-auth", "known"]);
-    let said = skep_tests::program::run(update.env("DOCKER_CONFIG", &directory)).unwrap();
-    assert!(said.code == 0 && said.stderr.contains("for these credentials"), "{said}");
+    let output = skep_tests::program::run(update.env("DOCKER_CONFIG", &directory)).unwrap();
+    assert!(output.code == 0 && output.stderr.contains("for these credentials"), "{output}");
 }
 
 /// Tokens, roles, three managers, commands sent to a follower.
 #[test]
-fn managers_and_tokens() {
-    // The first leader is to remain it.
+fn followers_serve_commands_and_rotated_join_token_replaces_old_one() {
+    // Longer timeouts, so that the leader does not change.
     let lab = Lab::new(3).unwrap().patient();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 3);
@@ -341,8 +341,8 @@ fn managers_and_tokens() {
 
     let token = one.skep(&["swarm", "join-token", "-q", "worker"]).ok();
     assert!(token.starts_with("SWMTKN-1-") && token.len() == 9 + 50 + 1 + 25, "{token}");
-    let said = one.skep(&["swarm", "join-token", "worker"]).ok();
-    assert!(said.contains(&format!("skep swarm join --token {token} {}:2377", one.address)), "{said}");
+    let output = one.skep(&["swarm", "join-token", "worker"]).ok();
+    assert!(output.contains(&format!("skep swarm join --token {token} {}:2377", one.address)), "{output}");
     let rotated = two.skep(&["swarm", "join-token", "-q", "--rotate", "worker"]).ok();
     assert_ne!(token, rotated);
 
@@ -350,9 +350,9 @@ fn managers_and_tokens() {
     three.skep(&["swarm", "leave"]).ok();
     wait_status(one, "node3", "Down");
     one.skep(&["node", "rm", "node3"]).ok();
-    let there = format!("{}:2377", one.address);
-    three.skep(&["swarm", "join", "--token", &token, &there]).fails_saying(1, &["token"]);
-    three.skep(&["swarm", "join", "--token", &rotated, &there]).ok();
+    let manager_addr = format!("{}:2377", one.address);
+    three.skep(&["swarm", "join", "--token", &token, &manager_addr]).fails_saying(1, &["token"]);
+    three.skep(&["swarm", "join", "--token", &rotated, &manager_addr]).ok();
     wait_status(one, "node3", "Ready");
     assert_eq!(one.skep(&["node", "promote", "node3"]).ok(), "Node node3 promoted to a manager in the swarm.");
     wait_until(Duration::from_secs(90), "node3 to be a manager", || {
@@ -366,7 +366,7 @@ fn managers_and_tokens() {
 }
 
 #[test]
-fn an_empty_value_unsets() {
+fn empty_flag_value_unsets_service_or_swarm_setting() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
     swarm::init(one);
@@ -374,15 +374,15 @@ fn an_empty_value_unsets() {
     run("service create -d --no-resolve-image --replicas 0 --name web --limit-memory 64m busybox");
     let service: &[&str] = &["service", "inspect", "--format", "{{json .Spec}}", "web"];
     let cluster: &[&str] = &["info", "--format", "{{json .Swarm.Cluster.Spec}}"];
-    for (change, value, look, sign) in [
+    for (change, value, inspect_args, marker) in [
         ("service update -d web --log-driver", "local", service, "LogDriver"),
         ("service update -d web --memory-swap", "0", service, "SwapBytes"),
         ("swarm update --external-ca", "protocol=cfssl,url=https://signer.test", cluster, "signer.test"),
     ] {
         for value in [value, ""] {
             run(&format!("{change}={value}"));
-            let shown = one.skep(look).ok();
-            assert_eq!(shown.contains(sign), !value.is_empty(), "{change}={value}: {shown}");
+            let spec = one.skep(inspect_args).ok();
+            assert_eq!(spec.contains(marker), !value.is_empty(), "{change}={value}: {spec}");
         }
     }
 }

@@ -32,29 +32,29 @@ fn runs_new_binary(host: &Host) -> bool {
 #[test]
 fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task() {
     let (hosts, lab) = form(4, 3);
-    let (asked, release) = (lab.node(2), lab.directory().join("release"));
+    let (client_node, release) = (lab.node(2), lab.directory().join("release"));
     write_release(&release, "x86_64", &marked_binary("new").unwrap()).unwrap();
-    asked.skep(&["service", "create", "-d", "--name", "web", "--replicas", "4", "-p", "8080:80", "nginx"]).ok();
-    wait_running(asked, "web", 4);
+    client_node.skep(&["service", "create", "-d", "--name", "web", "--replicas", "4", "-p", "8080:80", "nginx"]).ok();
+    wait_running(client_node, "web", 4);
     swarm::wait_answers(&lab, 8080, 4);
     let before = processes(&lab, "web.");
     let upgrade = |flags: &[&str]| {
         let arguments = [&["swarm", "upgrade", "--from", release.to_str().unwrap()], flags].concat();
         // On a busy machine, each of the four nodes takes half a minute.
-        asked.spawn(&arguments).unwrap().finish(Duration::from_secs(400)).unwrap()
+        client_node.spawn(&arguments).unwrap().finish(Duration::from_secs(400)).unwrap()
     };
 
     let plan = upgrade(&["--dry-run"]).ok();
     let roles: Vec<&str> = plan.lines().skip(1).map(|line| line.split_whitespace().nth(1).unwrap()).collect();
     assert_eq!(roles, ["worker", "manager", "manager", "leader"], "{plan}");
-    assert!(!hosts.iter().any(runs_new_binary) && !asked.root.join("upgrade-snapshots").exists());
+    assert!(!hosts.iter().any(runs_new_binary) && !client_node.root.join("upgrade-snapshots").exists());
 
     let output = swarm::visited(&lab, 8080, || upgrade(&[]).ok());
     assert!(hosts.iter().all(runs_new_binary), "{output}");
     assert_eq!(processes(&lab, "web."), before);
     hosts[0].sh(&format!("cmp /usr/local/bin/.skep.previous {}", skep_tests::skep::binary().unwrap().display())).ok();
     let snapshot = output.lines().find_map(|line| line.strip_prefix("Saved a snapshot of the swarm: ")).unwrap();
-    asked.skep(&["swarm", "snapshot", "inspect", snapshot]).ok();
+    client_node.skep(&["swarm", "snapshot", "inspect", snapshot]).ok();
     assert_eq!(upgrade(&[]).ok().matches("up to date").count(), 4);
 }
 
@@ -172,7 +172,7 @@ fn a_former_manager_keeps_no_upgrade_snapshot() {
     let lab = Lab::without_images(2).unwrap();
     swarm::form(&lab, 2);
     let (manager, demoted) = (lab.node(1), lab.node(2));
-    let (kept, removed) = (save_plain_snapshot(manager, 1), save_plain_snapshot(demoted, 1));
+    let (retained, removed) = (save_plain_snapshot(manager, 1), save_plain_snapshot(demoted, 1));
     let directory = demoted.root.join("upgrade-snapshots");
     let wait_for_removal = || {
         wait_until(Duration::from_secs(60), "the snapshots to be removed", || {
@@ -185,13 +185,13 @@ fn a_former_manager_keeps_no_upgrade_snapshot() {
     // A node that was demoted under 0.2.0, and was removed while it was down.
     demoted.kill_agent();
     fs::create_dir(&directory).unwrap();
-    fs::copy(&kept, removed).unwrap();
+    fs::copy(&retained, removed).unwrap();
     manager.skep(&["node", "rm", "--force", "node2"]).ok();
     demoted.start_agent().unwrap();
     wait_for_removal();
 
     restart(manager);
-    inspect(manager, &kept, "").ok();
+    inspect(manager, &retained, "").ok();
     manager.skep(&["swarm", "leave", "--force"]).ok();
     assert!(!manager.root.join("upgrade-snapshots").exists());
 }

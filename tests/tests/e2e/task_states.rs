@@ -14,10 +14,10 @@ fn service_ps_shows_health_output_and_template_join() {
     let node = lab.node(1);
     swarm::init(node);
     let check = ["--health-cmd", "echo $WHY; exit 1", "--health-interval", "200ms", "--health-retries", "1"];
-    let why = r#"WHY={{join "-" .Service.Name "cold"}}"#;
+    let env_template = r#"WHY={{join "-" .Service.Name "cold"}}"#;
     node.skep(
         &[
-            &["service", "create", "-d", "--name", "sick", "--init", "-e", why],
+            &["service", "create", "-d", "--name", "sick", "--init", "-e", env_template],
             &check[..],
             &["busybox", "sleep", "1000"],
         ]
@@ -74,9 +74,9 @@ fn a_machine_that_joins_again_keeps_its_labels_and_volumes() {
     let (manager, worker) = (lab.node(1), lab.node(2));
     let old = manager.skep(&["node", "inspect", "-f", "{{.ID}}", "node2"]).ok();
     manager.skep(&["node", "update", "--label-add", "disk=ssd", "node2"]).ok();
-    let place = ["--constraint", "node.labels.disk==ssd", "--volume-affinity", "--mount", "src=data,dst=/d"];
+    let placement = ["--constraint", "node.labels.disk==ssd", "--volume-affinity", "--mount", "src=data,dst=/d"];
     let program = ["busybox", "sh", "-c", "echo run >>/d/runs; exec sleep 1000"];
-    manager.skep(&[&["service", "create", "-d", "--init", "--name", "db"], &place[..], &program].concat()).ok();
+    manager.skep(&[&["service", "create", "-d", "--init", "--name", "db"], &placement[..], &program].concat()).ok();
     swarm::wait_running(manager, "db", 1);
     worker.skep(&["swarm", "leave"]).ok();
     swarm::wait_status(manager, "node2", "Down");

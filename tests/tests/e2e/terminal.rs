@@ -1,4 +1,4 @@
-//! A client that is attached stands for its program: signals, windows that close, slow screens, and the terminal after it.
+//! Attached clients: signal forwarding, closed terminals, slow output, and restoring the terminal afterwards.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,8 +10,8 @@ use nix::unistd::Pid;
 use skep_tests::pty::Terminal;
 use skep_tests::{Lab, Node, program, wait_until};
 
-/// Below a shell, which says how the client ended and how it left the terminal: that of a session whose leader has ended
-/// is as new.
+/// Runs the client under a shell that prints its exit code and the terminal settings that it left behind. The shell is needed because a
+/// terminal is reset when its session leader exits.
 pub(crate) fn below_shell(client: &Command) -> Command {
     let script = "\"$@\"; echo \"ended with $?\"; /bin/stty -a; read line";
     let mut shell = Command::new("/bin/sh");
@@ -22,7 +22,7 @@ pub(crate) fn below_shell(client: &Command) -> Command {
     shell
 }
 
-/// The client below the shell that leads a terminal.
+/// The PID of the client: the child of the terminal's session leader.
 pub(crate) fn client_of(terminal: &Terminal) -> Pid {
     let leader = terminal.leader();
     let pid = wait_until(Duration::from_secs(60), "the shell to start the client", || {
@@ -52,11 +52,11 @@ fn gone(node: &Node, name: &str) {
     });
 }
 
-/// Ends with 22 at any of the signals.
+/// Exits with 22 on any of the signals.
 const TRAP: &str = "trap 'exit 22' HUP INT QUIT TERM ALRM USR1 37; echo ready; while :; do sleep 0.1; done";
 
 #[test]
-fn a_signal_to_the_client_is_the_programs() {
+fn run_with_tty_forwards_signals_to_container() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     for signal in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT, Signal::SIGALRM, Signal::SIGUSR1] {
@@ -70,7 +70,7 @@ fn a_signal_to_the_client_is_the_programs() {
 }
 
 #[test]
-fn a_signal_to_a_client_of_exec_is_the_programs() {
+fn exec_with_tty_forwards_signals_to_its_process() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "trap-host", "busybox", "sleep", "1000"]).ok();
@@ -85,7 +85,7 @@ fn a_signal_to_a_client_of_exec_is_the_programs() {
 }
 
 #[test]
-fn a_window_that_is_closed_hangs_up_on_the_program() {
+fn closing_terminal_of_run_sends_sighup_to_container() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let run = node.command(&["run", "--rm", "-it", "--name", "closed", "busybox", "sh", "-c", TRAP]);
@@ -97,7 +97,7 @@ fn a_window_that_is_closed_hangs_up_on_the_program() {
 }
 
 #[test]
-fn a_container_that_ran_before_outlives_the_window() {
+fn container_keeps_running_when_attach_terminal_hangs_up() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["run", "-dit", "--name", "before", "busybox", "sh", "-c", TRAP]).ok();
@@ -117,7 +117,7 @@ fn a_container_that_ran_before_outlives_the_window() {
 }
 
 #[test]
-fn without_a_terminal_every_signal_is_forwarded() {
+fn run_without_tty_forwards_all_signals() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let script = "trap 'echo winch' WINCH; trap 'echo tstp' TSTP; trap 'echo alrm' ALRM; trap 'exit 23' 37; \
@@ -127,9 +127,9 @@ fn without_a_terminal_every_signal_is_forwarded() {
     let client = i32::try_from(child.id()).unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "ready");
-    for (signal, said) in [(Signal::SIGWINCH, "winch"), (Signal::SIGTSTP, "tstp"), (Signal::SIGALRM, "alrm")] {
+    for (signal, expected) in [(Signal::SIGWINCH, "winch"), (Signal::SIGTSTP, "tstp"), (Signal::SIGALRM, "alrm")] {
         kill(Pid::from_raw(client), signal).unwrap();
-        assert_eq!(lines.next().unwrap().unwrap(), said);
+        assert_eq!(lines.next().unwrap().unwrap(), expected);
     }
     // SIGRTMIN+3, by which systemd is asked to halt.
     program::tool(&["kill", "-37", &client.to_string()]).unwrap();
@@ -138,7 +138,7 @@ fn without_a_terminal_every_signal_is_forwarded() {
 }
 
 #[test]
-fn a_signal_that_is_not_the_programs_ends_the_client_alone() {
+fn sig_proxy_false_lets_signal_end_only_the_client() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let mut command = node.command(&["run", "--sig-proxy=false", "--name", "deaf", "busybox", "sh", "-c", TRAP]);
@@ -152,14 +152,14 @@ fn a_signal_that_is_not_the_programs_ends_the_client_alone() {
 }
 
 #[test]
-fn keys_are_read_however_slow_the_screen_is() {
+fn terminal_input_is_read_while_output_is_blocked() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "loud", "busybox", "sleep", "1000"]).ok();
-    let yes_runs = |wanted: bool| {
+    let yes_runs = |expected: bool| {
         wait_until(Duration::from_secs(60), "yes to run, or to have ended", || {
             let listed = node.skep(&["exec", "loud", "ps"]).ok();
-            (listed.lines().any(|line| line.ends_with(" yes")) == wanted).then_some(()).ok_or(listed)
+            (listed.lines().any(|line| line.ends_with(" yes")) == expected).then_some(()).ok_or(listed)
         });
     };
     let exec = node.command(&["exec", "-it", "loud", "yes"]);
@@ -181,14 +181,14 @@ fn keys_are_read_however_slow_the_screen_is() {
     yes_runs(true);
     wait_until(Duration::from_secs(60), "the journal to tell that the client has left", || {
         let filters = ["-f", "container=loud", "-f", "event=exec_detach", "--format", "{{.Action}}"];
-        let told = node.skep(&[&["events", "--since", "1h", "--until", "0s"], &filters[..]].concat()).ok();
-        (told == "exec_detach").then_some(()).ok_or(told)
+        let events = node.skep(&[&["events", "--since", "1h", "--until", "0s"], &filters[..]].concat()).ok();
+        (events == "exec_detach").then_some(()).ok_or(events)
     });
     node.skep(&["rm", "-f", "loud"]).ok();
 }
 
 #[test]
-fn a_program_whose_output_nobody_reads_gets_sigpipe() {
+fn exec_process_gets_sigpipe_when_client_stdout_is_closed() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "piped", "busybox", "sleep", "1000"]).ok();

@@ -1,4 +1,4 @@
-//! Into the containers of tasks from a manager, on whichever node they run.
+//! Reaching task containers on any node from a manager.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use skep_tests::pty::Terminal;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
 
-/// Whether `ps` in the only container of `service` on `node` shows a program.
+/// Waits until `ps` in the only container of `service` on `node` shows `program`, or no longer shows it.
 #[track_caller]
-fn wait_program(node: &Node, service: &str, program: &str, wanted: bool) {
+fn wait_program(node: &Node, service: &str, program: &str, should_run: bool) {
     let container = swarm::container_of(node, service);
-    wait_until(Duration::from_secs(20), &format!("{program} to run: {wanted}"), || {
+    wait_until(Duration::from_secs(20), &format!("{program} to run: {should_run}"), || {
         let listed = node.skep(&["exec", &container, "ps"]).ok();
-        (listed.lines().any(|line| line.ends_with(program)) == wanted).then_some(()).ok_or(listed)
+        (listed.lines().any(|line| line.ends_with(program)) == should_run).then_some(()).ok_or(listed)
     });
 }
 
 #[test]
-fn a_manager_leads_into_tasks_on_other_nodes() {
+fn service_exec_reaches_tasks_on_other_nodes() {
     let lab = Lab::new(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
-    // The first two are managers: what the second is asked goes by way of the first.
+    // The first two nodes are managers: requests to the second are relayed through the first.
     swarm::form(&lab, 2);
     let create =
         ["service", "create", "-d", "--name", "box", "--constraint", "node.hostname==node3", "--replicas", "2"];
@@ -31,9 +31,9 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
     wait_running(one, "box", 2);
 
     for manager in [one, two] {
-        let said =
+        let message =
             manager.skep(&["service", "exec", "-e", "A=b", "-w", "/tmp", "box", "sh", "-c", "echo $COLOUR $A $PWD"]);
-        assert_eq!(said.ok(), "blue b /tmp");
+        assert_eq!(message.ok(), "blue b /tmp");
     }
     let ended = one.skep(&["service", "exec", "box.2", "sh", "-c", "echo oh >&2; exit 7"]);
     assert_eq!((ended.code, ended.stderr.trim()), (7, "oh"));
@@ -44,17 +44,17 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
     let counted = child.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&counted.stdout).trim(), input.len().to_string());
 
-    for (words, code, said) in [
+    for (args, code, message) in [
         (&["box", "nope"][..], 127, "nope"),
         (&["box", "/etc"], 126, "/etc"),
         (&["none", "true"], 1, "no such task or service: none"),
         (&["box.3", "true"], 1, "no task of box.3 is running"),
     ] {
-        one.skep(&[&["service", "exec"], words].concat()).fails_saying(code, &[said]);
+        one.skep(&[&["service", "exec"], args].concat()).fails_saying(code, &[message]);
     }
     three.skep(&["service", "exec", "box", "true"]).fails_saying(1, &["not a swarm manager"]);
 
-    // A terminal with its size, on the node's side too.
+    // The terminal size is passed on to the remote node.
     let mut terminal = Terminal::start(&two.command(&["service", "exec", "-it", "box.1", "sh"]), 31, 97).unwrap();
     terminal.send("stty size\n").unwrap();
     terminal.expect("31 97").unwrap();
@@ -69,11 +69,11 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
     one.skep(&["service", "scale", "-d", "box=1"]).ok();
     wait_running(one, "box", 1);
     wait_until(Duration::from_secs(30), "one container", || {
-        let left = swarm::containers(three);
-        (left.len() == 1).then_some(()).ok_or(format!("{left:?}"))
+        let remaining = swarm::containers(three);
+        (remaining.len() == 1).then_some(()).ok_or(format!("{remaining:?}"))
     });
 
-    // Signals are the program's; a client that is killed takes what it began with it.
+    // Signals are forwarded to the process, and killing the client also ends the process that it started.
     let trap = "trap 'exit 22' TERM; echo ready; while :; do sleep 0.1; done";
     let mut trapped = two.command(&["service", "exec", "box", "sh", "-c", trap]);
     let mut child = trapped.stdout(Stdio::piped()).spawn().unwrap();
@@ -91,7 +91,7 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
     one.skep(&["service", "exec", "-d", "box", "sleep", "888"]).ok();
     wait_program(three, "box", "sleep 888", true);
 
-    // A node that is gone is said to be, and whoever sits in front of it hears it.
+    // The loss of the node is reported, also to a client with an open session.
     let sleeping = one.spawn(&["service", "exec", "box", "sleep", "999"]).unwrap();
     wait_program(three, "box", "sleep 999", true);
     three.partition().unwrap();
@@ -100,7 +100,7 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
 }
 
 #[test]
-fn ports_and_programs_of_tasks_are_reached_from_a_manager() {
+fn manager_forwards_ports_and_attaches_to_remote_tasks() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);
@@ -111,14 +111,14 @@ fn ports_and_programs_of_tasks_are_reached_from_a_manager() {
     let listen = format!("{address}:80");
     let mut forwarding = wait_until(Duration::from_secs(20), "nginx to listen", || {
         let mut forwarding = one.spawn(&["service", "port-forward", "web", &listen]).unwrap();
-        let answer = wait_until(Duration::from_secs(20), "an answer or an end", || match two.get(address, "/") {
-            Ok(answer) => Ok(Some(answer.text())),
+        let response = wait_until(Duration::from_secs(20), "an answer or an end", || match two.get(address, "/") {
+            Ok(response) => Ok(Some(response.text())),
             Err(_) if !forwarding.is_running() => Ok(None),
             Err(error) => Err(format!("{error:#}")),
         });
-        answer.map(|_| forwarding).ok_or_else(|| "it does not listen yet".to_owned())
+        response.map(|_| forwarding).ok_or_else(|| "it does not listen yet".to_owned())
     });
-    // Many at a time, and each for itself.
+    // Concurrent connections are independent.
     std::thread::scope(|scope| {
         for _ in 0..10 {
             scope.spawn(|| assert_eq!(two.get(address, "/").unwrap().status, 200));
@@ -128,9 +128,9 @@ fn ports_and_programs_of_tasks_are_reached_from_a_manager() {
     kill(Pid::from_raw(i32::try_from(forwarding.pid()).unwrap()), Signal::SIGTERM).unwrap();
     assert_eq!(forwarding.finish(Duration::from_secs(30)).unwrap().code, 143);
 
-    let talk = "trap 'exit 9' TERM; while :; do echo tick; sleep 0.1; done";
+    let script = "trap 'exit 9' TERM; while :; do echo tick; sleep 0.1; done";
     let create = ["service", "create", "-d", "--name", "talk", "--constraint", "node.hostname==node2"];
-    one.skep(&[&create[..], &["--restart-condition", "none", "busybox", "sh", "-c", talk]].concat()).ok();
+    one.skep(&[&create[..], &["--restart-condition", "none", "busybox", "sh", "-c", script]].concat()).ok();
     wait_running(one, "talk", 1);
     let mut attached = one.command(&["service", "attach", "talk"]);
     let mut child = attached.stdout(Stdio::piped()).spawn().unwrap();

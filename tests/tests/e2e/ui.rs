@@ -1,4 +1,4 @@
-//! `ui`: what somebody sees and does in front of a terminal, and how that is left.
+//! `ui`: its screens and keys, and the terminal's state after it exits.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use skep_tests::{Lab, wait_until};
 
 use crate::terminal::{below_shell, client_of, ended_well};
 
-/// What a window of 80 × 24 shows after all that was printed to it: only what has changed is.
+/// Renders the printed output as an 80 × 24 screen; the UI only prints what has changed.
 fn picture(printed: &str) -> String {
     let mut lines = vec![vec![' '; 80]; 24];
     let (mut x, mut y) = (0, 0);
@@ -32,7 +32,7 @@ fn picture(printed: &str) -> String {
                 let mut at = numbers.split(['[', ';', 'H']).filter_map(|number| number.parse::<usize>().ok());
                 (y, x) = (at.next().unwrap_or(1) - 1, at.next().unwrap_or(1) - 1);
             }
-            // The other screen is left: nothing of it is seen until it is drawn again.
+            // Leaving the alternate screen hides its content until it is redrawn.
             Some('l') if numbers == "[?1049l" => lines.iter_mut().for_each(|line| line.fill(' ')),
             Some('J') => lines.iter_mut().for_each(|line| line.fill(' ')),
             _ => {}
@@ -41,23 +41,24 @@ fn picture(printed: &str) -> String {
     lines.into_iter().map(|line| line.into_iter().collect::<String>().trim_end().to_owned() + "\n").collect()
 }
 
-/// Waits for a line that begins so and has these words.
+/// Waits for a line that starts with `prefix` and contains all of `fragments`.
 #[track_caller]
-fn wait_line(terminal: &Terminal, begin: &str, words: &[&str]) {
-    wait_until(Duration::from_secs(60), &format!("{begin:?} with {words:?}"), || {
-        let shown = picture(&terminal.screen());
-        let is_meant = |line: &str| line.starts_with(begin) && words.iter().all(|word| line.contains(word));
-        shown.lines().any(is_meant).then_some(()).ok_or(shown)
+fn wait_line(terminal: &Terminal, prefix: &str, fragments: &[&str]) {
+    wait_until(Duration::from_secs(60), &format!("{prefix:?} with {fragments:?}"), || {
+        let rendered = picture(&terminal.screen());
+        let is_match =
+            |line: &str| line.starts_with(prefix) && fragments.iter().all(|fragment| line.contains(fragment));
+        rendered.lines().any(is_match).then_some(()).ok_or(rendered)
     });
 }
 
 #[test]
-fn a_swarm_is_seen_as_it_moves() {
+fn terminal_ui_shows_live_swarm_changes() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
-    let talk = ["busybox", "sh", "-c", "echo it talks; exec sleep 1000"];
-    node.skep(&[&["service", "create", "-d", "--name", "web"], &talk[..]].concat()).ok();
+    let program = ["busybox", "sh", "-c", "echo it talks; exec sleep 1000"];
+    node.skep(&[&["service", "create", "-d", "--name", "web"], &program[..]].concat()).ok();
     wait_running(node, "web", 1);
 
     let mut terminal = Terminal::start(&below_shell(&node.command(&["ui"])), 24, 80).unwrap();
@@ -94,7 +95,7 @@ fn a_swarm_is_seen_as_it_moves() {
     wait_line(&terminal, "web.1 ", &["running"]);
     terminal.send("s").unwrap();
     terminal.expect("# ").unwrap();
-    // Keys are the shell's for as long as it runs.
+    // Keys go to the shell for as long as it runs.
     terminal.send("echo in-$((40 + 2))-here; sleep 0.5; exit\n").unwrap();
     terminal.expect("in-42-here").unwrap();
     wait_line(&terminal, "web.1 ", &["running"]);
@@ -110,32 +111,32 @@ fn a_swarm_is_seen_as_it_moves() {
 }
 
 #[test]
-fn a_machine_shows_its_containers() {
+fn terminal_ui_local_mode_shows_and_manages_containers() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["ui"]).fails_saying(1, &["needs a terminal", "'skep service ps'", "'skep ps'"]);
     let mut terminal =
         Terminal::start(&below_shell(&node.command(&["ui", "--local", "--allow-changes"])), 24, 80).unwrap();
-    // Others use this machine, too.
+    // Filter the list, because other tests share this node.
     terminal.send("/seen-here\r").unwrap();
     wait_line(&terminal, "Containers (0)", &["seen-here"]);
-    let talk = "while echo it talks; do sleep 0.02; done";
-    node.skep(&["run", "-d", "--name", "seen-here", "busybox", "sh", "-c", talk]).ok();
+    let script = "while echo it talks; do sleep 0.02; done";
+    node.skep(&["run", "-d", "--name", "seen-here", "busybox", "sh", "-c", script]).ok();
     wait_line(&terminal, "seen-here ", &["running", "busybox"]);
     terminal.send("l").unwrap();
     wait_line(&terminal, "it talks", &[]);
-    // Also heard while the log never rests.
+    // Escape is handled even while log lines arrive continuously.
     terminal.send("\u{1b}").unwrap();
     wait_line(&terminal, "seen-here ", &["running"]);
     node.skep(&["kill", "seen-here"]).ok();
     wait_line(&terminal, "seen-here ", &["exited (137)"]);
-    // Ctrl-Z, where no shell could let it go on.
+    // Ctrl-Z, without a job control shell that could resume the process.
     terminal.send("\u{1a}").unwrap();
     terminal.send("2/busybox:latest\r").unwrap();
     wait_line(&terminal, "busybox:latest ", &[]);
     terminal.send("1/seen-here\r").unwrap();
     wait_line(&terminal, "seen-here ", &["exited (137)"]);
-    // What was asked for is done, however soon somebody leaves.
+    // A confirmed action completes even if the user quits immediately.
     terminal.send("xyq").unwrap();
     ended_well(&mut terminal, 0);
     assert_eq!(node.skep(&["ps", "-aq", "--filter", "name=seen-here"]).ok(), "");

@@ -1,4 +1,4 @@
-//! How services change: what is there at once, what needs no other container, canaries, deadlines, crash loops.
+//! Service updates: immediate effects, in-place changes, canaries, deadlines and crash loops.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -22,7 +22,7 @@ fn wait_update(node: &Node, service: &str, state: &str) -> String {
 }
 
 #[test]
-fn a_service_is_reached_at_once_and_changed_under_its_containers() {
+fn service_gets_endpoint_immediately_and_updates_in_place() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -56,18 +56,18 @@ fn a_service_is_reached_at_once_and_changed_under_its_containers() {
 }
 
 #[test]
-fn an_update_waits_after_its_canary() {
+fn service_update_pauses_after_canary_until_promoted() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
     let canary = ["--update-canary", "1", "--update-monitor", "1s"];
     one.skep(&[&["service", "create", "--name", "web", "--replicas", "3"][..], &canary, &["nginx"]].concat()).ok();
     one.skep(&["service", "promote", "web"]).fails_saying(1, &["service web has no canary to promote"]);
-    let said = one.skep(&["service", "update", "--image", "nginx:alpine", "web"]).ok();
-    assert!(said.contains("canary: 1 of 3 tasks updated: promote or abort"), "{said}");
+    let output = one.skep(&["service", "update", "--image", "nginx:alpine", "web"]).ok();
+    assert!(output.contains("canary: 1 of 3 tasks updated: promote or abort"), "{output}");
     assert_eq!(images(one, "web"), BTreeSet::from(["nginx:latest".to_owned(), "nginx:alpine".to_owned()]));
-    let said = one.skep(&["service", "promote", "web"]).ok();
-    assert!(said.contains("converged"), "{said}");
+    let output = one.skep(&["service", "promote", "web"]).ok();
+    assert!(output.contains("converged"), "{output}");
     assert_eq!(images(one, "web"), BTreeSet::from(["nginx:alpine".to_owned()]));
     one.skep(&["service", "update", "--image", "nginx:latest", "web"]).ok();
     one.skep(&["service", "abort", "-d", "web"]).ok();
@@ -77,7 +77,7 @@ fn an_update_waits_after_its_canary() {
 }
 
 #[test]
-fn what_does_not_get_on_is_told() {
+fn stalled_update_and_crash_loop_are_reported() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -100,8 +100,8 @@ fn what_does_not_get_on_is_told() {
     assert!(status.contains("got no further within 2s"), "{status}");
     wait_until(Duration::from_secs(60), "the crash loop to be told", || {
         let tasks = swarm::tasks(one, "loop");
-        let told = tasks.iter().any(|task| task.error.starts_with("\"crash loop: next start in "));
-        told.then_some(()).ok_or(format!("{tasks:#?}"))
+        let is_reported = tasks.iter().any(|task| task.error.starts_with("\"crash loop: next start in "));
+        is_reported.then_some(()).ok_or(format!("{tasks:#?}"))
     });
 }
 
@@ -109,7 +109,7 @@ fn what_does_not_get_on_is_told() {
 const ECHO: &str = "$SIG{TERM} = sub { exit }; socket(S, 2, 2, 0); bind(S, pack('S n x12', 2, 9000)) or die; \
                     send(S, $text, 0, $from) while defined($from = recv(S, $text, 99, 0));";
 
-/// How often a task that starts is asked whether it is healthy.
+/// The health check interval for starting tasks.
 fn often() -> String {
     format!("{}ms", slow(Duration::from_millis(100)).as_millis())
 }
@@ -118,30 +118,30 @@ fn often() -> String {
 fn echo(lab: &Lab) {
     const LIBRARIES: &str = "/host/lib/x86_64-linux-gnu";
     let loader = format!("{LIBRARIES}/ld-linux-x86-64.so.2");
-    let place = ["service", "create", "-d", "--name", "echo", "--replicas", "3", "-p", "9000:9000/udp"];
+    let create = ["service", "create", "-d", "--name", "echo", "--replicas", "3", "-p", "9000:9000/udp"];
     let files = ["--mount", "type=bind,source=/usr,target=/host,readonly"];
     let health = ["--health-cmd", "grep -q :2328 /proc/net/udp", "--health-start-period", "60s"];
     let program = ["--health-start-interval", &often(), "busybox", &loader, "--library-path", LIBRARIES];
-    let words = [&place[..], &files, &health, &program, &["/host/bin/perl", "-e", ECHO]].concat();
-    lab.node(1).skep(&words).ok();
+    let args = [&create[..], &files, &health, &program, &["/host/bin/perl", "-e", ECHO]].concat();
+    lab.node(1).skep(&args).ok();
     wait_running(lab.node(1), "echo", 3);
-    let mut ask = swarm::caller(lab, 9000);
+    let mut client = swarm::caller(lab, 9000);
     for node in &lab.nodes {
-        wait_until(Duration::from_secs(40), &format!("an echo by way of {}", node.name), || ask(node));
+        wait_until(Duration::from_secs(40), &format!("an echo by way of {}", node.name), || client(node));
     }
 }
 
-/// What is to stop gets nothing new on any node, and ends what it has begun.
+/// A stopping task gets no new connections on any node, and finishes its current requests.
 #[test]
-fn nobody_is_turned_away_while_tasks_are_replaced() {
-    // A task is stopped although a node goes on sending to it, if that does not answer for long.
+fn no_request_fails_while_tasks_are_replaced() {
+    // Longer timeouts: if a node is unresponsive for too long, a task is stopped although that node still routes to it.
     let lab = Lab::new(3).unwrap().patient();
     let one = lab.node(1);
     swarm::form(&lab, 1);
-    let words = ["service", "create", "-d", "--name", "web", "--replicas", "3", "-p", "8080:80", "--stop-drain", "1s"];
-    // Who runs is not yet listening.
+    let args = ["service", "create", "-d", "--name", "web", "--replicas", "3", "-p", "8080:80", "--stop-drain", "1s"];
+    // A running task may not be listening yet.
     let health = ["--health-cmd", "grep -q :0050 /proc/net/tcp", "--health-start-period", "60s"];
-    one.skep(&[&words[..], &health, &["--health-start-interval", &often(), "nginx"]].concat()).ok();
+    one.skep(&[&args[..], &health, &["--health-start-interval", &often(), "nginx"]].concat()).ok();
     echo(&lab);
     wait_running(one, "web", 3);
     swarm::wait_answers(&lab, 8080, 3);
@@ -154,8 +154,8 @@ fn nobody_is_turned_away_while_tasks_are_replaced() {
         one.skep(&["service", "scale", "web=2", "echo=2"]).ok();
         one.skep(&["node", "update", "--availability", "drain", "node2"]).ok();
         wait_until(Duration::from_secs(40), "the node to be empty", || {
-            let left = swarm::containers(lab.node(2));
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+            let remaining = swarm::containers(lab.node(2));
+            remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
         });
         wait_running(one, "web", 2);
         wait_running(one, "echo", 2);
@@ -164,23 +164,23 @@ fn nobody_is_turned_away_while_tasks_are_replaced() {
     one.skep(&["service", "rm", "web", "echo"]).ok();
 }
 
-/// Asks as patiently as programs do by default: until the kernel gives up.
+/// A client with default timeouts: it waits until the kernel gives up.
 fn patient(lab: &Lab) -> Client<'_> {
     Box::new(move |node| {
         let address = node.at(8080);
-        let answered = lab.node(1).namespace.inside(move || {
+        let response = lab.node(1).namespace.inside(move || {
             let mut stream = TcpStream::connect(address)?;
             stream.set_read_timeout(Some(slow(Duration::from_secs(30))))?;
             stream.write_all(b"GET /host HTTP/1.0\r\n\r\n")?;
             Ok(stream.read_to_end(&mut Vec::new())?)
         });
-        answered.map(drop).map_err(|error| format!("{error:#}"))
+        response.map(drop).map_err(|error| format!("{error:#}"))
     })
 }
 
-/// Whoever comes meanwhile is led to the others as soon as it is known.
+/// Pending connections are redirected to the other tasks as soon as the loss is detected.
 #[test]
-fn a_lost_node_takes_with_it_only_what_it_was_answering() {
+fn node_loss_fails_only_requests_in_flight_on_that_node() {
     const CLIENTS: usize = 3;
     let lab = Lab::new(3).unwrap();
     let one = lab.node(1);
@@ -198,7 +198,7 @@ fn a_lost_node_takes_with_it_only_what_it_was_answering() {
 }
 
 #[test]
-fn who_waits_for_a_service_goes_on_with_another_leader() {
+fn service_create_keeps_waiting_across_leader_change() {
     let lab = Lab::new(3).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 3);
@@ -206,8 +206,8 @@ fn who_waits_for_a_service_goes_on_with_another_leader() {
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| two.skep(&create));
         wait_until(Duration::from_secs(30), "a task that waits", || {
-            let said = two.skep(&["service", "ps", "--no-trunc", "late"]).to_string();
-            said.contains("no suitable node").then_some(()).ok_or(said)
+            let output = two.skep(&["service", "ps", "--no-trunc", "late"]).to_string();
+            output.contains("no suitable node").then_some(()).ok_or(output)
         });
         one.kill_agent();
         two.skep(&["node", "update", "--label-add", "there=1", "node2"]).ok();
@@ -216,13 +216,13 @@ fn who_waits_for_a_service_goes_on_with_another_leader() {
 }
 
 #[test]
-fn a_service_is_reached_on_a_network_until_its_last_task_has_left_that() {
+fn service_stays_reachable_on_removed_network_until_last_task_leaves() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
     node.skep(&["network", "create", "-d", "overlay", "--attachable", "old"]).ok();
-    let words = ["service", "create", "-d", "--name", "web", "--replicas", "2", "--network", "name=old,alias=www"];
-    node.skep(&[&words[..], &["--update-canary", "1", "--update-monitor", "1s", "nginx"]].concat()).ok();
+    let args = ["service", "create", "-d", "--name", "web", "--replicas", "2", "--network", "name=old,alias=www"];
+    node.skep(&[&args[..], &["--update-canary", "1", "--update-monitor", "1s", "nginx"]].concat()).ok();
     swarm::wait_running(node, "web", 2);
     node.skep(&["run", "-d", "--name", "client", "--network", "old", "busybox", "sleep", "100000"]).ok();
     node.skep(&["service", "update", "--network-rm", "old", "web"]).ok();
@@ -237,19 +237,19 @@ fn a_service_is_reached_on_a_network_until_its_last_task_has_left_that() {
     node.skep(&["network", "rm", "old"]).ok();
 }
 
-/// A manager and a worker, with services that are soon seen to be stable.
+/// A manager and a worker, with services that have a short update monitoring period.
 fn with_services(services: &[&str]) -> Lab {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
-    for words in services {
-        let words = format!("service create --update-monitor 1s --name {words}");
-        lab.node(1).skep(&Vec::from_iter(words.split(' '))).ok();
+    for line in services {
+        let line = format!("service create --update-monitor 1s --name {line}");
+        lab.node(1).skep(&Vec::from_iter(line.split(' '))).ok();
     }
     lab
 }
 
 #[test]
-fn nobody_waits_for_a_task_that_is_passed_over() {
+fn service_update_does_not_wait_for_skipped_task_on_paused_node() {
     let lab = with_services(&["db --replicas 2 --volume-affinity --mount src=data,dst=/data nginx"]);
     let one = lab.node(1);
     one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
@@ -259,7 +259,7 @@ fn nobody_waits_for_a_task_that_is_passed_over() {
 }
 
 #[test]
-fn nobody_waits_for_a_place_that_gets_no_other_task() {
+fn service_update_does_not_wait_for_slot_that_gets_no_new_task() {
     let lab = with_services(&[
         "each --mode global --constraint node.labels.off!=1 nginx",
         "done --constraint node.hostname==node2 --restart-condition on-failure busybox true",
@@ -277,7 +277,7 @@ fn nobody_waits_for_a_place_that_gets_no_other_task() {
 }
 
 #[test]
-fn more_tasks_are_waited_for_beside_a_canary() {
+fn service_scale_waits_for_new_tasks_during_canary() {
     let lab = with_services(&["web --replicas 2 --update-canary 1 nginx"]);
     let one = lab.node(1);
     one.skep(&["service", "update", "--force", "web"]).ok();
@@ -290,17 +290,17 @@ fn connections_outlast_the_removal_of_their_service() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
-    // Balanced so, they pass the balancer on the task's own node too, and IPVS wherever there is that.
-    let words = "service create -d --name echo -p 8080:80 --endpoint-balance least-connections --stop-drain 5m \
+    // With this balancing mode, connections pass the load balancer even on the task's own node, and IPVS where available.
+    let command = "service create -d --name echo -p 8080:80 --endpoint-balance least-connections --stop-drain 5m \
                  --init busybox nc -ll -p 80 -e cat";
-    node.skep(&Vec::from_iter(words.split(' '))).ok();
+    node.skep(&Vec::from_iter(command.split(' '))).ok();
     wait_running(node, "echo", 1);
     let vip = node.skep(&["service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "echo"]).ok();
     let vip = format!(" {}/32", vip.split_once('/').unwrap().0);
     let mesh = format!("--net={}", node.run_root.join("netns/ingress_sbox").display());
     let has_vip = || node.namespace.tool(&["nsenter", &mesh, "ip", "-br", "addr"]).is_ok_and(|all| all.contains(&vip));
-    let (there, limit) = (node.at(8080), Duration::from_secs(60));
-    let open = || lab.switch.inside(move || Ok(TcpStream::connect(there)?)).map_err(|error| error.to_string());
+    let (published, limit) = (node.at(8080), Duration::from_secs(60));
+    let open = || lab.switch.inside(move || Ok(TcpStream::connect(published)?)).map_err(|error| error.to_string());
     let mut stream = wait_until(limit, "the port", open);
     stream.set_read_timeout(Some(limit)).unwrap();
     let mut echo = || stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));

@@ -10,7 +10,7 @@ use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND, THIRD};
 use skep_tests::swarm::{self, containers, wait_mesh, wait_running, wait_status};
 use skep_tests::{Lab, Node, skep, wait_until};
 
-/// Both releases, each in a file of the lab's own.
+/// The binaries of both releases, in the lab's directory.
 struct Releases {
     before: PathBuf,
     after: PathBuf,
@@ -27,7 +27,7 @@ impl Releases {
         Self { before: copy(&before, "skep-before"), after: copy(&under_test, "skep-after") }
     }
 
-    /// Puts one of them in the place of what `node` has, as a package manager does.
+    /// Replaces the binary of `node` with `release`, as a package manager does.
     fn install(release: &Path, node: &Node) {
         let path = installed(node);
         let new = path.with_extension("new");
@@ -40,7 +40,7 @@ fn installed(node: &Node) -> PathBuf {
     node.home.join("skep")
 }
 
-/// The containers of `service` on all nodes, with the processes that are their first.
+/// The containers of `service` on all nodes, with their init PIDs.
 pub(crate) fn processes(lab: &Lab, service: &str) -> BTreeMap<String, String> {
     let of_service = |node: &Node| containers(node).into_iter().filter(|name| name.starts_with(service));
     let process = |node: &Node, name: String| {
@@ -57,7 +57,7 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
     lab.nodes.iter().for_each(|node| Releases::install(&releases.before, node));
     swarm::form(&lab, 3);
     let one = lab.node(1);
-    let create = |node: &Node, words: &[&str]| node.skep(&[&["service", "create", "-d", "--name"], words].concat());
+    let create = |node: &Node, args: &[&str]| node.skep(&[&["service", "create", "-d", "--name"], args].concat());
     create(one, &["web", "--replicas", "3", "-p", "8080:80", "nginx"]).ok();
     wait_running(one, "web", 3);
     wait_mesh(&lab, 8080, &welcome("latest"));
@@ -66,14 +66,14 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
     earlier.populate(&lab, one).unwrap();
     one.skep(&["run", "-d", "--rm", "--name", "temporary", "busybox", "sleep", "1000"]).ok();
 
-    let write = |asked: &Node, name: &str| {
+    let write = |manager: &Node, name: &str| {
         wait_until(Duration::from_secs(90), "a service to be made", || {
-            let made = create(asked, &[name, "--stop-grace-period", "0s", "busybox", "sleep", "1000"]);
-            (made.code == 0 || made.stderr.contains("exists")).then_some(()).ok_or(made.to_string())
+            let created = create(manager, &[name, "--stop-grace-period", "0s", "busybox", "sleep", "1000"]);
+            (created.code == 0 || created.stderr.contains("exists")).then_some(()).ok_or(created.to_string())
         });
     };
     let upgrade = |node: &Node, other: &Node| {
-        // From here on the new command line talks to the old agent.
+        // From here on the new CLI talks to the old agent.
         Releases::install(&releases.after, node);
         assert!(node.skep(&["node", "ls"]).ok().contains("Leader"));
         node.stop_agent();
@@ -85,32 +85,32 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
         names.iter().for_each(|name| _ = wait_running(node, name, 1));
     };
     let registries = one.registries.display().to_string();
-    let use_news = || lab.node(2).skep(&["config", "create", "registries", &registries]);
+    let use_new_feature = || lab.node(2).skep(&["config", "create", "registries", &registries]);
 
     swarm::visited(&lab, 8080, || {
         let three = lab.node(3);
         // The leader first.
         upgrade(one, lab.node(2));
         upgrade(lab.node(2), three);
-        // The last of the old ones follows a new one.
+        // The last old manager follows an upgraded leader.
         three.stop_agent();
         write(one, "without-the-old");
         three.start_agent().unwrap();
         wait_status(one, "node3", "Ready");
         write(three, "by-the-old");
         wait_running(three, "by-the-old", 1);
-        let made = use_news();
-        assert!(made.code == 0 || made.stderr.contains("every manager"), "{made}");
+        let created = use_new_feature();
+        assert!(created.code == 0 || created.stderr.contains("every manager"), "{created}");
         upgrade(three, one);
     });
     assert_eq!(processes(&lab, "web."), before, "nothing was started again");
 
-    // What only the new release knows, as soon as all managers have it.
+    // Features of the new release work as soon as all managers run it.
     wait_until(Duration::from_secs(90), "the new release to be used", || {
-        let made = use_news();
-        (made.code == 0 || made.stderr.contains("exists")).then_some(()).ok_or(made.to_string())
+        let created = use_new_feature();
+        (created.code == 0 || created.stderr.contains("exists")).then_some(()).ok_or(created.to_string())
     });
-    // The new release and what the old one has started.
+    // The new release manages the containers that the old one started.
     fs::remove_file(&releases.before).unwrap();
     for node in &lab.nodes {
         let name = swarm::container_of(node, "web");

@@ -15,8 +15,8 @@ fn provisioning_installs_the_rpm_even_where_dnf_fails() {
     let host = Host::new(&lab, 1).unwrap();
     let links = "printf '2: %s    inet 10.0.%s.1/24\\n' eth0 1 br-lan 2 docker0 3 skep_gwbridge 4 br-d19d8d920e13 5";
     let rpm = r#"[ "$1" != --query ] || [ -e "/run/installed-$4" ]"#;
-    for (name, more) in [("dnf", "exit 1"), ("rpm", rpm), ("systemctl", ""), ("skep", ""), ("ip", links)] {
-        program::script(&host.path(&format!("/run/stubs/{name}")), &format!("echo {name} \"$@\" >>/run/calls\n{more}"))
+    for (name, body) in [("dnf", "exit 1"), ("rpm", rpm), ("systemctl", ""), ("skep", ""), ("ip", links)] {
+        program::script(&host.path(&format!("/run/stubs/{name}")), &format!("echo {name} \"$@\" >>/run/calls\n{body}"))
             .unwrap();
     }
     let repository = host.path("/etc/yum.repos.d/CentOS-Linux-BaseOS.repo");
@@ -75,7 +75,7 @@ mod extended {
     }
 
     #[test]
-    fn the_vagrantfile_is_valid() {
+    fn vagrantfile_is_valid() {
         let scratch = tempfile::tempdir().unwrap();
         let mut command = Command::new("vagrant");
         command

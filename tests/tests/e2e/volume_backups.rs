@@ -321,8 +321,8 @@ fn failed_backups_and_restores_leave_the_volume_as_it_was() {
     skep(node, "volume create data").ok();
     let data = path(node, "data");
     let sample = Sample::create(&data).unwrap();
-    let fails = |repository: &Repository, verb: &str, words: &[&str]| {
-        skep(node, &repository.local(&format!("volume {verb} data"))).fails_saying(1, words);
+    let fails = |repository: &Repository, verb: &str, expected: &[&str]| {
+        skep(node, &repository.local(&format!("volume {verb} data"))).fails_saying(1, expected);
         assert_eq!(volumes::names(node), ["data"]);
         sample.assert_in(&data);
     };

@@ -69,15 +69,15 @@ fn a_task_waits_for_missing_outdated_and_emptied_data() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
-    let (volume, aside, old) = (node.root.join("volumes/data"), node.root.join("aside"), node.root.join("old"));
+    let (volume, moved, old) = (node.root.join("volumes/data"), node.root.join("aside"), node.root.join("old"));
     create(node, "--restart-condition none", COUNT_STARTS);
     wait_starts(node, 1);
     scale_to_zero(node);
-    fs::rename(&volume, &aside).unwrap();
-    tool(&["cp", "-a", aside.to_str().unwrap(), old.to_str().unwrap()]).unwrap();
+    fs::rename(&volume, &moved).unwrap();
+    tool(&["cp", "-a", moved.to_str().unwrap(), old.to_str().unwrap()]).unwrap();
     assert_next_task_waits(node, "was not found on node1");
     assert!(names(node).is_empty());
-    fs::rename(&aside, &volume).unwrap();
+    fs::rename(&moved, &volume).unwrap();
     wait_starts(node, 2);
     // A second change of the identity shows that the leader has stored the first.
     let identity = || fs::read(volume.join("identity.json")).ok();
@@ -88,7 +88,7 @@ fn a_task_waits_for_missing_outdated_and_emptied_data() {
     scale_to_zero(node);
     wait_change(running);
 
-    fs::rename(&volume, &aside).unwrap();
+    fs::rename(&volume, &moved).unwrap();
     fs::rename(&old, &volume).unwrap();
     assert_next_task_waits(node, "is an outdated copy");
     skep(node, "volume accept-loss data").ok();

@@ -30,9 +30,12 @@ pub(crate) fn wait_output(node: &Node, line: &str, text: &str) {
 }
 
 #[track_caller]
-fn assert_warns(finished: &Finished, words: &[&str]) {
+fn assert_warns(finished: &Finished, fragments: &[&str]) {
     let output = format!("{}{}", finished.stdout, finished.stderr);
-    assert!(finished.code == 0 && words.iter().all(|word| output.contains(word)), "expected {words:?}:\n{finished}");
+    assert!(
+        finished.code == 0 && fragments.iter().all(|fragment| output.contains(fragment)),
+        "expected {fragments:?}:\n{finished}"
+    );
 }
 
 /// A directory with one file, bind-mounted within its file system until this is dropped.

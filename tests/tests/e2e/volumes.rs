@@ -14,13 +14,13 @@ fn is_mounted(path: &str) -> bool {
 }
 
 #[test]
-fn a_volume_is_mounted_while_containers_use_it() {
+fn volume_with_mount_options_is_mounted_while_containers_use_it() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let options = ["-o", "type=tmpfs", "-o", "device=tmpfs", "-o", "o=size=1m,noexec"];
     node.skep(&[&["volume", "create"], &options[..], &["fast"]].concat()).ok();
-    let shown = node.skep(&["volume", "inspect", "-f", "{{json .Options}}", "fast"]).ok();
-    assert_eq!(shown, r#"{"device":"tmpfs","o":"size=1m,noexec","type":"tmpfs"}"#);
+    let inspected = node.skep(&["volume", "inspect", "-f", "{{json .Options}}", "fast"]).ok();
+    assert_eq!(inspected, r#"{"device":"tmpfs","o":"size=1m,noexec","type":"tmpfs"}"#);
     let path = data(node, "fast");
     for name in ["first", "second"] {
         node.skep(&["run", "-d", "--name", name, "-v", "fast:/fast", "busybox", "sleep", "1000"]).ok();
@@ -40,27 +40,29 @@ fn a_volume_is_mounted_while_containers_use_it() {
 }
 
 #[test]
-fn a_directory_of_the_host_is_a_volume_and_outlives_it() {
+fn bind_backed_volume_exposes_host_directory_and_rm_keeps_its_files() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let here = lab.directory().join("export");
-    fs::create_dir_all(here.join("part/deep")).unwrap();
-    fs::write(here.join("part/deep/file"), "content").unwrap();
-    std::os::unix::fs::symlink("/etc", here.join("out")).unwrap();
-    let mount = |more: &str| {
-        let device = here.display();
-        format!("source=export,target=/data,volume-opt=type=none,volume-opt=device={device},volume-opt=o=bind{more}")
+    let host_dir = lab.directory().join("export");
+    fs::create_dir_all(host_dir.join("part/deep")).unwrap();
+    fs::write(host_dir.join("part/deep/file"), "content").unwrap();
+    std::os::unix::fs::symlink("/etc", host_dir.join("out")).unwrap();
+    let mount = |extra_options: &str| {
+        let device = host_dir.display();
+        format!(
+            "source=export,target=/data,volume-opt=type=none,volume-opt=device={device},volume-opt=o=bind{extra_options}"
+        )
     };
     let read = ["busybox", "cat", "/data/deep/file"];
     let create = ["create", "--name", "reader", "--mount", &mount(",volume-subpath=part,volume-label=a=b")];
     node.skep(&[&create[..], &read].concat()).ok();
     assert_eq!(node.skep(&["start", "-a", "reader"]).ok(), "content");
-    // It need not run.
-    node.skep(&["cp", "reader:/data/deep/file", &here.join("copy").display().to_string()]).ok();
-    assert_eq!(fs::read_to_string(here.join("copy")).unwrap(), "content");
+    // `cp` also works on a stopped container.
+    node.skep(&["cp", "reader:/data/deep/file", &host_dir.join("copy").display().to_string()]).ok();
+    assert_eq!(fs::read_to_string(host_dir.join("copy")).unwrap(), "content");
     assert_eq!(node.skep(&["volume", "inspect", "-f", "{{.Labels.a}} {{.Options.o}}", "export"]).ok(), "b bind");
 
-    // What is there keeps its options; links in it lead nowhere else.
+    // An existing volume keeps its options, and symlinks cannot lead a subpath out of it.
     let other = ["run", "--rm", "--mount", "source=export,target=/data,volume-opt=type=tmpfs,volume-opt=device=x"];
     assert_eq!(node.skep(&[&other[..], &["busybox", "cat", "/data/part/deep/file"]].concat()).ok(), "content");
     for subpath in ["out", "none"] {
@@ -69,30 +71,30 @@ fn a_directory_of_the_host_is_a_volume_and_outlives_it() {
         assert!(refused.code == 125 && refused.stderr.contains("invalid mount source"), "{refused}");
     }
 
-    // An empty one is filled from the image, unless that is not wanted.
-    fs::create_dir(here.join("empty")).unwrap();
+    // An empty subpath is populated from the image, unless `volume-nocopy` is set.
+    fs::create_dir(host_dir.join("empty")).unwrap();
     for (nocopy, count) in [(",volume-nocopy", 0), ("", 1)] {
-        let wanted = mount(&format!(",volume-subpath=empty{nocopy}")).replace("/data", "/etc");
-        node.skep(&["create", "--name", "filler", "--mount", &wanted, "busybox", "true"]).ok();
+        let mount_spec = mount(&format!(",volume-subpath=empty{nocopy}")).replace("/data", "/etc");
+        node.skep(&["create", "--name", "filler", "--mount", &mount_spec, "busybox", "true"]).ok();
         node.skep(&["rm", "filler"]).ok();
-        assert_eq!(fs::read_dir(here.join("empty")).unwrap().count().min(1), count, "{wanted}");
+        assert_eq!(fs::read_dir(host_dir.join("empty")).unwrap().count().min(1), count, "{mount_spec}");
     }
 
     let path = data(node, "export");
     node.skep(&["volume", "prune", "-af"]).ok();
     node.skep(&["rm", "reader"]).ok();
     assert!(!is_mounted(&path));
-    // As by docker, it stays also when nobody uses it: it would free nothing here.
+    // As in Docker, prune skips this volume even when it is unused: removing it would free no space.
     assert!(!node.skep(&["volume", "prune", "-af"]).ok().contains("export"));
     node.skep(&["volume", "rm", "export"]).ok();
-    assert_eq!(fs::read_to_string(here.join("part/deep/file")).unwrap(), "content");
+    assert_eq!(fs::read_to_string(host_dir.join("part/deep/file")).unwrap(), "content");
 
     let plugin = node.skep(&["volume", "create", "-d", "rexray", "x"]);
     assert!(plugin.code != 0 && plugin.stderr.contains("use \"local\""), "{plugin}");
 }
 
 #[test]
-fn a_volume_that_only_has_a_place_gives_way() {
+fn anonymous_volume_is_overridden_by_other_mount_on_same_target() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     for name in ["giver-1", "giver-2"] {
@@ -103,24 +105,24 @@ fn a_volume_that_only_has_a_place_gives_way() {
         node.skep(&[&["run", "--rm", "-v", "/data"][..], flags, &["busybox", "cat", "/data/file"]].concat()).ok()
     };
     assert_eq!(read(&["--volumes-from", "giver-1", "--volumes-from", "giver-2"]), "giver-2");
-    let here = lab.directory().join("giver");
-    fs::create_dir_all(&here).unwrap();
-    fs::write(here.join("file"), "here").unwrap();
-    assert_eq!(read(&["-v", &format!("{}:/data", here.display())]), "here");
+    let host_dir = lab.directory().join("giver");
+    fs::create_dir_all(&host_dir).unwrap();
+    fs::write(host_dir.join("file"), "here").unwrap();
+    assert_eq!(read(&["-v", &format!("{}:/data", host_dir.display())]), "here");
     node.skep(&["rm", "-v", "giver-1", "giver-2"]).ok();
 }
 
 #[test]
-fn each_node_makes_a_services_volume_with_its_options() {
+fn each_node_creates_service_volume_with_its_driver_options() {
     let lab = Lab::new(2).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
-    let there = lab.directory().join("shared");
+    let shared_dir = lab.directory().join("shared");
     for node in ["node1", "node2"] {
-        fs::create_dir_all(there.join(node)).unwrap();
-        fs::write(there.join(node).join("name"), node).unwrap();
+        fs::create_dir_all(shared_dir.join(node)).unwrap();
+        fs::write(shared_dir.join(node).join("name"), node).unwrap();
     }
-    let device = there.display();
+    let device = shared_dir.display();
     let mount = format!(
         "type=volume,source=data,target=/data,volume-driver=local,volume-opt=type=none,\
          volume-opt=device={device}/{{{{.Node.Hostname}}}},volume-opt=o=bind,volume-label=a=b"
@@ -136,12 +138,12 @@ fn each_node_makes_a_services_volume_with_its_options() {
         let container = swarm::container_of(node, "files");
         assert_eq!(node.skep(&["exec", &container, "cat", "/data/name"]).ok(), format!("node{number}"));
     }
-    let shown = "{{json (index .Spec.TaskTemplate.ContainerSpec.Mounts 0).VolumeOptions}}";
-    let shown: serde_json::Value =
-        serde_json::from_str(&one.skep(&["service", "inspect", "-f", shown, "files"]).ok()).unwrap();
-    assert_eq!(shown["DriverConfig"]["Name"], "local");
-    assert_eq!(shown["DriverConfig"]["Options"]["o"], "bind");
-    assert_eq!(shown["Labels"]["a"], "b");
+    let inspected = "{{json (index .Spec.TaskTemplate.ContainerSpec.Mounts 0).VolumeOptions}}";
+    let inspected: serde_json::Value =
+        serde_json::from_str(&one.skep(&["service", "inspect", "-f", inspected, "files"]).ok()).unwrap();
+    assert_eq!(inspected["DriverConfig"]["Name"], "local");
+    assert_eq!(inspected["DriverConfig"]["Options"]["o"], "bind");
+    assert_eq!(inspected["Labels"]["a"], "b");
 }
 
 mod backups {

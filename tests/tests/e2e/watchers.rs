@@ -1,4 +1,4 @@
-//! Programs that watch a machine and its swarm through docker's socket: Traefik, and Portainer by what it asks.
+//! Programs that watch a host and its swarm through the Docker socket: Traefik, and a replay of Portainer's requests.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ fn serve(name: &str) -> (Lab, Api) {
     (lab, api)
 }
 
-/// In a container, as its users have it. The program is from elsewhere, but the loader that it needs is in nginx's image.
+/// Runs Traefik in a container, as its users do. The binary is bind-mounted; the nginx image provides its dynamic loader.
 fn start_traefik(api: &Api, program: &str) {
     let mounts = [format!("{program}:/traefik:ro"), format!("{}:/var/run/docker.sock", api.socket.display())];
     let options = ["run", "-d", "--name", "traefik", "--network", "back", "-p", "8080:80", "-v", &mounts[0], "-v"];
-    let words = [
+    let traefik_args = [
         "/traefik",
         "--entrypoints.web.address=:80",
         "--global.checknewversion=false",
@@ -28,12 +28,12 @@ fn start_traefik(api: &Api, program: &str) {
         "--providers.swarm.exposedbydefault=false",
         "--providers.swarm.refreshseconds=1",
     ];
-    api.docker(&[&options[..], &[&mounts[1], "nginx"], &words].concat()).ok();
+    api.docker(&[&options[..], &[&mounts[1], "nginx"], &traefik_args].concat()).ok();
     api.docker(&["network", "connect", "front", "traefik"]).ok();
 }
 
-/// What it takes a picture of a machine from, and shows of it.
-const ASKED_BY_PORTAINER: [(&str, &[&str]); 14] = [
+/// The endpoints from which Portainer takes its snapshot of a host, and the fields that it displays.
+const PORTAINER_REQUESTS: [(&str, &[&str]); 14] = [
     ("/info", &["/ID", "/ServerVersion", "/NCPU", "/MemTotal", "/Driver", "/DockerRootDir", "/LoggingDriver"]),
     ("/info", &["/Plugins/Volume/0", "/Plugins/Network/0", "/Plugins/Log/0", "/Swarm/NodeID", "/Swarm/Cluster/ID"]),
     ("/version", &["/Version", "/ApiVersion", "/Os", "/Arch", "/KernelVersion", "/Components/0/Name"]),
@@ -57,20 +57,23 @@ const ASKED_BY_PORTAINER: [(&str, &[&str]); 14] = [
 ];
 
 #[test]
-fn portainer_is_told_what_it_shows() {
+fn api_returns_all_fields_that_portainer_displays() {
     let (lab, api) = serve("portainer");
     api.docker(&["run", "-d", "--name", "site", "-v", "data:/data", "nginx"]).ok();
     let label = "com.docker.stack.namespace=app";
     api.docker(&["service", "create", "-d", "--name", "shop", "--label", label, "nginx"]).ok();
     swarm::wait_running(lab.node(1), "shop", 1);
-    for (address, fields) in ASKED_BY_PORTAINER {
-        // Meant for the agent that may be between.
+    for (address, fields) in PORTAINER_REQUESTS {
+        // These headers are meant for a Portainer agent that may sit in between.
         let headers = ["-H", "X-PortainerAgent-Target: node1", "-H", "X-PortainerAgent-Signature: c2lnbmVk"];
         let (status, body) = curl(&api, &[&headers[..], &[address]].concat());
         assert_eq!(status, 200, "{address}: {body}");
-        let told: Value = serde_json::from_str(&body).unwrap();
+        let response: Value = serde_json::from_str(&body).unwrap();
         for field in fields {
-            assert!(told.pointer(field).is_some_and(|value| !value.is_null()), "{address} has no {field}: {told}");
+            assert!(
+                response.pointer(field).is_some_and(|value| !value.is_null()),
+                "{address} has no {field}: {response}"
+            );
         }
     }
 }
@@ -126,17 +129,17 @@ mod extended {
         let rule = "traefik.http.routers.shop.rule=Host(`shop.test`)";
         api.docker(&[&shop[..], &[port], &enabled, &[rule, "nginx:alpine"]].concat()).ok();
 
-        let answers = |host: &str, words: &str| {
+        let wait_for_page = |host: &str, expected: &str| {
             let header = format!("Host: {host}");
-            let asked = ["curl", "-sS", "--max-time", "5", "-H", &header, "http://127.0.0.1:8080/"];
-            wait_until(Duration::from_secs(60), &format!("{host} to answer {words:?}"), || {
-                let page = lab.node(1).namespace.tool(&asked).map_err(|error| error.to_string())?;
-                page.contains(words).then_some(()).ok_or(page)
+            let curl_args = ["curl", "-sS", "--max-time", "5", "-H", &header, "http://127.0.0.1:8080/"];
+            wait_until(Duration::from_secs(60), &format!("{host} to answer {expected:?}"), || {
+                let page = lab.node(1).namespace.tool(&curl_args).map_err(|error| error.to_string())?;
+                page.contains(expected).then_some(()).ok_or(page)
             });
         };
-        answers("site.test", "nginx:latest");
-        answers("shop.test", "nginx:alpine");
+        wait_for_page("site.test", "nginx:latest");
+        wait_for_page("shop.test", "nginx:alpine");
         api.docker(&["rm", "-f", "site"]).ok();
-        answers("site.test", "404 page not found");
+        wait_for_page("site.test", "404 page not found");
     }
 }

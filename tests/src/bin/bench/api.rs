@@ -1,4 +1,4 @@
-//! Docker's Engine API beside dockerd's: how soon it answers, and how much memory it takes with many clients.
+//! Compares skep's Engine API with dockerd's: response latency, and memory use with many clients.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,18 +17,18 @@ use crate::contender;
 use crate::measure::{Table, Target, resident, timed};
 
 const LIST: &str = "list of 100 containers";
-const LIFE: &str = "create to delete";
+const LIFECYCLE: &str = "create to delete";
 const MEMORY: &str = "memory, 200 streams";
 const CONTAINERS: usize = 100;
 const STREAMS: usize = 200;
-/// So often it is looked how much memory they take, once a second.
-const LOOKS: usize = 20;
-/// So often a list is asked for in each turn.
+/// The number of memory samples, taken once a second.
+const SAMPLES: usize = 20;
+/// The number of list requests per contender and round.
 const LISTS: usize = 10;
 const TARGETS: [(&str, Target); 3] =
-    [(LIST, Target::Part("docker", 0.5)), (LIFE, Target::Part("docker", 0.2)), (MEMORY, Target::Most(20480.0))];
+    [(LIST, Target::Part("docker", 0.5)), (LIFECYCLE, Target::Part("docker", 0.2)), (MEMORY, Target::Most(20480.0))];
 
-/// Where a contender is asked, and the process that answers.
+/// A contender's API socket and server process.
 struct Server {
     socket: PathBuf,
     pid: i32,
@@ -42,7 +42,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     let api = Api::serve(lab.node(1), "bench")?;
     let mut servers = BTreeMap::from([("skep", Server { socket: api.socket.clone(), pid: api.pid().try_into()? })]);
     if let Some(docker) = contenders.iter().find(|contender| contender.name == "docker") {
-        let directory = Path::new(&docker.belongs);
+        let directory = Path::new(&docker.process_marker);
         let pid = fs::read_to_string(directory.join("pid"))?.trim().parse()?;
         servers.insert(docker.name, Server { socket: directory.join("socket"), pid });
     }
@@ -53,9 +53,9 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     for round in 0..rounds {
         for contender in crate::turns(&contenders, round) {
             let mut client = Connection::open(&servers[contender.name].socket)?;
-            let begun = Instant::now();
+            let start = Instant::now();
             live(&mut client)?;
-            table.add(LIFE, contender.name, begun.elapsed());
+            table.add(LIFECYCLE, contender.name, start.elapsed());
         }
     }
     for contender in &contenders {
@@ -65,9 +65,9 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         for contender in crate::turns(&contenders, round) {
             let mut client = Connection::open(&servers[contender.name].socket)?;
             for _ in 0..LISTS {
-                let begun = Instant::now();
+                let start = Instant::now();
                 let listed = client.ask("GET", "/containers/json", "")?;
-                table.add(LIST, contender.name, begun.elapsed());
+                table.add(LIST, contender.name, start.elapsed());
                 let listed: Vec<Value> = serde_json::from_slice(&listed.body)?;
                 ensure!(listed.len() == CONTAINERS, "{} lists {} containers", contender.name, listed.len());
             }
@@ -80,31 +80,31 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Has a program read from the disk again. One that was just written lies in memory as a whole, in large pieces, each of which a
-/// process gets with the first byte that it needs: on users' machines it was there before they were started.
+/// Evicts a binary from the page cache. A freshly written file is cached whole in large folios, each mapped entirely on first access; on
+/// users' hosts the binary was installed before boot.
 fn forget(program: &Path) -> Result<()> {
     let file = File::open(program)?;
     file.sync_all()?;
     Ok(posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
-/// A container's whole life.
+/// Runs one full container lifecycle.
 fn live(client: &mut Connection) -> Result<()> {
     let mut done = |method: &str, path: &str, body: &str| {
-        let answer = client.ask(method, path, body)?;
-        ensure!((200..300).contains(&answer.status), "{method} {path}: {} {}", answer.status, answer.text());
-        Ok::<_, anyhow::Error>(answer.body)
+        let response = client.ask(method, path, body)?;
+        ensure!((200..300).contains(&response.status), "{method} {path}: {} {}", response.status, response.text());
+        Ok::<_, anyhow::Error>(response.body)
     };
-    let asked = r#"{"Image": "busybox", "Cmd": ["true"], "HostConfig": {"NetworkMode": "none"}}"#;
-    let made: Value = serde_json::from_slice(&done("POST", "/containers/create", asked)?)?;
-    let id = made["Id"].as_str().context("a container without an id")?;
+    let request = r#"{"Image": "busybox", "Cmd": ["true"], "HostConfig": {"NetworkMode": "none"}}"#;
+    let created: Value = serde_json::from_slice(&done("POST", "/containers/create", request)?)?;
+    let id = created["Id"].as_str().context("a container without an id")?;
     done("POST", &format!("/containers/{id}/start"), "")?;
     done("POST", &format!("/containers/{id}/wait"), "")?;
     done("DELETE", &format!("/containers/{id}"), "")?;
     Ok(())
 }
 
-/// The memory of a server that tells many clients at once what happens.
+/// The memory use of a server that streams to many clients at once.
 fn with_streams(server: &Server) -> Result<u64> {
     let mut clients = Vec::new();
     for number in 0..STREAMS {
@@ -115,17 +115,17 @@ fn with_streams(server: &Server) -> Result<u64> {
             _ => format!("{container}/stats"),
         };
         let mut client = Connection::open(&server.socket)?;
-        let answer = client.begin("GET", &path, "")?;
-        ensure!(answer.status == 200, "{path}: {}", answer.status);
+        let response = client.begin("GET", &path, "")?;
+        ensure!(response.status == 200, "{path}: {}", response.status);
         clients.push(client);
     }
-    // Each is told something again and again meanwhile.
-    let mut looks = Vec::new();
-    while looks.len() < LOOKS {
+    // Each client keeps receiving data during the sampling.
+    let mut samples = Vec::new();
+    while samples.len() < SAMPLES {
         thread::sleep(Duration::from_secs(1));
-        looks.push(resident(server.pid));
+        samples.push(resident(server.pid));
     }
     drop(clients);
-    looks.sort_unstable();
-    Ok(looks[LOOKS / 2])
+    samples.sort_unstable();
+    Ok(samples[SAMPLES / 2])
 }

@@ -1,4 +1,4 @@
-//! What clients feel and what nodes keep while tasks come and go, at rates and in numbers for which tests have no time.
+//! Client-visible failures and leftover node state under task churn, at rates and scales too slow for tests.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const NODES: u8 = 3;
 const LIMIT: Duration = Duration::from_secs(60);
 /// Services whose names and addresses are watched while a node is cut off.
 const WATCHED: usize = 10;
-/// Services that are made and removed.
+/// The number of services that are created and removed.
 const MANY: usize = 500;
 /// Tasks of a full node.
 const CROWD: usize = 250;
@@ -29,43 +29,43 @@ const PAGES: [(&str, &str); 3] = [
     ("lasting", "connections that outlast --stop-drain"),
 ];
 
-/// Prints the requests that fail during changes, how long entries are stale in `rounds` partitions, and what many services leave.
+/// Prints the failed requests during changes, how long entries stay stale in `rounds` partitions, and the leftovers of many services.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     requests()?;
     partitions(rounds)?;
     crowded()?;
-    let (begun, lab) = (Instant::now(), Lab::new(NODES)?);
+    let (start, lab) = (Instant::now(), Lab::new(NODES)?);
     leaks::none_of_services(&lab, MANY);
-    println!("{MANY} services of three tasks have left nothing, after {:.0?}", begun.elapsed());
+    println!("{MANY} services of three tasks have left nothing, after {:.0?}", start.elapsed());
     print_warnings(&lab)
 }
 
-/// A node with a task of each of many services is drained, while a client asks one service after the other.
+/// Drains a node that runs a task of each of many services, while a client requests the services round robin.
 fn crowded() -> Result<()> {
     let lab = Lab::new(NODES)?;
     let (manager, drained) = (lab.node(1), lab.node(NODES.into()));
     swarm::form(&lab, 1);
     let ports: Vec<u16> = (8001..).take(CROWD).collect();
-    let words = |number: usize| format!("--name s{number} --replicas 3 -p {}:80 nginx", ports[number]);
-    make_services(&lab.nodes[..1], CROWD, words)?;
+    let args = |number: usize| format!("--name s{number} --replicas 3 -p {}:80 nginx", ports[number]);
+    make_services(&lab.nodes[..1], CROWD, args)?;
     for (number, port) in ports.iter().enumerate() {
         swarm::wait_running(manager, &format!("s{number}"), NODES.into());
         swarm::wait_mesh(&lab, *port, "");
     }
-    let (mut asked, begun) = (0, Instant::now());
+    let (mut sent, start) = (0, Instant::now());
     let client: swarm::Client<'_> = Box::new(|node| {
-        asked += 1;
-        swarm::fetch(manager, node, ports[asked % CROWD], "/").map(drop)
+        sent += 1;
+        swarm::fetch(manager, node, ports[sent % CROWD], "/").map(drop)
     });
     let ((), failures) = swarm::under_load(&lab.nodes, vec![client], || {
         manager.skep(&["node", "update", "--availability", "drain", &drained.name]).ok();
         wait_until(LIMIT * 5, "the node to be empty", || match leaks::connected(drained) {
             0 => Ok(()),
-            left => Err(format!("{left} are left")),
+            remaining => Err(format!("{remaining} are left")),
         });
     });
     let failed = failures.len();
-    println!("a node of {CROWD} tasks is drained in {:.0?}: {failed} of {asked} requests failed", begun.elapsed());
+    println!("a node of {CROWD} tasks is drained in {:.0?}: {failed} of {sent} requests failed", start.elapsed());
     failures.iter().take(3).for_each(|failure| println!("  {failure}"));
     print_warnings(&lab)
 }
@@ -80,13 +80,13 @@ fn print_warnings(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// `wrk` asks each node for another page, through an update, a scale-down and a drain.
+/// `wrk` requests a different page from each node during an update, a scale-down and a drain.
 fn requests() -> Result<()> {
     let lab = Lab::new(NODES)?;
     let manager = lab.node(1);
     swarm::form(&lab, 1);
     let create = ["service", "create", "--name", "web", "--replicas", "6", "-p", "8080:80"];
-    // Who runs is not yet listening.
+    // Use a health check, because a running task may not be listening yet.
     let health = ["--health-cmd", "grep -q :0050 /proc/net/tcp", "--health-interval", "500ms"];
     manager.skep(&[&create[..], &health, &["nginx"]].concat()).ok();
     swarm::wait_answers(&lab, 8080, 6);
@@ -99,21 +99,22 @@ fn requests() -> Result<()> {
     manager.skep(&["service", "scale", "web=3"]).ok();
     manager.skep(&["node", "update", "--availability", "drain", &lab.node(2).name]).ok();
     wait_until(LIMIT, "the node to be empty", || {
-        let left = swarm::containers(lab.node(2));
-        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        let remaining = swarm::containers(lab.node(2));
+        remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))
     });
     println!("through an update, a scale-down and a drain; target: no request fails:");
     for (load, (_, name)) in loads.into_iter().zip(PAGES) {
         kill(Pid::from_raw(load.pid().try_into()?), Signal::SIGINT)?;
-        let said = load.finish(LIMIT)?.success()?;
-        let (count, _) = said.lines().find_map(|line| line.split_once(" in ")).context("wrk tells no count")?;
-        let failed: String = said.lines().filter(|line| line.contains("errors") || line.contains("Non-2xx")).collect();
+        let output = load.finish(LIMIT)?.success()?;
+        let (count, _) = output.lines().find_map(|line| line.split_once(" in ")).context("wrk tells no count")?;
+        let failed: String =
+            output.lines().filter(|line| line.contains("errors") || line.contains("Non-2xx")).collect();
         println!("  {name}: {}; {}", count.trim(), if failed.is_empty() { "none failed" } else { failed.trim() });
     }
     Ok(())
 }
 
-/// From the moment when the manager shows a node as down, or as ready again, to that when no node leads to its former tasks.
+/// Measures the time from the manager showing a node as down, or as ready again, until no node forwards to its former tasks.
 fn partitions(rounds: usize) -> Result<()> {
     let (mut cut, mut healed) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
@@ -128,8 +129,8 @@ fn partitions(rounds: usize) -> Result<()> {
         let address = |task: &String| {
             lost.skep(&["inspect", "-f", "{{.NetworkSettings.Networks.app.IPAddress}}", task]).ok().trim().parse()
         };
-        let former = swarm::containers(lost).iter().map(address).collect::<Result<Vec<Ipv4Addr>, _>>()?;
-        ensure!(!former.is_empty(), "{} has no tasks to lose", lost.name);
+        let stale = swarm::containers(lost).iter().map(address).collect::<Result<Vec<Ipv4Addr>, _>>()?;
+        ensure!(!stale.is_empty(), "{} has no tasks to lose", lost.name);
         let mut clients = Vec::new();
         for node in &lab.nodes {
             node.skep(&["run", "-d", "--name", "client", "--network", "app", "busybox", "sleep", "1000"]).ok();
@@ -138,34 +139,34 @@ fn partitions(rounds: usize) -> Result<()> {
         until_fresh(&clients, &[]);
         lost.partition()?;
         swarm::wait_status(manager, &lost.name, "Down");
-        cut.push(until_fresh(&clients[..clients.len() - 1], &former));
+        cut.push(until_fresh(&clients[..clients.len() - 1], &stale));
         lost.heal()?;
         swarm::wait_status(manager, &lost.name, "Ready");
-        healed.push(until_fresh(&clients, &former));
+        healed.push(until_fresh(&clients, &stale));
     }
     print("node down, to no stale name or backend", cut, "2 s");
     print("node ready again, to the same", healed, "2 s");
     Ok(())
 }
 
-fn until_fresh(clients: &[Namespace], former: &[Ipv4Addr]) -> Duration {
-    let begun = Instant::now();
+fn until_fresh(clients: &[Namespace], stale: &[Ipv4Addr]) -> Duration {
+    let start = Instant::now();
     for client in clients {
         wait_until(LIMIT, "names and virtual addresses to be fresh", || {
-            let former = former.to_vec();
-            let all = client.inside(move || (0..WATCHED).try_for_each(|number| fresh(&format!("s{number}"), &former)));
+            let stale = stale.to_vec();
+            let all = client.inside(move || (0..WATCHED).try_for_each(|number| fresh(&format!("s{number}"), &stale)));
             all.map_err(|error| format!("{error:#}"))
         });
     }
-    begun.elapsed()
+    start.elapsed()
 }
 
-/// Fails if the service's name leads to a `former` task, or its virtual address to one that does not answer.
-fn fresh(service: &str, former: &[Ipv4Addr]) -> Result<()> {
+/// Fails if the service's name resolves to a `stale` task, or its VIP forwards to an unresponsive one.
+fn fresh(service: &str, stale: &[Ipv4Addr]) -> Result<()> {
     let tasks = dns::ask_udp(RESOLVER, &format!("tasks.{service}"))?.addresses;
-    ensure!(!tasks.iter().any(|task| former.contains(task)), "{service} has {tasks:?}");
+    ensure!(!tasks.iter().any(|task| stale.contains(task)), "{service} has {tasks:?}");
     let address = *dns::ask_udp(RESOLVER, service)?.addresses.first().context("no virtual address")?;
-    // Once round all that it may have: its tasks, and a former one.
+    // Connect once per possible backend: the service's tasks and a stale one.
     for _ in 0..=NODES {
         TcpStream::connect_timeout(&(address, 80).into(), Duration::from_millis(100))?;
     }

@@ -25,9 +25,9 @@ const MANY_REMOVED: &str = "rm -f of 100, 8 at a time";
 const MEMORY_OF_MANY: &str = "memory, each of 100";
 const LIST: &str = "ps of 100";
 const VERSION: &str = "--version";
-/// So often what takes little time is done in each turn.
+/// The number of repetitions of short operations per contender and round.
 const SHORT: usize = 5;
-/// After so long, what was started last has come to rest.
+/// The time that newly started processes get to become idle.
 const REST: Duration = Duration::from_secs(1);
 const TARGETS: [(&str, Target); 11] = [
     (PLAIN, Target::Part("crun", 0.8)),
@@ -59,14 +59,14 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Those who are asked for, as far as they can be started here.
+/// The requested contenders that can be started on this host.
 fn contenders(lab: &Lab) -> Result<Vec<Contender>> {
     let mut contenders = vec![contender::skep(lab)];
     if let Some(binary) = std::env::var_os("SKEP_BENCH_BEFORE") {
         contenders.push(contender::before(lab, PathBuf::from(binary))?);
     }
-    let wanted = std::env::var("SKEP_BENCH_PEERS").unwrap_or_else(|_| "docker,podman,crun,runc".to_owned());
-    for name in wanted.split(',').filter(|name| !name.is_empty()) {
+    let requested = std::env::var("SKEP_BENCH_PEERS").unwrap_or_else(|_| "docker,podman,crun,runc".to_owned());
+    for name in requested.split(',').filter(|name| !name.is_empty()) {
         let started = match name {
             "docker" => contender::docker(lab),
             "podman" => contender::podman(lab),
@@ -82,7 +82,7 @@ fn contenders(lab: &Lab) -> Result<Vec<Contender>> {
     Ok(contenders)
 }
 
-/// `pull` of `nginx:latest`, gzip as docker has it, into a store without images.
+/// `pull` of `nginx:latest`, gzip-compressed as Docker does, into an empty store.
 fn pulls(contenders: &[Contender], table: &mut Table, rounds: usize) -> Result<()> {
     for round in 0..rounds {
         for contender in turns(contenders, round).filter(|contender| contender.pulls) {
@@ -144,7 +144,7 @@ fn memory(contenders: &[Contender], table: &mut Table) -> Result<()> {
             contender.start_sleeper(name)?;
         }
         sleep(REST);
-        let bytes = memory_per_container(&contender.belongs, helper, FEW)
+        let bytes = memory_per_container(&contender.process_marker, helper, FEW)
             .with_context(|| format!("memory of {}", contender.name))?;
         table.add_bytes(MEMORY_OF_FEW, contender.name, bytes);
         for name in &names {
@@ -154,25 +154,25 @@ fn memory(contenders: &[Contender], table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// Many containers on the bridge, some started and removed at a time, and what is told and taken of memory meanwhile.
+/// Starts and removes many bridged containers, several at a time, and measures listing time and memory use in between.
 fn crowds(contenders: &[Contender], table: &mut Table, rounds: usize) -> Result<()> {
     let name = |number: usize| format!("bench-crowd{number}");
     for round in 0..rounds {
-        // podman would be at it for minutes.
+        // podman would take minutes.
         let quick = |contender: &&Contender| contender.networks && contender.name != "podman";
         for contender in turns(contenders, round).filter(quick) {
             let started = side_by_side(MANY, |number| detached(contender, &name(number)).map(drop))?;
             table.add(MANY_STARTED, contender.name, started);
             sleep(REST);
             for _ in 0..SHORT {
-                for (measure, word) in [(VERSION, "--version"), (LIST, "ps")] {
-                    // From another network it would find the containers' rules gone, and look into that.
-                    let mut command = contender.direct(&[word]);
+                for (measure, arg) in [(VERSION, "--version"), (LIST, "ps")] {
+                    // In another network namespace, the command would find the containers' rules missing and investigate.
+                    let mut command = contender.direct(&[arg]);
                     table.add(measure, contender.name, contender.namespace.inside(move || timed(&mut command))?);
                 }
             }
             if let Some(helper) = contender.helper {
-                let bytes = memory_per_container(&contender.belongs, helper, MANY)?;
+                let bytes = memory_per_container(&contender.process_marker, helper, MANY)?;
                 table.add_bytes(MEMORY_OF_MANY, contender.name, bytes);
             }
             let removed =
@@ -206,11 +206,11 @@ fn scale_up(contenders: &[Contender], table: &mut Table, rounds: usize) -> Resul
                 "sleep",
                 "100000",
             ];
-            let begun = Instant::now();
+            let start = Instant::now();
             timed(&mut contender.command(&create))?;
             let listed = ["service", "ls", "--format", "{{.Replicas}}"];
             contender.wait_for(&listed, "10/10", Duration::from_secs(60))?;
-            table.add("create to 10 running", contender.name, begun.elapsed());
+            table.add("create to 10 running", contender.name, start.elapsed());
             timed(&mut contender.command(&["service", "rm", "bench"]))?;
             contender.wait_for(&["ps", "-q"], "", Duration::from_secs(60))?;
         }

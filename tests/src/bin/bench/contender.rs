@@ -1,4 +1,4 @@
-//! Those who take part, each on a node of the lab of its own.
+//! The benchmarked engines and runtimes, each on its own lab node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,24 +14,24 @@ use skep_tests::program::{run, tool};
 use skep_tests::wait::try_until;
 use skep_tests::{Lab, Node};
 
-/// Puts the words of a docker command line behind the program that takes them.
+/// Builds a contender's command from Docker CLI arguments.
 type Speaker = dyn Fn(&[&str]) -> Command + Send + Sync;
 
-/// How `run` and its kin are said to a contender.
+/// The command-line syntax that a contender uses for `run` and related commands.
 enum Dialect {
-    /// As docker takes them.
+    /// Docker's CLI syntax.
     Docker(Box<Speaker>),
-    /// An OCI runtime on a bundle: the view it runs in, the program, where it keeps its state, the bundle.
+    /// An OCI runtime on a bundle: its mount namespace, its binary, its state directory, and the bundle.
     Runtime(PathBuf, String, PathBuf, PathBuf),
 }
 
-/// One who takes part.
+/// A benchmarked engine or runtime.
 pub(crate) struct Contender {
     /// Its name.
     pub name: &'static str,
     /// The address of its node.
     pub address: String,
-    /// And its network.
+    /// The network namespace of its node.
     pub namespace: Namespace,
     /// Whether it pulls images.
     pub pulls: bool,
@@ -39,10 +39,10 @@ pub(crate) struct Contender {
     pub networks: bool,
     /// Whether it has a swarm mode.
     pub swarms: bool,
-    /// A word in the command line of what it keeps for each container, if it keeps anything.
+    /// A string in the command line of its per-container helper process, if it has one.
     pub helper: Option<&'static str>,
-    /// A word in the command line or environment of everything that is its own.
-    pub belongs: String,
+    /// A string in the command line or environment of all its processes.
+    pub process_marker: String,
     dialect: Dialect,
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn skep(lab: &Lab) -> Contender {
     of_skep("skep", lab.node(1).clone())
 }
 
-/// The skep at `binary`, on node 4: what the one under test is compared with.
+/// The skep at `binary`, on node 4: the baseline for the build under test.
 pub(crate) fn before(lab: &Lab, binary: PathBuf) -> Result<Contender> {
     anyhow::ensure!(binary.is_file(), "there is no program at {}", binary.display());
     Ok(of_skep("before", lab.node(4).clone().with_binary(binary)))
@@ -76,12 +76,12 @@ fn of_skep(name: &'static str, node: Node) -> Contender {
         networks: true,
         swarms: true,
         helper: Some("skep"),
-        belongs: node.run_root.display().to_string(),
-        dialect: Dialect::Docker(Box::new(move |words| node.command(words))),
+        process_marker: node.run_root.display().to_string(),
+        dialect: Dialect::Docker(Box::new(move |argv| node.command(argv))),
     }
 }
 
-/// A docker daemon of its own, on node 2.
+/// A dedicated Docker daemon, on node 2.
 pub(crate) fn docker(lab: &Lab) -> Result<Contender> {
     let node = lab.node(2);
     let directory = lab.directory().join("docker");
@@ -105,15 +105,15 @@ pub(crate) fn docker(lab: &Lab) -> Result<Contender> {
     daemon.spawn().context("cannot start dockerd: run `make deps-bench`")?;
     let command = {
         let node = node.clone();
-        move |words: &[&str]| {
+        move |argv: &[&str]| {
             let mut command = node.namespace.command();
-            command.args(["docker", "--host", &socket]).args(words);
+            command.args(["docker", "--host", &socket]).args(argv);
             command
         }
     };
     try_until(Duration::from_secs(30), &mut || {
-        let asked = run(&mut command(&["version"])).map_err(|error| error.to_string())?;
-        if asked.code == 0 { Ok(()) } else { Err(asked.to_string()) }
+        let probe = run(&mut command(&["version"])).map_err(|error| error.to_string())?;
+        if probe.code == 0 { Ok(()) } else { Err(probe.to_string()) }
     })
     .map_err(|reason| {
         let log = fs::read_to_string(directory.join("log")).unwrap_or_default();
@@ -127,7 +127,7 @@ pub(crate) fn docker(lab: &Lab) -> Result<Contender> {
         networks: true,
         swarms: true,
         helper: Some("containerd-shim"),
-        belongs: directory.display().to_string(),
+        process_marker: directory.display().to_string(),
         dialect: Dialect::Docker(Box::new(command)),
     })
 }
@@ -139,14 +139,14 @@ fn view(lab: &Lab) -> Result<PathBuf> {
     if !file.exists() {
         fs::create_dir_all(&directory)?;
         let path = directory.display().to_string();
-        // A mount namespace can only be held where mounts are not passed on.
+        // A mount namespace can only be pinned on a mount with private propagation.
         tool(&["mount", "--bind", &path, &path])?;
         tool(&["mount", "--make-private", &path])?;
         fs::File::create(&file)?;
         let hold = format!("--mount={}", file.display());
         let hidden = "/sys/fs/cgroup/unified";
-        let words: &[&str] = if Path::new(hidden).exists() { &["umount", hidden] } else { &["true"] };
-        run(Command::new("unshare").arg(hold).args(words))?.success()?;
+        let argv: &[&str] = if Path::new(hidden).exists() { &["umount", hidden] } else { &["true"] };
+        run(Command::new("unshare").arg(hold).args(argv))?.success()?;
     }
     Ok(file)
 }
@@ -158,29 +158,29 @@ fn enter(node: &Node, view: &Path) -> Command {
     command
 }
 
-/// Makes `directory` a file system in memory within `view`, as /run is.
+/// Mounts a tmpfs on `directory` within `view`, like `/run`.
 fn memory_within(node: &Node, view: &Path, directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
     run(enter(node, view).args(["mount", "-t", "tmpfs", "tmpfs"]).arg(directory))?.success().map(drop)
 }
 
 /// podman with the storage below `directory`, on `node`; limits above its own are refused by some machines.
-fn podman_command(node: &Node, view: &Path, directory: &Path, words: &[&str]) -> Command {
+fn podman_command(node: &Node, view: &Path, directory: &Path, argv: &[&str]) -> Command {
     let mut command = enter(node, view);
     command.arg("podman");
     for (option, name) in [("--root", "root"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
         command.arg(option).arg(directory.join(name));
     }
     command.args(["--cgroup-manager", "cgroupfs", "--events-backend", "file", "--runtime", "crun"]);
-    let mut words = words.iter();
-    if let Some(verb) = words.next() {
+    let mut argv = argv.iter();
+    if let Some(verb) = argv.next() {
         command.arg(verb);
         if matches!(*verb, "run" | "create") {
             command.args(["--cgroup-parent", &node.cgroup_parent]);
             command.args(["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1024:1024"]);
         }
     }
-    command.args(words).env("CONTAINERS_REGISTRIES_CONF", &node.registries);
+    command.args(argv).env("CONTAINERS_REGISTRIES_CONF", &node.registries);
     command
 }
 
@@ -189,12 +189,12 @@ pub(crate) fn podman(lab: &Lab) -> Result<Contender> {
     let node = lab.node(3).clone();
     let directory = lab.directory().join("podman");
     fs::create_dir_all(&directory)?;
-    let belongs = directory.display().to_string();
+    let process_marker = directory.display().to_string();
     let (address, namespace) = (node.address.to_string(), node.namespace.clone());
     let view = view(lab)?;
     memory_within(&node, &view, &directory.join("run"))?;
     memory_within(&node, &view, &directory.join("tmp"))?;
-    let command = move |words: &[&str]| podman_command(&node, &view, &directory, words);
+    let command = move |argv: &[&str]| podman_command(&node, &view, &directory, argv);
     let first = ["run", "--rm", "--network", "none", "busybox", "true"];
     run(&mut command(&first))?.success()?;
     let bridged = run(&mut command(&["run", "--rm", "busybox", "true"]))?;
@@ -209,7 +209,7 @@ pub(crate) fn podman(lab: &Lab) -> Result<Contender> {
         networks: bridged.code == 0,
         swarms: false,
         helper: Some("conmon"),
-        belongs,
+        process_marker,
         dialect: Dialect::Docker(Box::new(command)),
     })
 }
@@ -243,7 +243,7 @@ pub(crate) fn bundle(lab: &Lab, program: &'static str) -> Result<Contender> {
         networks: false,
         swarms: false,
         helper: None,
-        belongs: directory.display().to_string(),
+        process_marker: directory.display().to_string(),
         dialect: Dialect::Runtime(view, program.to_owned(), state, directory),
     };
     let first = contender.run(false, &["true"]);
@@ -251,7 +251,7 @@ pub(crate) fn bundle(lab: &Lab, program: &'static str) -> Result<Contender> {
     Ok(contender)
 }
 
-/// Makes the bundle that `spec` writes comparable: no terminal, docker's filter as podman writes it down.
+/// Makes the bundle that `spec` writes comparable: no terminal, and Docker's seccomp filter as podman generates it.
 fn adapt(config: &mut Value, cgroup: &str, lab: &Lab) -> Result<()> {
     let process = config.pointer_mut("/process").context("a bundle without a process")?;
     merge(process, &json!({"terminal": false, "args": ["true"]}));
@@ -272,11 +272,11 @@ fn merge(object: &mut Value, fields: &Value) {
     }
 }
 
-/// The system call filter of a container that podman made.
+/// The seccomp filter of a container that podman created.
 fn filter(lab: &Lab) -> Result<Value> {
     let directory = lab.directory().join("filter");
     let view = view(lab)?;
-    let podman = |words: &[&str]| run(&mut podman_command(lab.node(3), &view, &directory, words))?.success();
+    let podman = |argv: &[&str]| run(&mut podman_command(lab.node(3), &view, &directory, argv))?.success();
     let name = format!("filter-{}", std::process::id());
     podman(&["create", "--name", &name, "--network", "none", "busybox", "true"])?;
     podman(&["init", &name])?;
@@ -287,66 +287,66 @@ fn filter(lab: &Lab) -> Result<Value> {
 }
 
 impl Contender {
-    /// `words` as docker's command line, for those who speak it; `exec` and `rm` also for runtimes.
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
+    /// The command for the Docker CLI arguments `argv`; `exec` and `rm` also work for OCI runtimes.
+    pub(crate) fn command(&self, argv: &[&str]) -> Command {
         match &self.dialect {
-            Dialect::Docker(command) => command(words),
+            Dialect::Docker(command) => command(argv),
             Dialect::Runtime(view, program, state, _) => {
                 let mut command = Command::new("nsenter");
                 command.arg(format!("--mount={}", view.display()));
-                command.arg(program).arg("--root").arg(state).args(words);
+                command.arg(program).arg("--root").arg(state).args(argv);
                 command
             }
         }
     }
 
-    /// The same from where the caller is. To enter the node takes as long as some commands do.
-    pub(crate) fn direct(&self, words: &[&str]) -> Command {
-        let entering = self.command(words);
-        let mut inner = entering.get_args().skip_while(|word| word.as_encoded_bytes().starts_with(b"--"));
+    /// Like `command`, but runs in the caller's namespaces: entering the node takes as long as some commands do.
+    pub(crate) fn direct(&self, argv: &[&str]) -> Command {
+        let entering = self.command(argv);
+        let mut inner = entering.get_args().skip_while(|arg| arg.as_encoded_bytes().starts_with(b"--"));
         let mut command = Command::new(inner.next().unwrap_or_default());
-        let own: Vec<_> = entering.get_envs().filter_map(|(name, value)| Some((name, value?))).collect();
-        // What somebody gives skep is all that it has.
-        if !own.is_empty() {
-            command.env_clear().envs(own);
+        let variables: Vec<_> = entering.get_envs().filter_map(|(name, value)| Some((name, value?))).collect();
+        // skep gets only the environment variables that were set explicitly.
+        if !variables.is_empty() {
+            command.env_clear().envs(variables);
         }
         command.args(inner);
         command
     }
 
-    /// The words for running `program` in a new container that is then removed.
+    /// The arguments for running `program` in a new container that is then removed.
     pub(crate) fn run(&self, network: bool, program: &[&str]) -> Vec<String> {
         let bundle;
-        let mut words: Vec<&str> = vec!["run"];
+        let mut argv: Vec<&str> = vec!["run"];
         match &self.dialect {
             Dialect::Docker(_) => {
-                words.push("--rm");
+                argv.push("--rm");
                 if !network {
-                    words.extend(["--network", "none"]);
+                    argv.extend(["--network", "none"]);
                 }
-                words.push("busybox");
-                words.extend(program);
+                argv.push("busybox");
+                argv.extend(program);
             }
             Dialect::Runtime(.., directory) => {
                 bundle = directory.display().to_string();
-                words.extend(["--bundle", &bundle, "bench-run"]);
+                argv.extend(["--bundle", &bundle, "bench-run"]);
             }
         }
-        words.into_iter().map(ToOwned::to_owned).collect()
+        argv.into_iter().map(ToOwned::to_owned).collect()
     }
 
-    /// The command for `words`.
-    pub(crate) fn ready(&self, words: &[String]) -> Command {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.command(&words)
+    /// The command for `argv`.
+    pub(crate) fn ready(&self, argv: &[String]) -> Command {
+        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
+        self.command(&argv)
     }
 
     /// Starts a container called `name` that sleeps.
     pub(crate) fn start_sleeper(&self, name: &str) -> Result<()> {
         match &self.dialect {
             Dialect::Docker(command) => {
-                let words = ["run", "-d", "--name", name, "--network", "none", "busybox", "sleep", "100000"];
-                run(&mut command(&words))?.success()?;
+                let argv = ["run", "-d", "--name", name, "--network", "none", "busybox", "sleep", "100000"];
+                run(&mut command(&argv))?.success()?;
             }
             Dialect::Runtime(.., bundle) => self.sleeper(bundle, name)?,
         }
@@ -360,20 +360,20 @@ impl Contender {
         Ok(())
     }
 
-    /// Waits until `words` print `wanted`. It asks often: that it is so is what is measured, not that it was.
-    pub(crate) fn wait_for(&self, words: &[&str], wanted: &str, limit: Duration) -> Result<()> {
-        let begun = Instant::now();
+    /// Waits until the command `argv` prints `expected`. It polls often, because the moment of the change is being measured.
+    pub(crate) fn wait_for(&self, argv: &[&str], expected: &str, limit: Duration) -> Result<()> {
+        let start = Instant::now();
         loop {
-            let said = run(&mut self.command(words))?;
-            if said.code == 0 && said.stdout.trim() == wanted {
+            let output = run(&mut self.command(argv))?;
+            if output.code == 0 && output.stdout.trim() == expected {
                 return Ok(());
             }
-            anyhow::ensure!(begun.elapsed() < limit, "{}: {said}", self.name);
+            anyhow::ensure!(start.elapsed() < limit, "{}: {output}", self.name);
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// A runtime's own container that sleeps: the bundle with another command.
+    /// Starts a sleeping container with an OCI runtime, from the bundle with a different command.
     fn sleeper(&self, bundle: &Path, name: &str) -> Result<()> {
         let directory = bundle.join(name);
         fs::create_dir_all(&directory)?;
@@ -388,7 +388,7 @@ impl Contender {
         merge(linux, &json!({"cgroupsPath": cgroup}));
         fs::write(directory.join("config.json"), serde_json::to_vec(&config)?)?;
         let mut command = self.command(&["run", "-d", "--bundle", &directory.display().to_string(), name]);
-        // The container keeps these open for good.
+        // The container would keep inherited streams open forever.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let status = command.status()?;
         anyhow::ensure!(status.success(), "{} run -d: {status}", self.name);

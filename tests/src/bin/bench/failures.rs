@@ -1,4 +1,4 @@
-//! How long a swarm is without a leader, and its tasks without a node, when machines and agents die.
+//! How long a swarm is without a leader, and its tasks without a node, when hosts and agents fail.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use skep_tests::{Lab, Node, wait_until};
 const MANAGERS: usize = 3;
 const TASKS: usize = 4;
 
-/// Kills the leader `rounds` times, then the agent and the cable of a worker and of a leader, and prints how long each was felt.
+/// Kills the leader `rounds` times, then kills the agent and cuts the link of a worker and of a leader, and prints each recovery time.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     let lab = Lab::new(4)?;
     swarm::form(&lab, MANAGERS);
-    let led: Result<Vec<Duration>> = (0..rounds).map(|round| lose_leader(&lab, round)).collect();
-    print("leader killed, to the next write", led?, "2 s, and 4 s for the worst");
+    let failovers: Result<Vec<Duration>> = (0..rounds).map(|round| lose_leader(&lab, round)).collect();
+    print("leader killed, to the next write", failovers?, "2 s, and 4 s for the worst");
     let agent = |node: &Node| {
         node.kill_agent();
         Ok(())
@@ -34,11 +34,11 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
 }
 
 /// The median and the worst, beside the targets.
-pub(crate) fn print(what: &str, mut times: Vec<Duration>, target: &str) {
+pub(crate) fn print(label: &str, mut times: Vec<Duration>, target: &str) {
     times.sort();
     let (Some(median), Some(worst)) = (times.get(times.len() / 2), times.last()) else { return };
     let (median, worst) = (median.as_secs_f64(), worst.as_secs_f64());
-    println!("{what}: median {median:.2} s, worst of {} {worst:.2} s; target: at most {target}", times.len());
+    println!("{label}: median {median:.2} s, worst of {} {worst:.2} s; target: at most {target}", times.len());
 }
 
 fn leader(lab: &Lab) -> Result<&Node> {
@@ -47,25 +47,25 @@ fn leader(lab: &Lab) -> Result<&Node> {
     lab.nodes.iter().find(|node| Some(node.name.as_str()) == name).context("nobody leads")
 }
 
-/// From the end of the leader's agent to the end of a write that another manager was asked for at once.
+/// The time from killing the leader's agent until a write, sent immediately to another manager, completes.
 fn lose_leader(lab: &Lab, round: usize) -> Result<Duration> {
     let managers = &lab.nodes[..MANAGERS];
     let leader = leader(lab)?;
-    let (gone, left): (Vec<&Node>, Vec<&Node>) = managers.iter().partition(|node| node.name == leader.name);
+    let (killed, survivors): (Vec<&Node>, Vec<&Node>) = managers.iter().partition(|node| node.name == leader.name);
     let label = format!("round={round}");
     let write = ["node", "update", "--label-add", &label, "node4"];
-    let begun = Instant::now();
-    gone[0].kill_agent();
-    let written = left[0].try_skep(&write)?;
+    let start = Instant::now();
+    killed[0].kill_agent();
+    let written = survivors[0].try_skep(&write)?;
     if written.code != 0 {
-        bail!("the write failed after {:?}: {written}", begun.elapsed());
+        bail!("the write failed after {:?}: {written}", start.elapsed());
     }
-    let took = begun.elapsed();
-    gone[0].start_agent()?;
+    let took = start.elapsed();
+    killed[0].start_agent()?;
     wait_until(Duration::from_secs(60), "all managers to be there", || {
-        let listed = left[0].skep(&["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"]);
-        let there = listed.stdout.lines().filter(|line| ["Ready Reachable", "Ready Leader"].contains(line)).count();
-        (there == MANAGERS).then_some(()).ok_or(listed.to_string())
+        let listed = survivors[0].skep(&["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"]);
+        let ready = listed.stdout.lines().filter(|line| ["Ready Reachable", "Ready Leader"].contains(line)).count();
+        (ready == MANAGERS).then_some(()).ok_or(listed.to_string())
     });
     Ok(took)
 }
@@ -83,14 +83,14 @@ fn lose_node(
         .skep(&["service", "create", "-d", "--name", "moved", "--replicas", &replicas, "busybox", "sleep", "1000"])
         .ok();
     wait_running(manager, "moved", TASKS);
-    let begun = Instant::now();
+    let start = Instant::now();
     lose(lost)?;
     wait_until(Duration::from_secs(60), "the tasks to run elsewhere", || {
         let tasks = running(manager, "moved");
-        let elsewhere = tasks.iter().filter(|task| task.node != lost.name).count();
-        (elsewhere == TASKS).then_some(()).ok_or(format!("{tasks:#?}"))
+        let rescheduled = tasks.iter().filter(|task| task.node != lost.name).count();
+        (rescheduled == TASKS).then_some(()).ok_or(format!("{tasks:#?}"))
     });
-    let took = begun.elapsed();
+    let took = start.elapsed();
     find(lost)?;
     wait_status(manager, &lost.name, "Ready");
     manager.skep(&["service", "rm", "moved"]).ok();

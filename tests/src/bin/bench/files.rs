@@ -1,5 +1,4 @@
-//! Images and files as large as people's, made of what this machine's own files hold: they are packed as well, and read as
-//! fast, as others are.
+//! Images and files of realistic size, built from this host's own files so that they compress and read like real ones.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -11,15 +10,15 @@ use skep_tests::images::layer::{Layer, LayerBuilder, Packing};
 use skep_tests::images::tutorial::busybox_program;
 use skep_tests::images::{Format, Image};
 
-/// Of an image's layer, a file is at most such a part: most are much smaller than that.
+/// A file takes at most `1 / PART` of a layer; most are much smaller.
 const PART: usize = 8;
 
 /// The files below /usr/lib in the order of their paths.
 fn files() -> impl Iterator<Item = PathBuf> {
-    let mut left = vec![PathBuf::from("/usr/lib")];
+    let mut pending = vec![PathBuf::from("/usr/lib")];
     std::iter::from_fn(move || {
         loop {
-            let path = left.pop()?;
+            let path = pending.pop()?;
             let Ok(data) = path.symlink_metadata() else { continue };
             if data.is_file() {
                 return Some(path);
@@ -29,13 +28,13 @@ fn files() -> impl Iterator<Item = PathBuf> {
                     fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
                 inside.sort();
                 inside.reverse();
-                left.extend(inside);
+                pending.extend(inside);
             }
         }
     })
 }
 
-/// `library/NAME:latest`, which sleeps, with so many MiB of files in so many layers.
+/// `library/NAME:latest`, which sleeps, with `mib` MiB of files in `layers` layers.
 pub(crate) fn image(name: &str, mib: usize, layers: usize) -> Result<Image> {
     let (mut files, size) = (files(), (mib << 20) / layers);
     let layers = (0..layers).map(|number| layer(&mut files, number, size)).collect::<Result<Vec<Layer>>>()?;
@@ -49,8 +48,8 @@ fn layer(files: &mut impl Iterator<Item = PathBuf>, number: usize, size: usize) 
         layer.directory("bin/", 0o755)?.copy("bin/busybox", 0o755, &busybox_program()?)?;
     }
     layer.directory("files/", 0o755)?;
-    let (mut count, mut left) = (0, size);
-    while left > 0 {
+    let (mut count, mut remaining) = (0, size);
+    while remaining > 0 {
         let path = files.next().context("this machine has too few files for so large an image")?;
         if path.metadata()?.len() > (size / PART) as u64 {
             continue;
@@ -58,17 +57,17 @@ fn layer(files: &mut impl Iterator<Item = PathBuf>, number: usize, size: usize) 
         let data = fs::read(&path)?;
         layer.file(&format!("files/{number}-{count}"), 0o644, &data)?;
         count += 1;
-        left = left.saturating_sub(data.len());
+        remaining = remaining.saturating_sub(data.len());
     }
     layer.finish(Packing::Gzip)
 }
 
-/// Makes one file of so many MiB.
+/// Creates a file of `mib` MiB.
 pub(crate) fn file(path: &Path, mib: usize) -> Result<()> {
-    let (mut file, mut left) = (File::create(path)?, (mib << 20) as u64);
+    let (mut file, mut remaining) = (File::create(path)?, (mib << 20) as u64);
     for source in files() {
-        left -= io::copy(&mut File::open(source)?.take(left), &mut file)?;
-        if left == 0 {
+        remaining -= io::copy(&mut File::open(source)?.take(remaining), &mut file)?;
+        if remaining == 0 {
             return Ok(());
         }
     }

@@ -30,10 +30,10 @@ const TARGETS: [(&str, Target); 6] = [
     (SAVE, Target::Part("docker", 0.6)),
     (LOAD, Target::Part("docker", 0.6)),
 ];
-/// How much there is in the large image, and in the large file, unless `SKEP_BENCH_MIB` says otherwise.
+/// The size of the large image and of the large file, unless `SKEP_BENCH_MIB` overrides it.
 const MIB: usize = 256;
 const LAYERS: usize = 8;
-/// What is here already is pulled so often in each round.
+/// The number of pulls of an already present image in each round.
 const WARM: usize = 10;
 
 /// Prints medians of `rounds`, each contender's in turn.
@@ -59,7 +59,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
             let pull = ["pull", "-q", "large"];
             table.add(COLD, contender.name, timed(&mut contender.command(&pull))?);
             timed(&mut contender.command(&["rmi", "large"]))?;
-            // Of the others, daemons do it, which have more in mind.
+            // Only for skep: the others pull in daemons, whose memory use includes other work.
             if contender.name == "skep" {
                 table.add_bytes(MEMORY, contender.name, peak(&mut contender.command(&pull))?);
                 timed(&mut contender.command(&["rmi", "large"]))?;
@@ -72,12 +72,12 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     warm(&lab, &contenders[0], rounds)
 }
 
-/// Puts a large file into a container, makes an image of that, and takes it out of the store and back.
+/// Copies a large file into a container, commits it, then saves and loads the image.
 fn keep(contender: &Contender, data: &Path, table: &mut Table) -> Result<()> {
     let archive = data.with_extension("tar");
     let (data, output) = (data.display().to_string(), archive.display().to_string());
-    let mut time = |measure, words: &[&str]| {
-        table.add(measure, contender.name, timed(&mut contender.command(words))?);
+    let mut time = |measure, argv: &[&str]| {
+        table.add(measure, contender.name, timed(&mut contender.command(argv))?);
         Ok::<_, anyhow::Error>(())
     };
     contender.start_sleeper("bench-keep")?;
@@ -91,7 +91,7 @@ fn keep(contender: &Contender, data: &Path, table: &mut Table) -> Result<()> {
     Ok(fs::remove_file(archive)?)
 }
 
-/// A pull of what is here already: how often a registry is asked, and how long it takes beside one request.
+/// Pulls an already present image: counts the registry requests, and compares the time with that of a single request.
 fn warm(lab: &Lab, skep: &Contender, rounds: usize) -> Result<()> {
     let busybox = tutorial::busybox("latest", Format::Oci)?;
     let address = SocketAddr::from((lab.gateway(), 5001));
@@ -104,17 +104,17 @@ fn warm(lab: &Lab, skep: &Contender, rounds: usize) -> Result<()> {
 
     let (mut pull, registry) = (skep.direct(&["pull", "-q", "busybox"]), lab.registry.address);
     let path = format!("/v2/{}/manifests/latest", busybox.repository);
-    let (pulls, asked) = lab.node(1).namespace.inside(move || {
-        let (mut pulls, mut asked) = (Vec::new(), Vec::new());
+    let (pulls, request_times) = lab.node(1).namespace.inside(move || {
+        let (mut pulls, mut request_times) = (Vec::new(), Vec::new());
         for _ in 0..rounds * WARM {
             pulls.push(ms(timed(&mut pull)?));
-            let begun = Instant::now();
+            let start = Instant::now();
             http::request(registry, "HEAD", &path, &[("Accept", "application/vnd.oci.image.manifest.v1+json")], &[])?;
-            asked.push(ms(begun.elapsed()));
+            request_times.push(ms(start.elapsed()));
         }
-        Ok((pulls, asked))
+        Ok((pulls, request_times))
     })?;
-    let (pull, request) = (median(&pulls), median(&asked));
+    let (pull, request) = (median(&pulls), median(&request_times));
     println!(
         "pull of what is here: {requests} requests (1), {:.1} ms beyond the {request:.1} ms of one (≤6)",
         pull - request

@@ -34,25 +34,29 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     println!("\nsearching {mebibytes} MiB of logs for {errors} lines; target: at most twice the time of grep");
     for search in SEARCHES {
         let (flags, pattern) = search.split_at(search.len() - 1);
-        let (mut own, mut other) = (Vec::new(), Vec::new());
+        let (mut skep_ms, mut grep_ms) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
-            own.push(time_search(
+            skep_ms.push(time_search(
                 node.command(&["service", "logs", "--grep"]).args(pattern).args(flags).arg("web"),
                 errors,
             )?);
-            other.push(time_search(
+            grep_ms.push(time_search(
                 Command::new("grep").env("LC_ALL", "C").arg("-E").args(search).args(&files),
                 errors,
             )?);
         }
-        let (own, other) = (median(&own), median(&other));
-        println!("  {:24} skep {own:6.0} ms   grep {other:6.0} ms   ratio {:.2}", search.join(" "), own / other);
+        let (skep_ms, grep_ms) = (median(&skep_ms), median(&grep_ms));
+        println!(
+            "  {:24} skep {skep_ms:6.0} ms   grep {grep_ms:6.0} ms   ratio {:.2}",
+            search.join(" "),
+            skep_ms / grep_ms
+        );
     }
     println!("  the agent's peak memory: {} KiB before, {} KiB after", before >> 10, peak_of_tree(agent) >> 10);
     Ok(())
 }
 
-/// In milliseconds.
+/// The duration of a search, in milliseconds.
 fn time_search(command: &mut Command, expected: usize) -> Result<f64> {
     let start = Instant::now();
     let output = command.output()?;

@@ -38,10 +38,10 @@ use skep_tests::skep;
 
 use contender::Contender;
 
-/// A part's name, what measures it so many times, and how many times without `SKEP_BENCH_ROUNDS`.
+/// A benchmark's name, its function, which takes the number of rounds, and the default without `SKEP_BENCH_ROUNDS`.
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
-/// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
+/// The benchmarks that can be run individually: name, function and default number of rounds.
 const PARTS: [Part; 16] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
@@ -63,30 +63,30 @@ const PARTS: [Part; 16] = [
 
 fn main() -> Result<()> {
     let rounds: Option<usize> = std::env::var("SKEP_BENCH_ROUNDS").ok().and_then(|text| text.parse().ok());
-    let only = std::env::args().nth(1);
-    let is_asked = |name: &str| only.as_ref().is_none_or(|only| only == name);
+    let selected = std::env::args().nth(1);
+    let is_selected = |name: &str| selected.as_ref().is_none_or(|selected| selected == name);
     let names = PARTS.map(|(name, ..)| name);
     ensure!(
-        names.into_iter().any(is_asked),
+        names.into_iter().any(is_selected),
         "{}: the parts that can be measured by themselves are {}",
-        only.as_deref().unwrap_or_default(),
+        selected.as_deref().unwrap_or_default(),
         names.join(", ")
     );
-    for (_, measure, usual) in PARTS.into_iter().filter(|(name, ..)| is_asked(name)) {
-        measure(rounds.unwrap_or(usual).max(1))?;
+    for (_, measure, default_rounds) in PARTS.into_iter().filter(|(name, ..)| is_selected(name)) {
+        measure(rounds.unwrap_or(default_rounds).max(1))?;
     }
     Ok(())
 }
 
-/// What one more backend costs a node: an example program of skep-net tells. It has rounds of its own.
+/// Measures the cost of one more backend on a node, with an example program of skep-net that sets its own rounds.
 fn changes(_: usize) -> Result<()> {
     let program = skep::binary()?.with_file_name("examples").join("changes");
-    let told = run(&mut Command::new(program))?.success()?;
-    println!("\na change, with so many services on a node; target: at most 50 ms, however many:\n{told}");
+    let output = run(&mut Command::new(program))?.success()?;
+    println!("\na change, with so many services on a node; target: at most 50 ms, however many:\n{output}");
     Ok(())
 }
 
-/// The contenders in the order of their turns: every other round backwards, for who follows whom has its price.
+/// The contenders in running order, reversed every other round because the order affects the results.
 fn turns(contenders: &[Contender], round: usize) -> Box<dyn Iterator<Item = &Contender> + '_> {
     if round.is_multiple_of(2) { Box::new(contenders.iter()) } else { Box::new(contenders.iter().rev()) }
 }

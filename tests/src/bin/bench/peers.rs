@@ -1,4 +1,4 @@
-//! How soon a task runs whose image another node has, beside one whose image comes from the registry.
+//! How soon a task runs when its image comes from another node, versus from the registry.
 
 use std::time::{Duration, Instant};
 
@@ -11,15 +11,15 @@ use crate::measure::{median, ms, timed};
 
 const MIB: usize = 280;
 const LAYERS: usize = 4;
-/// One on each node.
+/// One service on each node.
 const SERVICES: [&str; 2] = ["first", "second"];
-/// Whether the registry speaks TLS, as nodes always do, and how fast its link is, in megabits a second: as fast as this machine,
-/// a data centre's, an office's.
+/// Whether the registry uses TLS, as nodes always do, and its link speed in Mbit/s: unlimited, a data centre's, an office's.
 const REGISTRIES: [(bool, Option<u32>); 4] = [(false, None), (true, None), (true, Some(1000)), (true, Some(250))];
-/// Longer than anybody takes.
+/// Longer than any operation takes.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Prints medians of `rounds`. In each the image is on no node at first: one gets it from the registry, the other from that one.
+/// Prints medians of `rounds`. Each round starts with the image on no node: the first node pulls it from the registry, the second from the
+/// first.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     let lab = Lab::without_images(2)?;
     swarm::form(&lab, 1);
@@ -32,25 +32,27 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     for (has_tls, link) in REGISTRIES {
         let image = format!("{}/library/shared", if has_tls { with_tls.address } else { lab.registry.address });
         for (service, node) in SERVICES.into_iter().zip(&lab.nodes) {
-            let place = format!("node.hostname=={}", node.name);
-            let words = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--replicas", "0"];
-            timed(&mut manager.command(&[&words[..], &["--name", service, "--constraint", &place, &image]].concat()))?;
+            let location = format!("node.hostname=={}", node.name);
+            let args = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--replicas", "0"];
+            timed(
+                &mut manager.command(&[&args[..], &["--name", service, "--constraint", &location, &image]].concat()),
+            )?;
         }
-        // What the switch itself sends, and not what it passes on between nodes.
+        // This limits only the traffic that the switch itself sends, not what it forwards between nodes.
         if let Some(rate) = link {
-            let words = ["tc", "qdisc", "replace", "dev", "br0", "root", "tbf", "burst", "1mb", "latency", "50ms"];
-            lab.switch.tool(&[&words[..], &["rate", &format!("{rate}mbit")]].concat())?;
+            let args = ["tc", "qdisc", "replace", "dev", "br0", "root", "tbf", "burst", "1mb", "latency", "50ms"];
+            lab.switch.tool(&[&args[..], &["rate", &format!("{rate}mbit")]].concat())?;
         }
         let [registry, peer] = times(&lab, &manager, rounds)?;
-        let place = link.map_or_else(|| "on the same machine".to_owned(), |rate| format!("behind {rate} Mbit/s"));
+        let location = link.map_or_else(|| "on the same machine".to_owned(), |rate| format!("behind {rate} Mbit/s"));
         let spoken = if has_tls { "over TLS" } else { "without TLS" };
-        println!("{peer:.0} ms, {:.2} of the {registry:.0} ms with a registry {place}, {spoken}", peer / registry);
+        println!("{peer:.0} ms, {:.2} of the {registry:.0} ms with a registry {location}, {spoken}", peer / registry);
         timed(&mut manager.command(&[&["service", "rm"], &SERVICES[..]].concat()))?;
     }
     Ok(())
 }
 
-/// How long it takes from the registry, and from the other node, in milliseconds.
+/// The start times with a pull from the registry and from the other node, in milliseconds.
 fn times(lab: &Lab, manager: &Contender, rounds: usize) -> Result<[f64; 2]> {
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..rounds {
@@ -62,8 +64,8 @@ fn times(lab: &Lab, manager: &Contender, rounds: usize) -> Result<[f64; 2]> {
         timed(&mut manager.command(&["service", "scale", "-d", "first=0", "second=0"]))?;
         for node in &lab.nodes {
             wait_until(LIMIT, "the tasks to be gone", || {
-                let left = node.skep(&["ps", "-aq"]).ok();
-                left.is_empty().then_some(()).ok_or(left)
+                let remaining = node.skep(&["ps", "-aq"]).ok();
+                remaining.is_empty().then_some(()).ok_or(remaining)
             });
             node.skep(&["image", "prune", "-af"]).ok();
         }
@@ -73,14 +75,14 @@ fn times(lab: &Lab, manager: &Contender, rounds: usize) -> Result<[f64; 2]> {
 }
 
 fn start(manager: &Contender, service: &str) -> Result<Duration> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     timed(&mut manager.command(&["service", "scale", "-d", &format!("{service}=1")]))?;
     let filter = format!("name={service}");
     manager.wait_for(&["service", "ls", "--filter", &filter, "--format", "{{.Replicas}}"], "1/1", LIMIT)?;
-    Ok(begun.elapsed())
+    Ok(started_at.elapsed())
 }
 
-/// Waits until the managers know that the image is on so many nodes.
+/// Waits until the managers know that the image is on `count` nodes.
 fn wait_known(lab: &Lab, count: usize) {
     wait_until(LIMIT, "the managers to know who has the image", || {
         let nodes = lab.node(1).skep(&["image", "distribution", "--format", "{{.Nodes}}"]).ok();

@@ -86,8 +86,8 @@ fn create_unschedulable_service(api: &Api, number: usize, replicas: usize) -> Re
         "Mode": { "Replicated": { "Replicas": replicas } },
         "TaskTemplate": { "ContainerSpec": { "Image": "busybox" }, "Placement": { "Constraints": ["node.labels.a==b"] } },
     });
-    let answer = Connection::open(&api.socket)?.ask("POST", "/services/create", &spec.to_string())?;
-    ensure!(answer.status == 201, "cannot create a service: {}", answer.text());
+    let response = Connection::open(&api.socket)?.ask("POST", "/services/create", &spec.to_string())?;
+    ensure!(response.status == 201, "cannot create a service: {}", response.text());
     Ok(())
 }
 

@@ -176,10 +176,10 @@ fn memory(proxy: &Proxy) -> String {
 fn compare(proxies: &[Proxy], load: &Load, cpus: &Cpus, rounds: usize) -> Result<Vec<Vec<f64>>> {
     let mut costs = vec![Vec::new(); proxies.len()];
     let mut order: Vec<usize> = (0..proxies.len()).collect();
-    for turn in 0..=rounds * TURNS {
+    for pass in 0..=rounds * TURNS {
         for &index in &order {
             let cost = proxies[index].cpu_per_request(load, cpus)?;
-            costs[index].extend((turn > 0).then_some(cost));
+            costs[index].extend((pass > 0).then_some(cost));
         }
         order.reverse();
     }
@@ -240,9 +240,9 @@ fn start_peers(node: &Node, certificate: &Path, cpus: &Cpus) -> Result<Vec<Proxy
 fn among_many_routes(node: &Node, pair: &[Proxy], cpus: &Cpus, rounds: usize) -> Result<()> {
     let relative_costs = || -> Result<Vec<f64>> {
         let costs = compare(pair, &LOADS[0], cpus, rounds)?;
-        Ok(costs[0].iter().zip(&costs[1]).map(|(own, other)| own / other).collect())
+        Ok(costs[0].iter().zip(&costs[1]).map(|(cost, other)| cost / other).collect())
     };
-    let alone = relative_costs()?;
+    let baseline = relative_costs()?;
     make_services(std::slice::from_ref(node), ROUTES - 1, |number| {
         format!("--name many{number} --replicas 0 --no-resolve-image --route many{number}.internal:80 whoami")
     })?;
@@ -254,12 +254,12 @@ fn among_many_routes(node: &Node, pair: &[Proxy], cpus: &Cpus, rounds: usize) ->
     .map_err(anyhow::Error::msg)?;
     let mut times = Vec::new();
     for number in 0..rounds * TURNS {
-        let (host, begun) = (format!("new{number}.internal"), Instant::now());
+        let (host, start) = (format!("new{number}.internal"), Instant::now());
         skep(node, &format!("service update -d --route-add {host}:80 web"))?;
         while let Err(error) = pair[0].get(&host) {
-            ensure!(begun.elapsed() < LIMIT, "{host} is not served: {error:#}");
+            ensure!(start.elapsed() < LIMIT, "{host} is not served: {error:#}");
         }
-        times.push(ms(begun.elapsed()));
+        times.push(ms(start.elapsed()));
     }
     println!("\nAmong {ROUTES} services, each with a route and a certificate:");
     println!(
@@ -268,7 +268,7 @@ fn among_many_routes(node: &Node, pair: &[Proxy], cpus: &Cpus, rounds: usize) ->
         median(&times),
         times.iter().copied().fold(0.0, f64::max)
     );
-    println!("  CPU per request: {} of that with one route; target: 1", Part::of(&relative_costs()?, &alone));
+    println!("  CPU per request: {} of that with one route; target: 1", Part::of(&relative_costs()?, &baseline));
     println!("  MiB: {}", memory(&pair[0]));
     Ok(())
 }

@@ -25,15 +25,15 @@ const TARGETS: [(&str, Target); 5] = [
     (LEAVE, Target::Most(500.0)),
 ];
 const SERVICES: usize = 1000;
-/// Longer than anybody takes.
+/// Longer than any contender takes.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Prints medians of `rounds` for swarms of one node, each contender's in turn, then what an agent takes of three managers.
+/// Prints medians of `rounds` for each contender's single-node swarm, then the agents' memory use with three managers.
 pub(crate) fn measure(rounds: usize) -> Result<()> {
     let lab = Lab::new(2)?;
     let contenders = contender::with_docker(&lab);
     let mut table = Table::new(&contenders);
-    // By the registry's own name: docker asks docker.io for each task else, and there is none.
+    // Name the registry explicitly: otherwise Docker queries the unreachable docker.io for each task.
     let image = format!("{}/library/busybox", lab.registry.address);
     for contender in &contenders {
         timed(&mut contender.command(&["pull", "-q", &image]))?;
@@ -48,21 +48,21 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     memory()
 }
 
-/// A swarm's whole life, with services that grow, change and go.
+/// A swarm's full lifecycle, with services that are scaled, updated and removed.
 fn live(contender: &Contender, image: &str, table: &mut Table) -> Result<()> {
-    let mut time = |measure, words: &[&str], question: &[&str], wanted| {
-        let begun = Instant::now();
-        timed(&mut contender.command(words))?;
-        contender.wait_for(question, wanted, LIMIT)?;
+    let mut time = |measure, args: &[&str], query: &[&str], expected| {
+        let start = Instant::now();
+        timed(&mut contender.command(args))?;
+        contender.wait_for(query, expected, LIMIT)?;
         if let Some(measure) = measure {
-            table.add(measure, contender.name, begun.elapsed());
+            table.add(measure, contender.name, start.elapsed());
         }
         Ok::<_, anyhow::Error>(())
     };
     let replicas = ["service", "ls", "--format", "{{.Replicas}}"];
     let create = |number| {
-        let words = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--name", "bench"];
-        [&words[..], &["--replicas", number, image, "sleep", "100000"]].concat()
+        let args = ["service", "create", "-d", "-q", "--stop-grace-period", "0s", "--name", "bench"];
+        [&args[..], &["--replicas", number, image, "sleep", "100000"]].concat()
     };
     let listed = ["node", "ls", "--format", "{{.Status}}"];
     time(None, &["swarm", "init", "--advertise-addr", &contender.address], &listed, "Ready")?;
@@ -80,22 +80,24 @@ fn live(contender: &Contender, image: &str, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// Three managers, first with nothing to do.
+/// Measures the memory of three managers, starting with an idle swarm.
 fn memory() -> Result<()> {
-    // As after a boot. A file that has just been written is in memory in pieces of megabytes, and a kernel from 6.18 on counts all
-    // of a piece for whoever touches it.
+    // Evict the binary from the page cache, as after a boot. A freshly written file is cached in megabyte-sized folios, and from 6.18 on
+    // the kernel charges a whole folio to any process that touches it.
     let program = File::open(skep::binary()?)?;
     program.sync_all()?;
     fadvise(&program, 0, None, Advice::DontNeed)?;
     let lab = Lab::new(3)?;
     swarm::form(&lab, 3);
-    // An agent that has just begun is not idle. Once a minute it gives back what it does not need: this is half way between two
-    // such times.
+    // A newly started agent is not idle. It releases unused memory once a minute; measure halfway between two releases.
     thread::sleep(Duration::from_secs(93));
-    let print = |what: &str, target| {
+    let print = |phase: &str, target| {
         for node in &lab.nodes {
-            let [all, own] = [pss, anonymous].map(|bytes| node.agents().into_iter().map(bytes).sum::<u64>() / 1024);
-            println!("agent of {}, {what}: {all} KiB, {own} of them its own; target: at most {target} MiB", node.name);
+            let [all, private] = [pss, anonymous].map(|bytes| node.agents().into_iter().map(bytes).sum::<u64>() / 1024);
+            println!(
+                "agent of {}, {phase}: {all} KiB, {private} of them its own; target: at most {target} MiB",
+                node.name
+            );
         }
     };
     print("idle", 8);
@@ -106,12 +108,12 @@ fn memory() -> Result<()> {
     Ok(())
 }
 
-/// Makes so many services, some at a time; `words` are those behind `service create` of each.
-pub(crate) fn make_services(managers: &[Node], count: usize, words: impl Fn(usize) -> String + Sync) -> Result<()> {
-    let made = side_by_side(count, |number| {
-        let words = format!("service create -d -q {}", words(number));
-        let words: Vec<&str> = words.split(' ').collect();
-        run(&mut managers[number % managers.len()].command(&words))?.success().map(drop)
+/// Creates `count` services, several at a time; `args` returns each one's arguments to `service create`.
+pub(crate) fn make_services(managers: &[Node], count: usize, args: impl Fn(usize) -> String + Sync) -> Result<()> {
+    let created = side_by_side(count, |number| {
+        let args = format!("service create -d -q {}", args(number));
+        let args: Vec<&str> = args.split(' ').collect();
+        run(&mut managers[number % managers.len()].command(&args))?.success().map(drop)
     });
-    made.map(drop)
+    created.map(drop)
 }

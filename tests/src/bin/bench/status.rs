@@ -1,4 +1,4 @@
-//! Benchmarks of finding out what is wrong.
+//! Benchmarks of the troubleshooting commands.
 
 use anyhow::Result;
 

@@ -75,10 +75,10 @@ fn moves(mib: usize, rounds: usize) -> Result<Table> {
     for round in 0..rounds {
         let (source, destination) = (&lab.nodes[round % 2], &lab.nodes[(round + 1) % 2]);
         database.hold_shutdown(true)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let id = manager.try_skep(&["volume", "move", "--detach", "data", "--to", &destination.name])?.success()?;
         volumes::wait_state(manager, &id, &["stopping"]);
-        table.add("move, live copy", "skep", begun.elapsed());
+        table.add("move, live copy", "skep", started_at.elapsed());
         let file = File::options().write(true).open(volumes::path(source, "data").join("large"))?;
         for offset in (0..mib << 20).step_by(100 * PAGE) {
             file.write_all_at(format!("{round:08}").repeat(PAGE / 8).as_bytes(), offset as u64)?;
@@ -120,7 +120,7 @@ fn freezes(mib: usize, rounds: usize) -> Result<Table> {
     let mut table = Table::with_columns(vec!["skep"]);
     for _ in 0..rounds {
         sync(node)?;
-        let (begun, mut written, mut longest) = (Instant::now(), large.metadata()?.modified()?, Duration::ZERO);
+        let (started_at, mut written, mut longest) = (Instant::now(), large.metadata()?.modified()?, Duration::ZERO);
         let mut backup = node.spawn(&[
             "volume",
             "backup",
@@ -131,7 +131,7 @@ fn freezes(mib: usize, rounds: usize) -> Result<Table> {
             "--password-file",
             &password,
         ])?;
-        while backup.is_running() && begun.elapsed() < LIMIT {
+        while backup.is_running() && started_at.elapsed() < LIMIT {
             thread::sleep(POLL);
             let previous = std::mem::replace(&mut written, large.metadata()?.modified()?);
             longest = longest.max(written.duration_since(previous)?);
@@ -165,8 +165,8 @@ fn backups(rounds: usize, fill: impl Fn(&Path) -> Result<()>) -> Result<Table> {
     fs::write(&password, "benchmark")?;
     let restic = node.clone().with_binary(client("storage/bin/restic")?);
     let access = ["--password-file", &password];
-    let restic = |words: &[&str]| restic.command(&[words, &access, &["--no-cache", "-q", "-r", &repository]].concat());
-    let skep = |words: &[&str]| node.command(&[&["volume"], words, &access, &["--url", &repository]].concat());
+    let restic = |argv: &[&str]| restic.command(&[argv, &access, &["--no-cache", "-q", "-r", &repository]].concat());
+    let skep = |argv: &[&str]| node.command(&[&["volume"], argv, &access, &["--url", &repository]].concat());
     timed(&mut restic(&["init"]))?;
     fs::rename(&repository, &empty)?;
     let mut table = Table::with_columns(vec!["skep", "restic"]);
@@ -195,15 +195,15 @@ fn backups(rounds: usize, fill: impl Fn(&Path) -> Result<()>) -> Result<Table> {
 
 /// The time until the command's writes are durable, and the peak memory of the command and its helpers.
 fn profile(node: &Node, command: &mut Command) -> Result<(Duration, u64)> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (mut running, mut peak) = (program::start(command)?, 0);
-    while running.is_running() && begun.elapsed() < LIMIT {
+    while running.is_running() && started_at.elapsed() < LIMIT {
         peak = peak.max(peak_of_tree(running.pid()));
         thread::sleep(POLL);
     }
     running.finish(Duration::ZERO)?.success()?;
     sync(node)?;
-    Ok((begun.elapsed(), peak))
+    Ok((started_at.elapsed(), peak))
 }
 
 fn sync(node: &Node) -> Result<()> {

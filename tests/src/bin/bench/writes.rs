@@ -1,4 +1,4 @@
-//! How many changes a second a swarm's managers take, asked over the local socket as an HTTP server or a script would.
+//! How many writes per second a swarm's managers accept over the local socket, as an HTTP server or a script would send them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,7 +26,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     let docker = match contender::docker(&lab) {
         Ok(docker) => {
             timed(&mut docker.command(&["swarm", "init", "--advertise-addr", &docker.address]))?;
-            Some(Path::new(&docker.belongs).join("socket"))
+            Some(Path::new(&docker.process_marker).join("socket"))
         }
         Err(error) => {
             println!("left out: docker: {error:#}");
@@ -34,15 +34,15 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         }
     };
     for (clients, [target, _]) in CLIENTS {
-        let (mut own, mut others) = (Vec::new(), Vec::new());
+        let (mut skep_rates, mut docker_rates) = (Vec::new(), Vec::new());
         for round in 0..rounds {
-            own.push(of_skep(lab.node(1), clients, &[])?);
+            skep_rates.push(of_skep(lab.node(1), clients, &[])?);
             if let Some(socket) = &docker {
-                others.push(of_docker(socket, clients, round)?);
+                docker_rates.push(of_docker(socket, clients, round)?);
             }
         }
-        print("one manager", clients, "skep", own, Some(target));
-        print("one manager", clients, "docker", others, None);
+        print("one manager", clients, "skep", skep_rates, Some(target));
+        print("one manager", clients, "docker", docker_rates, None);
     }
     print_parts(lab.node(1))?;
     drop(lab);
@@ -58,29 +58,29 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
 fn print(managers: &str, clients: u32, name: &str, mut written: Vec<u64>, target: Option<u64>) {
     written.sort_unstable();
     if let Some(median) = written.get(written.len() / 2) {
-        let target = target.map(|least| format!("; target: at least {least}")).unwrap_or_default();
+        let target = target.map(|minimum| format!("; target: at least {minimum}")).unwrap_or_default();
         println!("configs made in a second, {managers}, {clients} at a time, {name}: {median}{target}");
     }
 }
 
-/// What one client's write cannot do without: a call, and a sync.
+/// Prints the unavoidable costs of one client's write: a call and a sync.
 fn print_parts(node: &Node) -> Result<()> {
     const RECORD: [u8; 256] = [1; 256];
     const SYNCS: u32 = 2000;
     let calls = of_skep(node, 1, &["read"])?;
     let file = File::create(node.root.join("synced"))?;
-    // As the log has them: its room is there before.
+    // Preallocate the file, as the log does.
     file.write_all_at(&RECORD.repeat(SYNCS as usize), 0)?;
     file.sync_all()?;
     let call = Duration::from_secs(1) / u32::try_from(calls)?.max(1);
     let mut sync = Duration::ZERO;
     for number in 0..u64::from(SYNCS) {
-        // A disk that has waited for the call is slower than one that is kept busy.
+        // A disk that was idle during the call is slower than one that is kept busy.
         thread::sleep(call);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         file.write_all_at(&RECORD, number * RECORD.len() as u64)?;
         file.sync_data()?;
-        sync += begun.elapsed() / SYNCS;
+        sync += started_at.elapsed() / SYNCS;
     }
     let both = 1.0 / (call + sync).as_secs_f64();
     println!(
@@ -89,36 +89,36 @@ fn print_parts(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// By the example program of `skep-engine`, which is built beside the binary: a client that is slow itself would be measured.
-fn of_skep(node: &Node, clients: u32, more: &[&str]) -> Result<u64> {
+/// Uses the example program of `skep-engine`, built next to the binary: a slower client would be the bottleneck.
+fn of_skep(node: &Node, clients: u32, extra_args: &[&str]) -> Result<u64> {
     let program = skep::binary()?.with_file_name("examples").join("writes");
     let numbers = [clients.to_string(), SECONDS.to_string()];
-    Ok(run(Command::new(program).args([&node.root, &node.run_root]).args(numbers).args(more))?
+    Ok(run(Command::new(program).args([&node.root, &node.run_root]).args(numbers).args(extra_args))?
         .success()?
         .trim()
         .parse()?)
 }
 
 fn of_docker(socket: &Path, clients: u32, round: usize) -> Result<u64> {
-    let begun = Instant::now();
-    let made: Result<Vec<u64>> = thread::scope(|scope| {
+    let start = Instant::now();
+    let counts: Result<Vec<u64>> = thread::scope(|scope| {
         let client =
-            |client| scope.spawn(move || make_configs(socket, &format!("bench-{round}-{clients}-{client}"), begun));
+            |client| scope.spawn(move || make_configs(socket, &format!("bench-{round}-{clients}-{client}"), start));
         let running: Vec<_> = (0..clients).map(client).collect();
         running.into_iter().map(|client| client.join().unwrap_or_else(|_| Ok(0))).collect()
     });
-    Ok(made?.iter().sum::<u64>() / SECONDS)
+    Ok(counts?.iter().sum::<u64>() / SECONDS)
 }
 
-/// One after the other over one connection, for [`SECONDS`].
-fn make_configs(socket: &Path, prefix: &str, begun: Instant) -> Result<u64> {
+/// Creates configs sequentially over one connection, for [`SECONDS`].
+fn make_configs(socket: &Path, prefix: &str, start: Instant) -> Result<u64> {
     let mut docker = Connection::open(socket)?;
-    let mut made = 0;
-    while begun.elapsed() < Duration::from_secs(SECONDS) {
-        let body = format!(r#"{{"Name":"{prefix}-{made}","Data":"YmVuY2g="}}"#);
-        let answer = docker.ask("POST", "/configs/create", &body)?;
-        ensure!(answer.status == 201, "{}: {}", answer.status, answer.text());
-        made += 1;
+    let mut created = 0;
+    while start.elapsed() < Duration::from_secs(SECONDS) {
+        let body = format!(r#"{{"Name":"{prefix}-{created}","Data":"YmVuY2g="}}"#);
+        let response = docker.ask("POST", "/configs/create", &body)?;
+        ensure!(response.status == 201, "{}: {}", response.status, response.text());
+        created += 1;
     }
-    Ok(made)
+    Ok(created)
 }

@@ -1,4 +1,4 @@
-//! Which tests run in which machine.
+//! Which tests run in which virtual machine.
 
 use skep_tests::lab::{MIXED, TIME_SCALE};
 
@@ -6,74 +6,78 @@ use skep_tests::lab::{MIXED, TIME_SCALE};
 pub(crate) const TESTS: [&str; 3] = [E2E, NETWORK, MODULES];
 const E2E: &str = "e2e";
 const NETWORK: &str = "network";
-/// It spoils the machine.
+/// This test leaves the VM unusable for other tests.
 const MODULES: &str = "missing_modules";
 
 /// What a machine prints when its power is about to be cut, so that it is booted again from the same disk.
 pub(crate) const POWER_CUT: &str = "VM-POWER-CUT";
 
-/// The tests of containers that meet another kernel here than on the machine itself. Who may join, and whose images may be pulled, is no
-/// business of a kernel.
+/// The container tests that are worth running on a kernel other than the host's. Join and pull authorization does not depend on the kernel.
 const ABOUT_CONTAINERS: [&str; 11] = [
     "fencing::single_task_is_pid_1",
-    "containers::the_hosts_cgroups_are_seen",
-    "connect::containers_are_on_the_nodes_own_network",
-    "connect::a_vlan_is_there",
-    "connect::who_may_do_all_to_his_network",
+    "containers::bind_mounted_host_cgroups",
+    "connect::macvlan_and_ipvlan_put_containers_on_host_lan",
+    "connect::macvlan_vlan_parent",
+    "connect::net_admin_container",
     "confined::",
-    "oci::a_container_is_what_its_bundle_says",
-    "oci::limits_are_set_and_updated",
+    "oci::oci_bundle_mounts_personality_and_seccomp_are_applied",
+    "oci::oci_resource_limits_are_set_and_updated",
     "scopes::",
-    "space::in_vm::a_containers_own_files_have_a_limit",
+    "space::in_vm::container_and_volume_size_limits",
     "rootless::",
 ];
 
-/// The same of a swarm's networks.
-const ABOUT_NETWORKS: [&str; 4] = ["network::", "ipv6", "swarm::the_tutorial", "swarm::services_follow_their_nodes"];
+/// The swarm network tests that are worth running on another kernel.
+const ABOUT_NETWORKS: [&str; 4] = [
+    "network::",
+    "ipv6",
+    "swarm::swarm_tutorial_works",
+    "swarm::services_react_to_constraints_task_failures_and_node_drain",
+];
 
-/// Those among them that are about names and books alone.
+/// The tests among those that concern only names and bookkeeping.
 const ABOUT_NO_KERNEL: [&str; 3] =
-    ["a_name_comes_before_the_beginning", "what_the_swarm_has_forgotten", "the_gateway_bridge_by_its_old_name"];
+    ["network_name_takes_precedence", "addresses_forgotten_by_swarm", "docker_gwbridge_is_an_alias_for_skep_gwbridge"];
 
 /// The tests of balancing, draining, affinity, clients' addresses and faults, of the end-to-end tests and of overlays. They run with IPVS,
 /// and again where every other node has nftables.
 const ABOUT_BALANCING: [&str; 12] = [
     "routes::access::a_route_port",
-    "network::overlays_names_and_virtual_addresses",
-    "network::the_routing_mesh",
-    "faults::a_worker_loses_its_agent_and_then_its_cable",
-    "updates::nobody_is_turned_away",
-    "updates::a_lost_node",
-    "services_are_reached_by_virtual_address",
-    "a_client_keeps_its_task",
-    "a_client_may_use_one_port",
-    "a_draining_task_keeps",
-    "clients_keep_their_addresses",
+    "network::overlay_provides_dns_virtual_ips_and_vxlan_traffic_between_nodes",
+    "network::routing_mesh_serves_published_ports_on_every_node",
+    "faults::worker_tasks_survive_agent_loss_and_move_after_partition",
+    "updates::no_request_fails_while_tasks",
+    "updates::node_loss_fails_only",
+    "services_are_reachable_by_vip",
+    "source_balancing_pins_a_client",
+    "mesh_client_can_use_one_source_port",
+    "draining_task_keeps_its_connections",
+    "mesh_preserves_client_address",
     "churn::",
 ];
 
-/// Those in which only the balancer of the node that is asked has a part: nodes of both kinds would show nothing more.
+/// The tests that involve only the contacted node's load balancer, so mixing both kinds of nodes adds no coverage.
 const ABOUT_ONE_BALANCER: [&str; 10] = [
     "updates::connections_outlast",
-    "faults::a_node_that_comes_back",
-    "a_backend_that_is_back",
-    "a_sender_over_udp",
-    "applying_again_does_nothing",
+    "faults::node_has_no_stale_dns_records",
+    "immediately_readded_backend",
+    "existing_udp_flow_reaches",
+    "reapplying_node_intent",
     "datagrams::",
     "idle::",
     "sizes::",
     "transports::",
-    "the_mesh_is_entered_over_ipv6",
+    "routing_mesh_accepts_ipv6",
 ];
 
 /// What `make test` runs in a machine: the routing mesh over IPVS, and containers under cgroup v2 and AppArmor.
 const SMOKE: [&str; 4] = [
-    "network::the_routing_mesh",
-    "containers::the_hosts_cgroups_are_seen",
+    "network::routing_mesh_serves_published_ports_on_every_node",
+    "containers::bind_mounted_host_cgroups",
     "confined::the_default_profiles",
     "oci_cases::in_vm::cases_for_cgroup_v2",
 ];
-const TUTORIAL: &str = "swarm::the_tutorial";
+const TUTORIAL: &str = "swarm::swarm_tutorial_works";
 
 /// What a machine boots.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,9 +94,9 @@ pub(crate) enum System {
 pub(crate) struct Machine {
     pub(crate) name: &'static str,
     pub(crate) system: System,
-    /// For its kernel.
+    /// The kernel command line options.
     pub(crate) options: &'static str,
-    /// For its shell: `result` is to be the exit code of tests that fail.
+    /// The shell script to run; it must set `result` to the exit code of failing tests.
     pub(crate) script: String,
     /// Each list of programs, with the filters that have to match a test of one of them.
     pub(crate) filters: Vec<(Vec<&'static str>, Vec<String>)>,
@@ -110,21 +114,21 @@ impl Machine {
 
     /// Runs these programs, each with the same arguments.
     fn tests(mut self, programs: &[&'static str], arguments: &[&str]) -> Self {
-        let filters = arguments.iter().filter(|word| !word.starts_with("--")).map(|word| (*word).to_owned());
+        let filters = arguments.iter().filter(|arg| !arg.starts_with("--")).map(|arg| (*arg).to_owned());
         self.filters.push((programs.to_vec(), filters.collect()));
-        let arguments: String = arguments.iter().map(|word| format!(" '{word}'")).collect();
+        let arguments: String = arguments.iter().map(|arg| format!(" '{arg}'")).collect();
         programs.iter().fold(self, |machine, program| {
             machine.shell(&format!("/tests/{program} --test-threads=1{arguments} || result=$?"))
         })
     }
 }
 
-/// The machines that the words name, and one for the tests that the other words are parts of the names of. Without any: all.
-pub(crate) fn chosen(words: &[String]) -> Vec<Machine> {
+/// The machines named in `args`, plus one that runs the remaining arguments as test filters. Without arguments: all machines.
+pub(crate) fn chosen(args: &[String]) -> Vec<Machine> {
     let mut machines = all();
-    let is_test = |word: &&str| machines.iter().all(|machine| machine.name != *word);
-    let tests: Vec<&str> = words.iter().map(String::as_str).filter(is_test).collect();
-    machines.retain(|machine| words.is_empty() || words.iter().any(|word| word == machine.name));
+    let is_test = |arg: &&str| machines.iter().all(|machine| machine.name != *arg);
+    let tests: Vec<&str> = args.iter().map(String::as_str).filter(is_test).collect();
+    machines.retain(|machine| args.is_empty() || args.iter().any(|arg| arg == machine.name));
     machines.extend((!tests.is_empty()).then(|| Machine::new("chosen").tests(&TESTS, &tests)));
     machines
 }
@@ -138,7 +142,7 @@ fn all() -> Vec<Machine> {
     let labels = Machine::new("labels")
         .shell(&slow)
         .shell("mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M")
-        .tests(&[E2E], &["labels::containers_reach", "labels::in_vm::"])
+        .tests(&[E2E], &["labels::selinux_containers_access", "labels::in_vm::"])
         .shell("[ $result = 0 ] || dmesg | grep denied | tail -n 20");
     let reboots = Machine::new("reboots")
         .shell("if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi")

@@ -33,11 +33,11 @@ use skep_tests::program::{bound_to_us, run, tool};
 use skep_tests::skep;
 
 const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
-/// Names the file of another package of a kernel, to be booted in its place.
+/// The variable that names another kernel package file to boot instead.
 const OTHER_KERNEL: &str = "SKEP_VM_KERNEL";
 /// The line the guest prints last, followed by the exit code of the tests.
 const RESULT: &str = "VM-RESULT:";
-/// The line it begins with.
+/// The line that the guest prints first.
 const BOOTED: &str = "VM-KERNEL:";
 const LIMIT: Duration = Duration::from_secs(30 * 60);
 
@@ -45,16 +45,16 @@ const LIMIT: Duration = Duration::from_secs(30 * 60);
 enum End {
     /// With the exit code of the tests.
     Result(i32),
-    /// In the middle of it all.
+    /// With a simulated power cut.
     PowerCut,
 }
 
-/// Where a virtio disk needs them, in the order of their dependencies. Older kernels have fewer.
+/// The modules that a virtio disk needs, in dependency order. Older kernels have fewer.
 const DISK_MODULES: [&str; 6] =
     ["virtio_ring", "virtio", "virtio_pci_modern_dev", "virtio_pci_legacy_dev", "virtio_pci", "virtio_blk"];
-/// The program that begins every other one, which finds its libraries.
+/// The dynamic loader.
 const LOADER: &str = "/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2";
-/// What a machine loads at boot before skep is used on it.
+/// The kernel modules that a machine loads at boot, before skep runs.
 const BOOT_MODULES: &str =
     "overlay veth bridge vxlan nf_tables nft_chain_nat nft_numgen ip_vs ip_vs_rr tun loop quota_v2";
 /// Mounts the hierarchies as systemd does.
@@ -111,7 +111,7 @@ fn test() -> Result<()> {
     let tree = root(&directory, &kernel, &machines, &programs)?;
     let waiting = Mutex::new(machines.iter());
     let work = || -> Vec<String> {
-        let own = std::iter::from_fn(|| waiting.lock().ok()?.next());
+        let claimed = std::iter::from_fn(|| waiting.lock().ok()?.next());
         let failure = |machine: &Machine| {
             let outcome = match machine.system {
                 System::Minimal => run_machine(&kernel, &ram_disk, &tree, machine),
@@ -121,9 +121,9 @@ fn test() -> Result<()> {
             let error = outcome.err()?;
             Some(format!("the virtual machine `{}`: {error:#}", machine.name))
         };
-        own.filter_map(failure).collect()
+        claimed.filter_map(failure).collect()
     };
-    // Much of a test is waiting, even where the processor is emulated.
+    // Tests spend much time waiting, even on an emulated CPU.
     let at_a_time = thread::available_parallelism()?.get() + 1;
     let failures: Vec<String> = thread::scope(|scope| {
         let workers: Vec<_> = (0..at_a_time).map(|_| scope.spawn(work)).collect();
@@ -148,20 +148,20 @@ fn check_filters(machine: &Machine, programs: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Boots a machine until its tests have ended, and then prints all that it has.
+/// Boots a machine until its tests have finished, then prints all its output.
 fn run_machine(kernel: &Kernel, ram_disk: &Path, tree: &Path, machine: &Machine) -> Result<()> {
     let disk = tree.with_file_name(format!("{}.img", machine.name));
     image(&disk, tree)?;
     println!("booting `{}` in QEMU", machine.name);
-    let (options, mut said) = (format!("machine={} {}", machine.name, machine.options), Vec::new());
+    let (options, mut output) = (format!("machine={} {}", machine.name, machine.options), Vec::new());
     let result = loop {
-        match boot(machine.system, kernel, ram_disk, &disk, &options, &mut said) {
+        match boot(machine.system, kernel, ram_disk, &disk, &options, &mut output) {
             Ok(End::PowerCut) => {}
             Ok(End::Result(code)) => break Ok(code),
             Err(error) => break Err(error),
         }
     };
-    println!("\n     The virtual machine `{}`\n{}", machine.name, said.join("\n"));
+    println!("\n     The virtual machine `{}`\n{}", machine.name, output.join("\n"));
     fs::remove_file(disk)?;
     let code = result?;
     ensure!(code == 0, "the tests failed with {code}");
@@ -313,7 +313,7 @@ fn build_tests(names: &[&str]) -> Result<Vec<PathBuf>> {
     Ok(binaries)
 }
 
-/// The initial RAM disk: busybox, the modules of the disk, and a script that goes on to the disk.
+/// The initial RAM disk: busybox, the disk's modules, and a script that switches root to the disk.
 fn ram_disk(directory: &Path, kernel: &Kernel, busybox: &Path) -> Result<PathBuf> {
     let tree = directory.join("initrd");
     fs::remove_dir_all(&tree).ok();
@@ -338,7 +338,7 @@ fn ram_disk(directory: &Path, kernel: &Kernel, busybox: &Path) -> Result<PathBuf
     Ok(archive)
 }
 
-/// All that is on the root disks of the machines.
+/// Builds the file tree for the machines' root disks.
 fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[PathBuf]) -> Result<PathBuf> {
     let tree = directory.join("root");
     fs::remove_dir_all(&tree).ok();
@@ -363,13 +363,13 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[Pat
     ] {
         fs::create_dir_all(tree.join(inside))?;
     }
-    // As Debian has it: containers that are lent /usr find the machine's libraries there.
+    // Merged `/usr`, as in Debian: containers that bind-mount `/usr` find the machine's libraries there.
     symlink("usr/lib", tree.join("lib"))?;
     fs::copy(LOADER, tree.join("usr").join(LOADER.trim_start_matches('/')))?;
     run(Command::new("cp").arg("-a").arg(&kernel.modules).arg(tree.join("lib/modules")))?.success()?;
     let mut placed = BTreeSet::new();
     for name in PROGRAMS {
-        place(&tree, &which(name)?, &mut placed)?;
+        copy_with_libraries(&tree, &which(name)?, &mut placed)?;
     }
     symlink("../usr/bin/kmod", tree.join("sbin/modprobe"))?;
     fs::create_dir_all(tree.join("etc/nginx"))?;
@@ -377,8 +377,8 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[Pat
     let busybox = which("busybox")?;
     fs::copy(&busybox, tree.join("usr/bin/busybox"))?;
     for applet in tool(&["busybox", "--list"])?.lines() {
-        let elsewhere = ["usr/bin", "usr/sbin", "sbin"];
-        if !elsewhere.iter().any(|place| tree.join(place).join(applet).exists()) {
+        let other_dirs = ["usr/bin", "usr/sbin", "sbin"];
+        if !other_dirs.iter().any(|place| tree.join(place).join(applet).exists()) {
             symlink("/usr/bin/busybox", tree.join("bin").join(applet))?;
         }
     }
@@ -401,9 +401,9 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[Pat
     Ok(tree)
 }
 
-/// The kernel hands it `machine` as a variable, as it does with every option that it does not know.
+/// The init script. The kernel passes it `machine` as an environment variable, like every unknown option.
 fn init(version: &str) -> String {
-    // Systems of the series 4 come with cgroup v1, and are better off without br_netfilter: it cannot be kept out of overlays there.
+    // Systems with 4.x kernels come with cgroup v1, and work better without `br_netfilter`, which cannot be disabled for overlays there.
     let (cgroups, more_modules) = match version.starts_with("4.") {
         true => (CGROUP_V1.to_owned(), ""),
         false => {
@@ -438,13 +438,13 @@ fn test_script() -> String {
 
 fn image(disk: &Path, tree: &Path) -> Result<()> {
     File::create(disk)?.set_len(6 << 30)?;
-    let mut make = Command::new(which("mkfs.ext4")?);
-    make.args(["-q", "-F", "-O", "^has_journal", "-E", "lazy_itable_init=1", "-d"]);
-    run(make.arg(tree).arg(disk))?.success().map(drop)
+    let mut mkfs = Command::new(which("mkfs.ext4")?);
+    mkfs.args(["-q", "-F", "-O", "^has_journal", "-E", "lazy_itable_init=1", "-d"]);
+    run(mkfs.arg(tree).arg(disk))?.success().map(drop)
 }
 
-/// Copies `program` and what it needs to the same places below `tree`.
-fn place(tree: &Path, program: &Path, placed: &mut BTreeSet<PathBuf>) -> Result<()> {
+/// Copies `program` and its libraries to the same paths below `tree`.
+fn copy_with_libraries(tree: &Path, program: &Path, placed: &mut BTreeSet<PathBuf>) -> Result<()> {
     let mut files = libraries(program)?;
     files.push(program.to_owned());
     for file in files {
@@ -474,16 +474,16 @@ fn write_program(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Boots the machine, adds the lines that it prints to `said`, and returns how it ended.
+/// Boots the machine, adds the lines that it prints to `output`, and returns how it ended.
 fn boot(
     system: System,
     kernel: &Kernel,
     ram_disk: &Path,
     disk: &Path,
     options: &str,
-    said: &mut Vec<String>,
+    output: &mut Vec<String>,
 ) -> Result<End> {
-    // A machine that outlives us would go on for as long as its tests take.
+    // A VM that outlived this process would keep running until its tests end.
     let (qemu, board, cpu, console) = match system {
         System::Aarch64 => ("qemu-system-aarch64", "virt", "cortex-a72", "ttyAMA0"),
         System::Minimal | System::Systemd => ("qemu-system-x86_64", "q35", "qemu64,+rdrand", "ttyS0"),
@@ -492,7 +492,7 @@ fn boot(
     command
         .args(["-machine", board, "-accel", "tcg,thread=single", "-cpu", cpu, "-m", "2G"])
         .args(["-nographic", "-no-reboot", "-nic", "none", "-append"])
-        // What QEMU has translated of a program serves again only where that is at the same address.
+        // `norandmaps`: QEMU reuses translated code only if the program is at the same address.
         .arg(format!(
             "console={console} quiet panic=-1 norandmaps init_on_alloc=0 mitigations=off no_timer_check random.trust_cpu=on \
              {options}"
@@ -508,8 +508,8 @@ fn boot(
     let mut machine = command.spawn().context("cannot start QEMU: run `make deps`")?;
     let console = machine.stdout.take().context("a machine without a console")?;
     let pid = nix::unistd::Pid::from_raw(i32::try_from(machine.id())?);
-    let over = Arc::new(AtomicBool::new(false));
-    let watched = Arc::clone(&over);
+    let finished = Arc::new(AtomicBool::new(false));
+    let watched = Arc::clone(&finished);
     thread::spawn(move || {
         let deadline = Instant::now() + LIMIT;
         while !watched.load(Ordering::Relaxed) {
@@ -522,7 +522,7 @@ fn boot(
         }
     });
     let (mut result, mut is_cut) = (None, false);
-    // What the firmware says is of interest only if nothing follows it.
+    // The firmware's output matters only if nothing follows it.
     let mut firmware = Vec::new();
     let (mut booted, mut last_line) = (false, Instant::now());
     for line in BufReader::new(console).split(b'\n') {
@@ -530,7 +530,7 @@ fn boot(
         let (line, silence) = (line.trim_end(), std::mem::replace(&mut last_line, Instant::now()).elapsed());
         if let Some(at) = line.find(BOOTED) {
             booted = true;
-            said.extend(line.get(at..).map(ToOwned::to_owned));
+            output.extend(line.get(at..).map(ToOwned::to_owned));
         } else if !booted {
             firmware.push(line.to_owned());
         } else if let Some(code) = line.strip_prefix(RESULT) {
@@ -538,14 +538,14 @@ fn boot(
         } else if line == POWER_CUT {
             is_cut = true;
         } else if line.ends_with("... ok") {
-            // Tests run one after the other, and their harness tells no times on a stable toolchain.
-            said.push(format!("{line} ({} s)", silence.as_secs()));
+            // Tests run sequentially, and their harness reports no times on a stable toolchain.
+            output.push(format!("{line} ({} s)", silence.as_secs()));
         } else {
-            said.push(line.to_owned());
+            output.push(line.to_owned());
         }
     }
     machine.wait()?;
-    over.store(true, Ordering::Relaxed);
+    finished.store(true, Ordering::Relaxed);
     if !booted {
         bail!("it does not boot:\n{}", firmware.join("\n"));
     }

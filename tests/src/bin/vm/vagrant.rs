@@ -84,8 +84,8 @@ fn setup_script(lab: &Lab) -> Result<String> {
 }
 
 fn has_kvm() -> Result<bool> {
-    let processor = fs::read_to_string("/proc/cpuinfo")?;
-    Ok(Path::new("/dev/kvm").exists() && processor.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm")))
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo")?;
+    Ok(Path::new("/dev/kvm").exists() && cpuinfo.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm")))
 }
 
 fn is_set(variable: &str) -> bool {
@@ -134,7 +134,9 @@ impl Host {
         slirp.args(["--configure", "--disable-host-loopback", "--netns-type=path"]).arg(&lab.switch.net).arg("uplink");
         self.processes.push(slirp.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?);
         let mut route = || lab.switch.tool(&["ip", "route", "get", "192.0.2.1"]).map_err(|error| error.to_string());
-        try_until(Duration::from_secs(30), &mut route).map(drop).map_err(|why| anyhow!("slirp4netns failed: {why}"))
+        try_until(Duration::from_secs(30), &mut route)
+            .map(drop)
+            .map_err(|reason| anyhow!("slirp4netns failed: {reason}"))
     }
 
     fn command(&self) -> Command {

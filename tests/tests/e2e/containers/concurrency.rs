@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn twenty_at_once() {
+fn twenty_concurrent_runs_succeed_and_leave_no_containers() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "busybox"]).ok();
@@ -16,9 +16,9 @@ fn twenty_at_once() {
     nothing_left(node);
 }
 
-/// Each has his way, one after the other, and what is left is whole.
+/// Both commands succeed, one after the other, and leave a consistent state.
 #[test]
-fn two_commands_may_be_about_the_same_thing_at_once() {
+fn concurrent_commands_on_same_object_both_succeed() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let both = |one: &[&str], other: &[&str]| {
@@ -50,7 +50,7 @@ fn two_commands_may_be_about_the_same_thing_at_once() {
 }
 
 #[test]
-fn forced_removals_at_the_same_time_agree() {
+fn concurrent_rm_force_of_same_container_all_succeed() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     for _ in 0..5 {

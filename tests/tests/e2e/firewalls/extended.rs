@@ -123,7 +123,7 @@ fn the_check_prints_commands_that_open_the_ports() {
 }
 
 #[test]
-fn later_rules_of_the_operator_are_kept_and_reported_if_they_have_no_effect() {
+fn operator_firewall_rules_are_preserved_and_reported_if_ineffective() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "");
     let [first, second] = &servers;

@@ -5,7 +5,7 @@ use regex::Regex;
 use super::{PRODUCT, assert_only_in, members, read, sources};
 
 #[test]
-fn every_file_says_what_it_is() {
+fn every_source_file_starts_with_a_module_doc_comment() {
     for member in members() {
         for path in sources(&member) {
             let text = read(&path);
@@ -15,7 +15,7 @@ fn every_file_says_what_it_is() {
 }
 
 #[test]
-fn the_platform_is_the_machines() {
+fn product_code_does_not_hardcode_amd64() {
     // Names of architectures are translated in one place.
     assert_only_in(
         "",
@@ -25,7 +25,7 @@ fn the_platform_is_the_machines() {
 }
 
 #[test]
-fn no_error_is_told_by_its_words() {
+fn product_code_does_not_match_on_error_message_text() {
     assert_only_in("", r#"contains\("(not found|out of sequence|No such)|message\(\)\.contains\("#, &[]);
 }
 

@@ -4,19 +4,19 @@ use std::fs;
 
 use super::{alternatives, members, read, repository, sources};
 
-/// The table of invariants names the test that holds each.
+/// The table of invariants names the test that checks each one.
 #[test]
-fn every_invariant_has_its_test() {
+fn invariants_table_names_existing_tests() {
     assert_held(&read("docs/design/invariants.md"));
 }
 
-/// And so does that of what other engines have let happen.
+/// The table of other engines' vulnerabilities names the test that covers each one.
 #[test]
-fn every_escape_has_its_test() {
+fn cve_table_names_existing_tests() {
     assert_held(&read("tests/tests/e2e/escapes.rs").replace("//! ", ""));
 }
 
-/// What the last column of a table names is there.
+/// Asserts that everything named in a table's last column exists.
 fn assert_held(table: &str) {
     let rows: Vec<&str> = table
         .lines()
@@ -25,8 +25,8 @@ fn assert_held(table: &str) {
     assert!(rows.len() > 10, "{rows:?}");
     let everything: String = members().iter().flat_map(|member| sources(member)).map(|path| read(&path)).collect();
     for row in rows {
-        let held = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap();
-        let names: Vec<&str> = held.split('`').skip(1).step_by(2).collect();
+        let last_column = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap();
+        let names: Vec<&str> = last_column.split('`').skip(1).step_by(2).collect();
         assert!(!names.is_empty(), "nothing holds: {row}");
         for name in names {
             let test = format!("fn {}(", name.rsplit("::").next().unwrap());

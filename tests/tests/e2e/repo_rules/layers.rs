@@ -53,7 +53,7 @@ fn workspace_dependencies(member: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn crates_use_only_what_is_below_them() {
+fn crates_depend_only_on_lower_layers() {
     // The programs of earlier releases use every library.
     let listed = DEPENDENCIES.iter().map(|(member, _)| *member).chain(["tests/compat"]);
     assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), BTreeSet::from_iter(members()));
@@ -177,16 +177,17 @@ fn modules_import_only_from_lower_layers() {
             if matches!(module, "lib" | "compat") {
                 continue;
             }
-            let own = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
+            let module_layer = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
             // A `pub use` keeps an item at its released path.
             let imports = code(path).replace("pub use crate::", "");
             let code = HANDLES.iter().fold(imports, |code, handle| code.replace(handle, ""));
             for rest in code.split("crate::").skip(1) {
-                let named = match rest.strip_prefix('{') {
+                let imported = match rest.strip_prefix('{') {
                     Some(list) => list.split('}').next().unwrap(),
                     None => rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap(),
                 };
-                let higher = named.split(',').map(str::trim).filter(|name| layer(name).is_some_and(|it| it > own));
+                let higher =
+                    imported.split(',').map(str::trim).filter(|name| layer(name).is_some_and(|it| it > module_layer));
                 violations.extend(higher.map(|name| format!("{path} imports crate::{name}")));
             }
         }
@@ -195,7 +196,7 @@ fn modules_import_only_from_lower_layers() {
 }
 
 #[test]
-fn the_command_line_does_not_know_the_wire() {
+fn cli_crate_does_not_use_tonic_or_cluster_crate() {
     for path in sources("cli") {
         for name in ["tonic", "skep_cluster"] {
             assert!(!read(&path).contains(name), "{path} knows {name}: the engine's requests and answers are docker's");

@@ -1,4 +1,4 @@
-//! Who reaches a task, and what it receives: client addresses, authentication, route options and the ingress network.
+//! Which clients reach a task, and what it receives: client addresses, authentication, route options and the ingress network.
 
 use std::process::Command;
 
@@ -74,7 +74,7 @@ fn a_protected_route_is_not_public_while_it_moves_to_another_service() {
 }
 
 #[test]
-fn forward_auth_asks_a_service_or_a_server_outside_the_swarm() {
+fn forward_auth_works_with_service_or_external_server() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.create("login", "");

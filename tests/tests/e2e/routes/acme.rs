@@ -22,7 +22,7 @@ fn replace_leader<'a>(lab: &'a Lab, leader: &Node) -> &'a Node {
 }
 
 #[test]
-fn a_worker_answers_http_01_and_tls_alpn_01_challenges() {
+fn worker_serves_acme_http_01_and_tls_alpn_01_challenges() {
     let lab = Lab::new(2).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     // The allow list must not keep the ACME server out.

@@ -65,10 +65,10 @@ pub(super) fn failures_during(clients: impl IntoIterator<Item = Command>, work: 
     })
 }
 
-fn assert_undisturbed(site: &Site<'_>, what: &str, work: impl FnOnce()) {
+fn assert_undisturbed(site: &Site<'_>, description: &str, work: impl FnOnce()) {
     site.with_websockets(|| {
         let failures = failures_during(all_clients(site, &site.lab.nodes), work);
-        assert!(failures.is_empty(), "requests failed during {what}:\n{}", failures.join("\n"));
+        assert!(failures.is_empty(), "requests failed during {description}:\n{}", failures.join("\n"));
     });
 }
 

@@ -36,12 +36,12 @@ pub(super) fn route_field(manager: &Node, host: &str, field: &str) -> Result<Str
     value.map(str::to_owned).ok_or(listed.to_string())
 }
 
-/// Waits until `route ls` shows an error with `words` for `host`, and returns it.
+/// Waits until `route ls` shows an error with `expected` for `host`, and returns it.
 #[track_caller]
-pub(super) fn wait_route_error(manager: &Node, host: &str, words: &str) -> String {
-    wait_until(LIMIT, &format!("an error of {host} with {words:?}"), || {
+pub(super) fn wait_route_error(manager: &Node, host: &str, expected: &str) -> String {
+    wait_until(LIMIT, &format!("an error of {host} with {expected:?}"), || {
         let error = route_field(manager, host, "Error")?;
-        if error.contains(words) { Ok(error) } else { Err(error) }
+        if error.contains(expected) { Ok(error) } else { Err(error) }
     })
 }
 
@@ -78,9 +78,9 @@ impl Response {
     #[track_caller]
     pub(super) fn assert(&self, status: u16, lines: &[&str]) {
         assert_eq!(self.status(), status, "{}", self.0);
-        for wanted in lines {
-            let is_there = self.0.stdout.lines().any(|line| line.trim().eq_ignore_ascii_case(wanted));
-            assert!(is_there, "no line {wanted:?}:\n{}", self.0);
+        for expected in lines {
+            let found = self.0.stdout.lines().any(|line| line.trim().eq_ignore_ascii_case(expected));
+            assert!(found, "no line {expected:?}:\n{}", self.0);
         }
     }
 }
@@ -129,8 +129,8 @@ impl<'a> Site<'a> {
     /// As [`Self::run`], with a file as the last argument.
     #[track_caller]
     pub(super) fn run_with_file(&self, line: &str, file: &Path) -> String {
-        let words: Vec<&str> = line.split(' ').chain(file.to_str()).collect();
-        self.lab.node(1).skep(&words).ok()
+        let args: Vec<&str> = line.split(' ').chain(file.to_str()).collect();
+        self.lab.node(1).skep(&args).ok()
     }
 
     /// Creates a service of the image `whoami`.

@@ -176,8 +176,9 @@ fn requests_are_logged_and_counted() {
 
     wait_until(LIMIT, "two client errors in the metrics", || {
         let page = scrape()?;
-        let words = ["skep_proxy_requests_total{", "route=\"web.internal\"", "service=\"web\"", "code=\"404\""];
-        let is_counted = page.lines().any(|line| words.iter().all(|word| line.contains(word)) && line.ends_with(" 2"));
+        let fragments = ["skep_proxy_requests_total{", "route=\"web.internal\"", "service=\"web\"", "code=\"404\""];
+        let is_counted =
+            page.lines().any(|line| fragments.iter().all(|fragment| line.contains(fragment)) && line.ends_with(" 2"));
         is_counted.then_some(()).ok_or(page)
     });
 }

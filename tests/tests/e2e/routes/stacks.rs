@@ -8,7 +8,7 @@ use skep_tests::{Lab, swarm};
 use super::fixture::{DAY, Site, WEB, skep, wait_route_error};
 
 #[test]
-fn a_stack_serves_its_routes_with_its_own_secret() {
+fn stack_routes_are_served_with_basic_auth_from_stack_secret() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     let stack = format!(

@@ -60,7 +60,8 @@ impl Fixture {
 #[test]
 fn a_configured_key_must_have_signed_the_release() {
     let fixture = Fixture::new();
-    let (publisher, stranger, release) = (fixture.signer("publisher"), fixture.signer("stranger"), &fixture.release);
+    let (publisher, other_signer, release) =
+        (fixture.signer("publisher"), fixture.signer("stranger"), &fixture.release);
     let key = publisher.public_key();
     assert_eq!(fixture.accept(None), 2);
     fixture.refuse(Some(&key), "Download the signature");
@@ -68,7 +69,7 @@ fn a_configured_key_must_have_signed_the_release() {
     assert_eq!(fixture.accept(Some(&key)), 0);
 
     // install.sh has saved the key, and a failed run does not replace it.
-    fixture.refuse(Some(&stranger.public_key()), "another key");
+    fixture.refuse(Some(&other_signer.public_key()), "another key");
     assert_eq!(fixture.accept(None), 0);
     write_release(release, "x86_64", &[BINARY, b"\n"].concat()).unwrap();
     fixture.refuse(None, "changed after they were signed");
@@ -76,10 +77,10 @@ fn a_configured_key_must_have_signed_the_release() {
     publisher.gpg(&["--output", signature.to_str().unwrap(), "--clearsign", INSTALL_SH]).unwrap();
     fixture.refuse(None, "not a detached signature");
 
-    stranger.sign(release).unwrap();
+    other_signer.sign(release).unwrap();
     fixture.refuse(None, "another key");
-    stranger.revoke().unwrap();
-    fixture.refuse(Some(&stranger.public_key()), "the key is revoked");
+    other_signer.revoke().unwrap();
+    fixture.refuse(Some(&other_signer.public_key()), "the key is revoked");
     publisher.sign(release).unwrap();
     publisher.expire().unwrap();
     fixture.refuse(Some(&key), "the key has expired");

@@ -70,10 +70,10 @@ fn documented_rules() -> BTreeSet<String> {
 }
 
 #[track_caller]
-fn assert_empty(list: &Value, what: &str) {
+fn assert_empty(list: &Value, description: &str) {
     let list = list.as_array().unwrap();
     let first: Vec<&str> = list.iter().take(20).filter_map(Value::as_str).collect();
-    assert!(list.is_empty(), "{} {what}:\n{}", list.len(), first.join("\n"));
+    assert!(list.is_empty(), "{} {description}:\n{}", list.len(), first.join("\n"));
 }
 
 /// Only in `make test-all`.
