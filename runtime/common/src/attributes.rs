@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entry_that_is_a_symlink_is_not_followed() {
+    fn setting_file_attributes_does_not_follow_symlinks() {
         let directory = tempfile::tempdir().unwrap();
         let file = File::create(directory.path().join("file")).unwrap();
         symlink("file", directory.path().join("link")).unwrap();

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn panic_becomes_an_error_or_unwinds_with_its_payload() {
+    async fn blocking_task_panic_becomes_an_error_or_unwinds_with_its_payload() {
         let work = || -> u8 { std::panic::resume_unwind(Box::new("payload")) };
         assert!(run_blocking(work).await.is_err());
         assert!(spawn_blocking(work).await.is_err());
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_runs_in_the_span_of_the_caller() {
+    async fn blocking_task_runs_in_the_callers_tracing_span() {
         let subscriber = Dispatch::new(tracing_subscriber::registry());
         let _default = dispatcher::set_default(&subscriber);
         let span = tracing::info_span!("caller");

@@ -23,7 +23,7 @@ const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 pub enum Links {
     /// As in a chroot (`RESOLVE_IN_ROOT`): an absolute target starts at the root, and `..` stops there.
     Follow,
-    /// As `Follow`, but `..` in the root is an error.
+    /// Like `Follow`, but `..` in the root is an error.
     FollowUnlessAboveRoot,
     /// An absolute target is an error, and so is `..` in the root (`RESOLVE_BENEATH`).
     Beneath,

@@ -34,7 +34,7 @@ pub fn read() -> Result<Map<String, Value>, DaemonJsonError> {
 /// Parses the file's content.
 ///
 /// # Errors
-/// It is not a JSON object.
+/// The input is not a JSON object.
 pub fn parse(bytes: &[u8]) -> Result<Map<String, Value>, DaemonJsonError> {
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     if bytes.trim_ascii().is_empty() {
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_byte_order_mark_is_accepted_and_a_trailing_comma_is_located() {
+    fn daemon_json_accepts_bom_and_reports_line_of_trailing_comma() {
         assert!(parse(b" \r\n").unwrap().is_empty());
         assert_eq!(parse("\u{feff}{\"a\": 1}".as_bytes()).unwrap()["a"], 1);
         let error = parse(b"{\"a\": 1,\n}").unwrap_err().to_string();

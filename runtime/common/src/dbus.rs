@@ -14,7 +14,7 @@ const BUS: &str = "/run/dbus/system_bus_socket";
 /// Longer replies are rejected.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
-/// Kinds of messages.
+/// D-Bus message types.
 const CALL: u8 = 1;
 const RETURN: u8 = 2;
 const ERROR: u8 = 3;
@@ -225,7 +225,7 @@ impl Reply {
     }
 }
 
-/// A connection.
+/// A D-Bus connection.
 #[derive(Debug)]
 pub struct Bus {
     stream: UnixStream,
@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_of_structures_is_read_unless_it_is_truncated() {
+    fn dbus_array_of_structs_is_parsed_unless_truncated() {
         let body = b"\x10\0\0\0\0\0\0\0\x02\0\0\x0022\0\0\x03\0\0\0tcp\0";
         let read = |length: usize| {
             let mut reply = Reply { body: body[..length].to_vec(), position: 0 };

@@ -1,6 +1,6 @@
 //! Go's durations, as docker reads and prints them: `300ms`, `1.5h`, `1m30s`.
 //!
-//! Not `humantime` or `jiff`: their syntax differs, and parse errors must match Go's.
+//! `humantime` and `jiff` are not used: their syntax differs, and parse errors must match Go's.
 
 use std::time::Duration;
 
@@ -26,18 +26,18 @@ pub fn positive_duration(nanoseconds: i64) -> Option<Duration> {
 /// A duration parse error, with Go's messages.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// There is no number, or it is too large.
+    /// The duration's number is missing or too large.
     #[error("time: invalid duration {0:?}")]
     Invalid(String),
     /// A number has no unit.
     #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
-    /// There is no such unit.
+    /// The duration has an unknown unit.
     #[error("time: unknown unit {unit:?} in duration {text:?}")]
     UnknownUnit {
-        /// The unit.
+        /// The unknown unit.
         unit: String,
-        /// The whole text.
+        /// The whole duration string.
         text: String,
     },
     /// The duration is negative where that is not allowed.

@@ -6,7 +6,7 @@ use std::fmt;
 /// releases.
 pub const MACHINE_WENT_DOWN: &str = "stopped: its machine went down";
 
-/// The same for a task that its shim has stopped because its lease was not renewed.
+/// The end of the error message of a task that its shim stopped because its lease was not renewed. Managers match this text too.
 pub const LEASE_EXPIRED: &str = "stopped: nobody has said in time that it may go on";
 
 /// The kind of a failure. Callers branch on it, never on the error message.
@@ -43,7 +43,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Every kind.
+    /// All error kinds.
     pub const ALL: [Self; 14] = [
         Self::NotFound,
         Self::Conflict,

@@ -18,7 +18,7 @@ const SET_NUMBER_MAX: u32 = 8192;
 /// An invalid resource limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitError {
-    /// Too little memory.
+    /// The memory limit is below the minimum.
     #[error("Minimum memory limit allowed is 6MB")]
     MemoryTooSmall,
     /// Too little memory is reserved.
@@ -36,7 +36,7 @@ pub enum LimitError {
     /// The swappiness is out of range.
     #[error("invalid value: {0}, valid memory swappiness range is 0-100")]
     Swappiness(i64),
-    /// Not a number.
+    /// The value is not a number.
     #[error("failed to parse {0} as a rational number")]
     NotANumber(String),
     /// More than nine decimal places.
@@ -48,10 +48,10 @@ pub enum LimitError {
     /// The CPU count is out of range for this host.
     #[error("range of CPUs is from 0.01 to {0}.00, as there are only {0} CPUs available")]
     CpusOutOfRange(usize),
-    /// Not a list of numbers and ranges.
+    /// The value is not a list of numbers and ranges.
     #[error("Invalid value {value} for {flag}")]
     InvalidSet {
-        /// The text.
+        /// The invalid value.
         value: String,
         /// The option's name in Docker's messages: `cpuset cpus`.
         flag: &'static str,

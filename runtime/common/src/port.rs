@@ -31,7 +31,7 @@ impl PortProtocol {
         }
     }
 
-    /// Its name in lower case, as in `80/tcp`.
+    /// The protocol's name in lower case, as in `80/tcp`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -47,7 +47,7 @@ impl fmt::Display for PortProtocol {
     }
 }
 
-/// Not a protocol that has ports.
+/// The text does not name a protocol that has ports.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid proto: {0}")]
 pub struct PortProtocolError(pub String);

@@ -36,12 +36,12 @@ impl<'a> Mapping<'a> {
     }
 }
 
-/// Part of /proc/PID/stat.
+/// Selected fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
     /// One letter: `R`, `S`, `D`, `Z`, …
     pub state: char,
-    /// The parent's id.
+    /// The parent's process id.
     pub parent: i32,
     /// Device number of the controlling terminal; 0 for none.
     pub terminal: u32,
@@ -146,7 +146,7 @@ pub fn boot_id() -> String {
     }
     match fs::read_to_string("/proc/sys/kernel/random/boot_id") {
         Ok(text) => KNOWN.get_or_init(|| text.trim().to_owned()).clone(),
-        // Not cached: the cause may be temporary, such as running out of descriptors.
+        // A failure is not cached: the cause may be temporary, such as running out of descriptors.
         Err(_) => String::new(),
     }
 }

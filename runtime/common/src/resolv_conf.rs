@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
-/// Port of DNS.
+/// The standard DNS port.
 const DNS_PORT: u16 = 53;
 /// The maximum number of servers queried (`MAXNS`).
 pub const SERVERS_MAX: usize = 3;
@@ -29,7 +29,7 @@ pub struct ResolvConf {
 /// A name server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameServer {
-    /// Its address.
+    /// The name server's address.
     pub address: IpAddr,
     /// The link by which a link-local address is reached: an interface's name, or its number (RFC 4007, section 11).
     pub scope: Option<String>,

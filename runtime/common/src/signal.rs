@@ -7,7 +7,7 @@ const REAL_TIME: (i32, i32) = (34, 64);
 const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN \
                      TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
 
-/// Not a signal.
+/// The text is not a valid signal name or number.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid signal: {0}")]
 pub struct SignalError(pub String);
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_agrees_with_the_system() {
+    fn signal_names_parse_to_the_system_signal_numbers() {
         for signal in nix::sys::signal::Signal::iterator() {
             assert_eq!(parse(signal.as_str()), Ok(signal as i32));
         }

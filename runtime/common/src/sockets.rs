@@ -12,7 +12,7 @@ use crate::PortProtocol;
 #[allow(deprecated)]
 pub use crate::compat::linux::served_connections;
 
-/// States of linux/tcp_states.h.
+/// TCP socket states, from `linux/tcp_states.h`.
 const ESTABLISHED: u8 = 1;
 const SYN_RECEIVED: u8 = 3;
 const FIN_WAIT_1: u8 = 4;

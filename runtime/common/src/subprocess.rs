@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Waits for a child's exit status; `None` if it timed out and was killed.
 ///
 /// # Errors
-/// It cannot be waited for, or not be killed.
+/// Waiting for the child or killing it fails.
 pub fn wait_or_kill(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
     // A deadline that overflows the clock means no limit.
     let end = Instant::now().checked_add(limit);

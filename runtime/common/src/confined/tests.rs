@@ -26,7 +26,7 @@ fn real_path(fd: impl AsFd) -> PathBuf {
 }
 
 #[test]
-fn each_policy_follows_only_the_symlinks_that_it_allows() {
+fn confined_path_follows_only_symlinks_allowed_by_policy() {
     let (_directory, path, root) = tree();
     for (name, target, allowed) in [
         ("relative", "a", [true, true, true, false]),
@@ -43,7 +43,7 @@ fn each_policy_follows_only_the_symlinks_that_it_allows() {
 }
 
 #[test]
-fn parent_of_a_directory_that_was_moved_out_is_still_inside() {
+fn confined_cursor_resolves_parent_of_moved_out_directory_inside_root() {
     let (directory, path, root) = tree();
     let mut cursor = Cursor::new(root, Links::Follow, 8);
     cursor.open_directory(b"a/b", false).unwrap();
@@ -52,7 +52,7 @@ fn parent_of_a_directory_that_was_moved_out_is_still_inside() {
 }
 
 #[test]
-fn cursor_limits_its_depth_and_its_descriptors() {
+fn confined_cursor_limits_depth_and_open_descriptors() {
     for (links, descriptors) in [(Links::Follow, 3), (Links::Refuse, 1)] {
         let (_directory, _, root) = tree();
         let mut cursor = Cursor::new(root, links, 3);

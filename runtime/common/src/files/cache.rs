@@ -21,7 +21,7 @@ use super::replace::replace_unless_locked;
 /// The minimum age of a directory's last change for its stamp to differ from the next one: timestamps have clock-tick
 /// granularity, and inode numbers are reused.
 const MIN_STAMP_AGE: Duration = Duration::from_millis(100);
-/// The same for one-second timestamps: on ext3, and on ext4 with small inodes.
+/// Like `MIN_STAMP_AGE`, for one-second timestamps: on ext3, and on ext4 with small inodes.
 const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
 
 /// Directory metadata that changes when a file in it is added, removed or replaced, see [`replace`](super::replace).
@@ -128,7 +128,7 @@ impl<T> Cache<T> {
     /// The cached result of `read` for a directory, which must be the only one this cache is used for.
     ///
     /// # Errors
-    /// Those of `read`.
+    /// Any error that `read` returns.
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *cached);
@@ -145,7 +145,7 @@ impl<T> Cache<T> {
     /// the cache grows.
     ///
     /// # Errors
-    /// Those of `read`.
+    /// Any error that `read` returns.
     pub fn get_one_of_many<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before: CacheEntries<T> = cached.remove_entry(directory.as_os_str()).into_iter().collect();

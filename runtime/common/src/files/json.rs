@@ -13,7 +13,7 @@ use super::{FileError, LoadError};
 /// Replaces `path` by `value` as JSON, readable by its owner only; see [`replace`].
 ///
 /// # Errors
-/// As [`replace`], or the value cannot be serialized as JSON.
+/// The same errors as [`replace`], or the value cannot be serialized as JSON.
 pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
     replace(path, &to_json_line(path, value)?, 0o600, durability)
 }
@@ -21,7 +21,7 @@ pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durabili
 /// Like [`store`], but also works on a full disk; see [`replace_with_reserve`].
 ///
 /// # Errors
-/// As [`store`].
+/// The same errors as [`store`].
 pub fn store_with_reserve<T: Serialize + ?Sized>(
     path: &Path,
     value: &T,
@@ -33,7 +33,7 @@ pub fn store_with_reserve<T: Serialize + ?Sized>(
 /// As [`store`], unless the file already has this content, so that readers watching for changes have nothing to do.
 ///
 /// # Errors
-/// As [`store`].
+/// The same errors as [`store`].
 pub fn store_if_changed<T: Serialize + ?Sized>(
     path: &Path,
     value: &T,

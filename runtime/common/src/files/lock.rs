@@ -27,7 +27,7 @@ const HOLDER_READ_ATTEMPTS: usize = 5;
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many checks, it gives up on a suspended holder.
 const SUSPENDED_CHECKS_MAX: u32 = 6;
-/// The same for a holder that runs, and may be unpacking an image or copying a volume.
+/// After this many checks, a waiting command gives up on a running holder, which may be unpacking an image or copying a volume.
 const HOLDER_CHECKS_MAX: u32 = 720;
 
 /// A held lock, released on drop (and by the kernel when the process dies).
@@ -70,7 +70,7 @@ impl FileLock {
     /// Like [`FileLock::exclusive`], but calls `is_stuck` each time `timeout` elapses, and returns `None` if the holder is stuck.
     ///
     /// # Errors
-    /// As [`FileLock::exclusive`].
+    /// The same errors as [`FileLock::exclusive`].
     pub fn exclusive_within(
         path: &Path,
         timeout: Duration,
@@ -106,7 +106,7 @@ impl FileLock {
     /// Takes a shared lock, waiting for an [exclusive](Self::exclusive) holder. Creates the file (mode 0600) if needed.
     ///
     /// # Errors
-    /// As [`FileLock::exclusive`].
+    /// The same errors as [`FileLock::exclusive`].
     pub fn shared(path: &Path) -> Result<Self, FileError> {
         loop {
             // Open an existing file read-only: the file system may be read-only or frozen.
@@ -125,7 +125,7 @@ impl FileLock {
     /// Takes the lock unless it is held, creating the file (mode 0600) if needed.
     ///
     /// # Errors
-    /// As [`FileLock::exclusive`].
+    /// The same errors as [`FileLock::exclusive`].
     pub fn try_exclusive(path: &Path) -> Result<Option<Self>, FileError> {
         loop {
             match Self::try_lock_file(open_lock_file(path, true)?, path)? {
@@ -152,7 +152,7 @@ impl FileLock {
     /// Like [`FileLock::attempt_existing`], but retries until `timeout` has elapsed.
     ///
     /// # Errors
-    /// As [`FileLock::attempt_existing`].
+    /// The same errors as [`FileLock::attempt_existing`].
     pub fn existing_within(path: &Path, timeout: Duration) -> Result<Option<Self>, FileError> {
         let deadline = Instant::now() + timeout;
         loop {

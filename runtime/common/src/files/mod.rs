@@ -74,7 +74,7 @@ pub enum LoadError {
     /// The file's content is invalid.
     #[error("damaged file {path}", path = path.display())]
     Damaged {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The parse error.
         #[source]

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_stops_at_bind_mounts_of_the_same_file_system() {
+    fn remove_tree_stops_at_bind_mounts_of_the_same_file_system() {
         let odd_name = OsStr::from_bytes(b"tree/a/x 1\n\\\xff");
         for (target, source) in [(OsStr::new("tree"), "."), (OsStr::new("tree/a/b"), "."), (odd_name, "file")] {
             with_tree(|tree, outside| {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_dot_names_are_not_followed() {
+    fn remove_tree_follows_no_symlinks_and_rejects_dot_names() {
         with_tree(|tree, outside| {
             for name in ["", ".", "..", "../tree2", "a/"] {
                 remove_tree_at(File::open(tree).unwrap().as_fd(), name.as_ref()).unwrap_err();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_not_limited() {
+    fn remove_tree_has_no_depth_limit() {
         with_tree(|tree, _| {
             let mut directory = OwnedFd::from(File::open(tree).unwrap());
             for _ in 0..30_000 {

@@ -66,7 +66,7 @@ fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Resul
 /// first, there is no reserve until the next write.
 ///
 /// # Errors
-/// As [`replace`].
+/// The same errors as [`replace`].
 pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<(), FileError> {
     replace(path, content, mode, durability)?;
     reserve(path, content.len());
@@ -90,10 +90,10 @@ pub fn reserve(path: &Path, length: usize) {
     }
 }
 
-/// As [`replace`], for streamed content: `write` is given the new, empty file.
+/// Like [`replace`], for streamed content: `write` receives the new, empty file.
 ///
 /// # Errors
-/// As [`replace`], and errors from `write`. The new content is then discarded.
+/// The same errors as [`replace`], and errors from `write`. The new content is then discarded.
 pub fn replace_by<E: From<FileError>>(
     path: &Path,
     mode: u32,
@@ -119,7 +119,7 @@ fn replace_reusing_temporary_file<E: From<FileError>>(
     replace_locked(&guard, path, mode, durability, write)
 }
 
-/// The same, for a caller that holds the lock on the temporary file.
+/// Replaces a file atomically, for a caller that holds the lock on the temporary file.
 fn replace_locked<E: From<FileError>>(
     guard: &FileLock,
     path: &Path,

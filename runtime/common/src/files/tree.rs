@@ -13,7 +13,7 @@ use super::replace::temporary_path;
 /// Creates a directory and its parents, accessible only to the owner.
 ///
 /// # Errors
-/// It cannot be made.
+/// The directory cannot be created.
 pub fn make_directory(path: &Path) -> Result<(), FileError> {
     if path.is_dir() {
         return Ok(());
@@ -43,7 +43,7 @@ pub fn is_own(path: &Path) -> bool {
 /// Removes a file; a missing file is not an error.
 ///
 /// # Errors
-/// It cannot be removed.
+/// The file cannot be removed.
 pub fn remove_file(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
         Err(failure) if failure.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(failure)),

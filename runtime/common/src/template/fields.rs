@@ -32,7 +32,7 @@ const MAPS: [&str; 15] = [
 enum LookupUse {
     /// The value is printed.
     Print,
-    /// It is a condition.
+    /// The value is used as a condition.
     Test,
     /// The value is a function argument.
     Argument,

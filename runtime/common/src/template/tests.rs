@@ -195,7 +195,7 @@ fn template_over_its_cost_budget_is_rejected() {
 }
 
 #[test]
-fn fields_have_the_names_and_types_of_dockers_structures() {
+fn template_fields_have_the_names_and_types_of_docker_structs() {
     let data = json!({
         "Config": {"Healthcheck": {"Test": ["NONE"], "Interval": 90_000_000_000_i64}, "Labels": {"Id": "b", "x": "a"}},
         "HostConfig": {"Dns": null, "DnsSearch": ["a"], "CpuShares": 0, "NanoCpus": 5},
