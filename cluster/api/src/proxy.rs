@@ -113,7 +113,7 @@ fn parse_solver(text: &str) -> Option<DnsSolver> {
     (!secret.is_empty()).then(|| DnsSolver { domain, secret: secret.to_owned() })
 }
 
-/// As a value of `--acme-dns`.
+/// Formats the solver as a value of `--acme-dns`.
 impl fmt::Display for DnsSolver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}{}{}", self.domain, if self.domain.is_empty() { "" } else { "=" }, self.secret)

@@ -26,7 +26,7 @@ pub enum OperationPurpose {
 }
 
 impl OperationPurpose {
-    /// Its name in lists and messages.
+    /// The name shown in lists and messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Move => "move",
@@ -46,7 +46,7 @@ impl VolumeCopy {
         format!("{name}@{node_id}")
     }
 
-    /// Its slots as service name and number.
+    /// The slots, parsed into service name and slot number.
     pub fn parsed_slots(&self) -> impl Iterator<Item = (&str, u64)> {
         self.slots.iter().filter_map(|slot| {
             let (service, number) = slot.rsplit_once('.')?;
@@ -117,7 +117,7 @@ impl VolumeOperation {
         self.purpose().name()
     }
 
-    /// Its phase in lower case.
+    /// The name of the current phase, in lower case.
     pub fn phase_name(&self) -> String {
         self.phase().as_str_name().trim_start_matches("VOLUME_PHASE_").to_ascii_lowercase()
     }
