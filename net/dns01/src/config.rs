@@ -38,7 +38,7 @@ pub(crate) enum Provider {
 
 /// Which servers must serve a record before it is validated.
 pub(crate) enum Check {
-    /// Those of the zone's NS records.
+    /// The servers in the zone's NS records.
     Zone,
     Servers(Vec<SocketAddr>),
     Off,

@@ -97,7 +97,7 @@ fn parse_server(text: &str) -> Option<Server> {
     Some(Server::Host(parse_name(host).ok()?, port))
 }
 
-/// It has no prerequisites, so it may be repeated.
+/// Builds the update message. The update has no prerequisites, so it may be repeated.
 fn update_message(zone: &Name, change: Change, name: &Name, value: &str) -> Message {
     let mut record = Record::from_rdata(name.clone(), TTL_SECONDS, RData::TXT(TXT::new(vec![value.to_owned()])));
     if change == Change::Remove {

@@ -19,7 +19,7 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 
 pub(crate) struct Reply {
     pub message: Message,
-    /// As received, for the check of a signature.
+    /// The raw reply as received, for verifying its signature.
     pub bytes: Vec<u8>,
 }
 

@@ -123,7 +123,7 @@ async fn start(api: Api) -> (Arc<Mutex<Api>>, String) {
 }
 
 #[tokio::test]
-async fn repeated_changes_leave_other_records_alone() {
+async fn repeated_cloudflare_changes_leave_other_records_unchanged() {
     let mut api = Api::default();
     for content in (0..PAGE_SIZE).map(|number| number.to_string()).chain(["ONE".into(), "someone".into()]) {
         api.create(NAME, &content).unwrap();
@@ -143,14 +143,14 @@ async fn repeated_changes_leave_other_records_alone() {
 }
 
 #[tokio::test]
-async fn a_concurrent_removal_is_no_error() {
+async fn cloudflare_concurrent_record_removal_is_not_an_error() {
     let solver = parse(&start(Api { has_rival: true, ..Api::default() }).await.1).unwrap();
     solver.add(&ClientSettings::default(), NAME, "one").await.unwrap();
     assert_eq!(solver.remove(&ClientSettings::default(), NAME, "one").await, Ok(()));
 }
 
 #[tokio::test]
-async fn a_zone_id_replaces_the_zone_list_and_a_wrong_one_leaves_no_record() {
+async fn cloudflare_zone_id_skips_zone_list_and_wrong_zone_leaves_no_record() {
     let (api, secret) = start(Api { forbids_zone_list: true, ..Api::default() }).await;
     assert_fails(parse(&secret).unwrap().add(&ClientSettings::default(), NAME, "one").await, "may read the zone");
     let solver = parse(&format!("{secret} zone-id={ZONE_ID}")).unwrap();
@@ -160,7 +160,7 @@ async fn a_zone_id_replaces_the_zone_list_and_a_wrong_one_leaves_no_record() {
 }
 
 #[tokio::test]
-async fn failures_are_explained_without_the_token() {
+async fn cloudflare_errors_explain_failure_without_token() {
     let (_, secret) = start(Api::default()).await;
     assert_fails(
         parse(&format!("{secret}x")).unwrap().add(&ClientSettings::default(), NAME, "one").await,
@@ -180,7 +180,7 @@ async fn failures_are_explained_without_the_token() {
 }
 
 #[tokio::test]
-async fn an_error_shows_its_nested_cause_and_a_remedy_for_its_code() {
+async fn cloudflare_error_shows_nested_cause_and_remedy() {
     for (code, remedy) in [(1004, "CNAME"), (6003, "global API key"), (7003, "zone-id"), (81045, "unused records")] {
         let error = json!({"code": code, "message": "general", "error_chain": [{"code": 6111, "message": CREDENTIAL}]});
         let body = json!({"success": false, "errors": [error], "result": null}).to_string();

@@ -4,7 +4,7 @@ use super::{CREDENTIAL, assert_fails, parse};
 use crate::Solver;
 
 #[test]
-fn a_secret_may_have_a_bom_crlf_comments_and_quotes() {
+fn dns01_secret_accepts_bom_crlf_comments_and_quotes() {
     let text = "\u{feff}# DNS\r\n\r\nprovider = cloudflare\r\ntoken='a'\r\ntimeout=\"90s\"\r\nresolvers=::1, [::1]:54,127.0.0.1\r\n";
     let solver = Solver::parse(text.as_bytes()).unwrap();
     assert_eq!((solver.timeout.as_secs(), solver.delay.as_secs()), (90, 10));
@@ -12,7 +12,7 @@ fn a_secret_may_have_a_bom_crlf_comments_and_quotes() {
 }
 
 #[test]
-fn an_invalid_secret_is_refused_without_being_quoted() {
+fn invalid_dns01_secret_is_rejected_without_being_quoted() {
     for (lines, expected) in [
         ("$", "provider is missing"),
         ("token", "line 1 is not KEY=VALUE"),

@@ -11,7 +11,7 @@ use super::server::bind;
 use super::{CREDENTIAL, NAME, assert_fails, parse, serve};
 
 #[tokio::test]
-async fn requests_are_those_of_legos_httpreq() {
+async fn dns_hook_requests_match_lego_httpreq() {
     let (sender, requests) = mpsc::channel();
     let url = serve(Router::new().fallback(post(move |uri: Uri, headers: HeaderMap, body: String| async move {
         assert_eq!(headers["content-type"], "application/json");
@@ -27,7 +27,7 @@ async fn requests_are_those_of_legos_httpreq() {
 }
 
 #[tokio::test]
-async fn failures_show_neither_the_url_nor_the_response() {
+async fn dns_hook_errors_omit_url_and_response_body() {
     let add = async |url: String| {
         parse(&format!("provider=http url={url}/{CREDENTIAL}"))?.add(&ClientSettings::default(), NAME, "one").await
     };

@@ -15,7 +15,7 @@ fn solver(lines: &str) -> Solver {
 }
 
 #[tokio::test]
-async fn delegations_are_followed_but_wildcard_cnames_are_not() {
+async fn dns01_follows_cname_delegations_but_not_wildcard_cnames() {
     let [sockets] = bind(["127.0.0.1"]).await;
     let server = sockets.serve_records(&Records::new(
         "_acme-challenge.a.test CNAME b.test, b.test CNAME _c.other.test, *.a.test CNAME lb.test, a.test SOA, lb.test SOA,
@@ -42,7 +42,7 @@ async fn delegations_are_followed_but_wildcard_cnames_are_not() {
 }
 
 #[tokio::test]
-async fn a_failed_lookup_tries_the_next_resolver_and_never_means_no_cname() {
+async fn failed_cname_lookup_tries_next_resolver_and_never_means_no_cname() {
     let [failing, working] = bind(["127.0.0.1", "127.0.0.2"]).await;
     let failing = failing.serve(|request| {
         Message::error_msg(Message::from_vec(request).unwrap().id, OpCode::Query, ResponseCode::ServFail)
@@ -53,7 +53,7 @@ async fn a_failed_lookup_tries_the_next_resolver_and_never_means_no_cname() {
 }
 
 #[tokio::test]
-async fn every_address_of_every_name_server_must_have_the_value() {
+async fn dns01_propagation_requires_txt_value_at_every_name_server_address() {
     let [first, second, third] = bind(["127.0.0.1", "127.0.0.2", "127.0.0.3"]).await;
     let primary = Records::new(&format!("{ZONE}, example.test NS ns2.test, ns2.test A 127.0.0.2, {NAME} TXT new"));
     let secondary = Records::new(&format!("{NAME} TXT old"));

@@ -59,7 +59,7 @@ async fn rfc2136_update_changes_only_specified_txt_value() {
 }
 
 #[tokio::test]
-async fn a_success_without_a_valid_signature_is_a_failure() {
+async fn rfc2136_success_reply_without_valid_signature_is_rejected() {
     for reply_key in [None, Some("b3RoZXI=")] {
         let solver = parse(&start(reply_key).await).unwrap();
         assert_fails(solver.add(&ClientSettings::default(), NAME, "one").await, "without a valid signature");
@@ -67,7 +67,7 @@ async fn a_success_without_a_valid_signature_is_a_failure() {
 }
 
 #[tokio::test]
-async fn errors_name_the_setting_to_correct() {
+async fn rfc2136_errors_name_setting_to_correct() {
     let secret = start(Some(CREDENTIAL)).await;
     for (secret, name, expected) in [
         (secret.replace(CREDENTIAL, "b3RoZXI="), NAME, "(BADSIG): check key-secret"),
