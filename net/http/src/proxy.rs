@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn each_scheme_has_its_variable() {
+    fn outbound_proxy_variable_is_chosen_by_url_scheme() {
         assert_eq!(chosen(&[("ALL_PROXY", "p:1"), ("HTTP_PROXY", "p:1")], "https://a.io"), Ok(None));
         assert_eq!(
             chosen(&[("HTTP_PROXY", "p:1"), ("http_proxy", "q")], "http://a.io"),

@@ -102,7 +102,7 @@ pub async fn resolve_host_name(name: &str) -> Result<Vec<IpAddr>, String> {
 /// Blocking version of [`resolve_host_name`]. It runs on a separate thread, so the caller may be inside any async runtime.
 ///
 /// # Errors
-/// As [`resolve_host_name`].
+/// The same errors as [`resolve_host_name`].
 pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
     let lookup = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

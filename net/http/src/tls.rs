@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_self_signed_ca_certificate_serves_for_its_name_and_dates() {
+    fn trusted_self_signed_ca_certificate_is_valid_only_for_its_name_and_dates() {
         let mut parameters = rcgen::CertificateParams::new(["a.io".to_owned()]).unwrap();
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         (parameters.not_before, parameters.not_after) =
