@@ -13,7 +13,7 @@ use crate::lock;
 const MAX_PENDING_BYTES: usize = 2 << 20;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One line.
+/// One line of the access log.
 #[derive(Serialize)]
 pub(crate) struct Record<'a> {
     pub time: jiff::Timestamp,

@@ -44,7 +44,7 @@ pub(crate) struct Connection {
     pub port_header: HeaderValue,
     /// A request had both `Content-Length` and `Transfer-Encoding`.
     pub has_ambiguous_request: AtomicBool,
-    /// It no longer carries HTTP.
+    /// Whether the connection was upgraded and no longer carries HTTP.
     pub is_upgraded: AtomicBool,
     /// Makes an HTTP/2 connection send GOAWAY.
     pub shut_down: Notify,

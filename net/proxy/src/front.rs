@@ -19,7 +19,7 @@ const HOPS_MAX: usize = 32;
 const BAD_CLIENT: Refusal = Refusal(StatusCode::BAD_REQUEST, "The forwarded client address is invalid.\n");
 const BAD_SCHEME: Refusal = Refusal(StatusCode::BAD_REQUEST, "X-Forwarded-Proto is neither http nor https.\n");
 
-/// Who sent a request, and how. A front's connection carries the requests of many clients.
+/// A request's client and scheme. A front proxy's connection carries the requests of many clients.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin {
     pub client: IpAddr,

@@ -23,7 +23,7 @@ pub(crate) struct Guard {
 pub(crate) enum Difference {
     /// At most in case and escapes.
     Spelling,
-    /// Also in a final slash, which many servers ignore.
+    /// The path also differs in a trailing slash, which many servers ignore.
     FinalSlash,
 }
 

@@ -137,7 +137,7 @@ fn select(
     {
         return Ok(Selection::Challenge(response.clone()));
     }
-    // As in Traefik, `ClientIP` is the peer.
+    // As in Traefik, `ClientIP` matches the connection's peer address.
     let mut lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client, head };
     let selected = match (connection.scheme, origin.scheme) {
         (Scheme::Http, Scheme::Https) => select_after_tls(&tables.router, &mut lookup)?,

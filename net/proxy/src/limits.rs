@@ -24,7 +24,7 @@ pub struct Limits {
     pub front_keep_alive: Duration,
     /// How long a request may transfer nothing, unless its route says otherwise.
     pub request_idle: Duration,
-    /// The same for a WebSocket.
+    /// How long a WebSocket may transfer nothing, unless its route specifies otherwise.
     pub tunnel_idle: Duration,
     /// For how long after a service's tasks have changed a request waits for one that accepts it.
     pub task_wait: Duration,

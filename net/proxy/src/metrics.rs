@@ -24,9 +24,9 @@ pub struct Metrics {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteMetrics {
-    /// Its host and path.
+    /// The route's host and path.
     pub route: String,
-    /// Its service's name.
+    /// The name of the route's service.
     pub service: String,
     /// By status code; 499 if the client left before the response.
     pub requests: BTreeMap<u16, u64>,

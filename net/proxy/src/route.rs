@@ -41,7 +41,7 @@ pub(crate) struct CompiledRoute {
     pub target: Option<(String, u16)>,
     /// Only for a tombstone.
     expires_at: Option<Instant>,
-    /// Its middlewares, or why it cannot be served.
+    /// The route's middlewares, or why it cannot be served.
     pub steps: Result<Vec<Step>, String>,
     pub destination: Option<Destination>,
     pub sticky: Option<StickyCookie>,
@@ -138,7 +138,7 @@ impl CompiledRoute {
         self.may_refuse() || !self.matcher.clients.is_empty() || self.conditions.select_clients()
     }
 
-    /// Its rate and body limits.
+    /// The route's rate and body limits.
     pub(crate) fn limits(&self) -> impl Iterator<Item = &Step> {
         self.steps.iter().flatten().filter(|step| step.is_limit())
     }

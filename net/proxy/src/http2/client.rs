@@ -44,7 +44,7 @@ impl Http2Connection {
         Ok(Self { sender, drivers: drivers.clone() })
     }
 
-    /// It has neither ended nor received GOAWAY.
+    /// Whether the connection has neither ended nor received GOAWAY.
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
     }

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_allows_its_burst_and_refills_at_the_rate() {
+    fn rate_limiter_allows_burst_and_refills_at_rate() {
         let limiter = RateLimiter::new(RateLimit { requests: 2, period_ms: 1000, burst: 3 }, RequestSource::Host);
         let passed =
             |client, ms| (0..9).filter(|_| limiter.take_token(client, Duration::from_millis(ms)).is_ok()).count();
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_buckets_is_bounded() {
+    fn rate_limiter_bucket_count_is_bounded() {
         let limiter = RateLimiter::new(RateLimit { requests: 1, period_ms: 1000, burst: 1 }, RequestSource::Host);
         let take = |client: &u64| limiter.take_token(*client, Duration::ZERO).is_ok();
         assert_eq!((1..70_000).filter(take).count(), MAX_CLIENTS + 1);

@@ -69,7 +69,7 @@ impl Client {
         self.call(Kind::RETIRE, &(), &[], 1).map(drop)
     }
 
-    /// Its counters.
+    /// Fetches the proxy's counters.
     pub fn metrics(&mut self) -> io::Result<Metrics> {
         let response = self.call(Kind::METRICS, &(), &[], 1)?;
         serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))

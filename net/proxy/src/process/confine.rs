@@ -14,7 +14,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{self, Gid, Uid};
 use socket2::{Domain, Socket, Type};
 
-/// The user and group. Not `nobody`, whose other processes could signal the proxy and be signalled by it.
+/// The proxy's user and group ID. Not `nobody`, whose other processes could signal the proxy and be signalled by it.
 const USER_ID: u32 = 65533;
 /// Bounds the logs even if the proxy is compromised.
 const MAX_FILE_BYTES: u64 = 64 << 20;

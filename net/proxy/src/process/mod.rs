@@ -59,7 +59,7 @@ pub fn access_log_path(root: &Path) -> PathBuf {
     root.join("proxy/access.log")
 }
 
-/// Their standard error: warnings and panics.
+/// The path of the proxy processes' standard error log: warnings and panics.
 pub fn error_log_path(root: &Path) -> PathBuf {
     root.join("proxy/error.log")
 }

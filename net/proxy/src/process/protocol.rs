@@ -56,7 +56,7 @@ pub struct Ports {
 pub struct Status {
     /// The ports that it was started with.
     pub ports: Ports,
-    /// It accepts no more connections.
+    /// Whether the proxy has stopped accepting connections.
     pub retired: bool,
     /// A problem that does not keep it from serving, or empty.
     pub warning: String,

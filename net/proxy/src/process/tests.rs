@@ -42,7 +42,7 @@ fn listeners_are_handed_over_until_the_proxy_is_retired() {
 }
 
 #[test]
-fn an_unknown_request_does_not_end_the_connection() {
+fn unknown_proxy_control_request_keeps_connection_open() {
     let runtime = Runtime::new().unwrap();
     let mut connection = Connection::new(connect_to_control(&runtime, Vec::new()));
     for (request, response) in [(Kind(200), Kind::ERROR), (Kind::STATUS, Kind::OK)] {
@@ -52,7 +52,7 @@ fn an_unknown_request_does_not_end_the_connection() {
 }
 
 #[test]
-fn responses_are_bounded_in_size_and_time() {
+fn proxy_control_responses_are_bounded_in_size_and_time() {
     for (response, timeout, expected) in [
         ([1, 0, 255, 0, 0, 0], TIMEOUT, ErrorKind::InvalidData),
         ([2, 0, 0, 0, 0, 0], TIMEOUT, ErrorKind::InvalidData),
@@ -76,7 +76,7 @@ fn proxy_update_rejects_only_routes_with_unknown_middleware() {
 }
 
 #[test]
-fn a_log_with_two_writers_is_bounded_and_followed_across_rotations() {
+fn access_log_with_two_writers_is_bounded_and_followed_across_rotations() {
     let directory = tempfile::tempdir().unwrap();
     let path = access_log_path(directory.path());
     let writers = [(); 2].map(|()| LogFile::open(&path, 100).unwrap());

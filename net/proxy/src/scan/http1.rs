@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_headers_make_a_request_ambiguous_however_it_is_split() {
+    fn http1_scanner_detects_ambiguous_length_only_in_headers_at_any_split() {
         let both = "POST / HTTP/1.1\r\ntransfer-ENCODING: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n";
         let in_bodies = uploads(both);
         for size in 1..in_bodies.len() {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn only_targets_are_escaped_however_the_stream_is_split() {
+    fn http1_scanner_escapes_only_request_targets_at_any_split() {
         let before = uploads("GET /<> HTTP/1.1\r\n\r\n");
         let with = |target: &[u8]| [before.as_bytes(), b"\r\nG`T ", target, b" HTTP/1.1\r\nA: <\xff\r\n\r\n"].concat();
         let input = with(b"/`\"\xe2\x82\xac\xe2\x82?`\"<\xff\xe2");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_escaped_where_a_body_or_tunnel_might_continue() {
+    fn http1_scanner_escapes_nothing_in_possible_body_or_tunnel() {
         let zeros = "0".repeat(LINE_BYTES);
         for start in [
             format!("Content-Length: {zeros}99\r\n\r\n"),

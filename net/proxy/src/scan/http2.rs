@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_paths_outside_the_dynamic_table_are_escaped_however_the_stream_is_split() {
+    fn http2_scanner_escapes_only_paths_outside_dynamic_table_at_any_split() {
         let stream = |path: &str| {
             let unchanged = [frame(0, b"\x04", "/<"), frame(HEADERS, b"\x44", "/<")].concat();
             let changed = [&b"\x04"[..], b"\x15", b"\0\x05:path"].map(|name| frame(HEADERS, name, path)).concat();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_path_or_one_that_would_outgrow_its_frame_is_left_to_h2() {
+    fn http2_scanner_leaves_truncated_or_oversized_path_unescaped() {
         let (whole, flags) = (frame(HEADERS, b"\x04", "/<<<"), FLAG_PADDED | FLAG_PRIORITY);
         for end in FRAME_HEAD_BYTES..=whole.len() {
             assert_eq!(escape_path(&whole[..end], flags).is_some(), end >= whole.len() - 1, "{end}");

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_and_long_codes_decode_and_bad_padding_does_not() {
+    fn hpack_huffman_decodes_short_and_long_codes_and_rejects_bad_padding() {
         let example = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         assert_eq!(decode(example), Some(b"www.example.com".into()));
         assert_eq!(decode(b"\xff\xff\xfb\xbf"), Some(vec![0xff]));

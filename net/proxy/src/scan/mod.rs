@@ -10,11 +10,11 @@ pub(crate) use http2::{Http2Scanner, PREFACE};
 
 /// What becomes of the start of the input.
 pub(crate) enum Step {
-    /// So many bytes stay as they are.
+    /// This many bytes of input pass unchanged.
     Pass(usize),
-    /// So many bytes are replaced.
+    /// This many bytes of input are replaced with the supplied bytes.
     Replace(usize, Vec<u8>),
-    /// That depends on further input.
+    /// The scanner needs more input to decide.
     Incomplete,
 }
 

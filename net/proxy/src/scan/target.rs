@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exactly_the_visible_bytes_that_a_uri_cannot_hold_are_escaped() {
+    fn request_target_escapes_exactly_the_visible_bytes_invalid_in_uri() {
         for byte in (b'!'..=b'~').chain(0x80..=0xff) {
             for target in [vec![b'/', byte], vec![b'/', b'?', byte]] {
                 let escaped = escape(&target, false);

@@ -14,7 +14,7 @@ fn chunked(bytes: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_chunked_upload_reaches_the_task_with_its_length() {
+async fn buffered_chunked_upload_reaches_task_with_content_length() {
     let proxy = Fixture::new(with_middlewares(&["buffering maxRequestBodyBytes=3000000"])).await;
     let mut client = proxy.open(format!("{POST}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n")).await;
     check(&read_head(&mut client).await, &["100 Continue"]);
@@ -46,7 +46,7 @@ async fn buffers_are_limited_for_each_body_and_for_the_proxy() {
 }
 
 #[tokio::test]
-async fn a_slow_sender_is_refused_without_reaching_the_task() {
+async fn slow_buffered_upload_gets_408_without_reaching_task() {
     let limits = Limits { buffer_progress: Duration::from_millis(50), ..Limits::default() };
     let proxy = Fixture::with_limits(with_options("buffer"), limits).await;
     let task = proxy.become_task("web").await;
@@ -56,7 +56,7 @@ async fn a_slow_sender_is_refused_without_reaching_the_task() {
 }
 
 #[tokio::test]
-async fn the_client_gets_no_part_of_a_response_above_the_limit() {
+async fn buffered_response_above_limit_is_withheld_from_client() {
     let proxy = Fixture::new(with_middlewares(&["buffering maxResponseBodyBytes=3"])).await;
     for (rest, expected) in [
         ("Content-Length: 3\r\n\r\nabc", ["200 OK", "abc"]),
@@ -70,7 +70,7 @@ async fn the_client_gets_no_part_of_a_response_above_the_limit() {
 }
 
 #[tokio::test]
-async fn one_service_leaves_buffers_for_the_others() {
+async fn single_service_cannot_exhaust_proxy_buffers() {
     let buffered = |host, service| skep_routes::Route {
         target: target(service),
         ..route(host, [skep_routes::Middleware::Buffer { max_response_bytes: None }])

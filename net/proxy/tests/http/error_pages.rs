@@ -4,7 +4,7 @@ use crate::fixture::*;
 use crate::labels::{with_middlewares, with_options};
 
 #[tokio::test]
-async fn a_page_replaces_only_the_listed_statuses() {
+async fn error_page_replaces_only_listed_statuses() {
     let errors =
         "errors status=401,500-599 statusRewrites.501-502=404 service=helper query=/{status}/{originalStatus}?u={url}";
     let proxy = Fixture::new(with_middlewares(&[errors])).await;
@@ -20,7 +20,7 @@ async fn a_page_replaces_only_the_listed_statuses() {
 }
 
 #[tokio::test]
-async fn a_route_without_a_responding_task_gets_its_page() {
+async fn route_without_responding_task_serves_error_page() {
     let proxy = Fixture::new(with_options("error-page=http://helper/{status}.html,idle-timeout=1s")).await;
     proxy.set_tasks("helper", &[echo("pages").await]);
     let _silent = proxy.become_task("web").await;
@@ -31,7 +31,7 @@ async fn a_route_without_a_responding_task_gets_its_page() {
 }
 
 #[tokio::test]
-async fn without_the_page_the_client_gets_the_original_error() {
+async fn unavailable_error_page_falls_back_to_original_response() {
     for service in ["helper", "missing"] {
         let proxy = Fixture::new(with_options(&format!("error-page=http://{service},error-status=500"))).await;
         check(&proxy.answered_by("web", "", "500 No\r\n\r\noriginal").await, &[" 500 ", "original"]);
@@ -39,7 +39,7 @@ async fn without_the_page_the_client_gets_the_original_error() {
 }
 
 #[tokio::test]
-async fn the_original_response_decides_whether_a_page_is_cached() {
+async fn error_page_caching_follows_original_response() {
     let proxy = Fixture::new(with_options("error-page=http://helper,error-status=404")).await;
     let pages = proxy.become_task("helper").await;
     let page =

@@ -12,7 +12,7 @@ use crate::fixture::*;
 const POST: &str = "POST / HTTP/1.0\r\nHost: a.test\r\nContent-Length: 4\r\n\r\nbody";
 
 #[tokio::test]
-async fn tasks_take_turns_unless_a_cookie_names_one() {
+async fn proxy_balances_round_robin_unless_sticky_cookie_selects_task() {
     let sticky = Some(StickyCookie { name: "s".into(), attributes: "Path=/".into() });
     let proxy = Fixture::new([Route { sticky, ..route("a.test", []) }]).await;
     let tasks = [echo("one").await, echo("two").await];
@@ -29,7 +29,7 @@ async fn tasks_take_turns_unless_a_cookie_names_one() {
 }
 
 #[tokio::test]
-async fn only_unsent_or_idempotent_requests_are_retried() {
+async fn proxy_retries_only_unsent_or_idempotent_requests() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let refusing = TcpSocket::new_v4().unwrap();
     refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -48,7 +48,7 @@ async fn only_unsent_or_idempotent_requests_are_retried() {
 }
 
 #[tokio::test]
-async fn a_connection_that_was_authenticated_is_not_shared() {
+async fn proxy_does_not_share_authenticated_task_connection() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let mut client = proxy.open("GET / HTTP/1.1\r\nHost: a.test\r\nAuthorization: Negotiate eA==\r\n\r\n").await;
@@ -60,7 +60,7 @@ async fn a_connection_that_was_authenticated_is_not_shared() {
 }
 
 #[tokio::test]
-async fn a_request_waits_while_the_only_task_is_replaced() {
+async fn proxy_holds_request_while_only_task_is_replaced() {
     let limits = Limits { task_wait: Duration::from_secs(600), ..Limits::default() };
     let proxy =
         Fixture::with_limits([route("a.test", []), Route { target: target("none"), ..route("b.test", []) }], limits)
@@ -73,7 +73,7 @@ async fn a_request_waits_while_the_only_task_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_removed_task_finishes_its_requests_and_loses_its_connections() {
+async fn proxy_drains_and_closes_http1_connections_of_removed_task() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let mut slow_client = proxy.open(GET).await;
@@ -133,7 +133,7 @@ async fn an_http_1_0_client_is_reset_only_if_its_response_is_cut() {
 }
 
 #[tokio::test]
-async fn an_http2_response_that_is_reset_without_an_error_is_complete_only_if_it_has_ended() {
+async fn http2_response_reset_with_no_error_is_complete_only_after_end_stream() {
     let (data, headers, reset, settings, end_stream, end_headers) = (0, 1, 3, 4, 1, 4);
     let frame = |kind, flags, stream, payload: &[u8]| {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -161,7 +161,7 @@ async fn an_http2_response_that_is_reset_without_an_error_is_complete_only_if_it
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_cancels_its_request() {
+async fn client_disconnect_cancels_proxied_request() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let client = proxy.open(GET).await;
@@ -171,7 +171,7 @@ async fn a_client_that_leaves_cancels_its_request() {
 }
 
 #[tokio::test]
-async fn connections_survive_changes_and_retirement() {
+async fn proxy_connections_survive_config_changes_and_retirement() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let mut persistent = proxy.open(GET).await;
     read_until(&mut persistent, "\n\n").await;
@@ -194,7 +194,7 @@ async fn connections_survive_changes_and_retirement() {
 }
 
 #[tokio::test]
-async fn an_upgrade_needs_both_sides() {
+async fn http_upgrade_requires_both_client_and_task() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     check(&proxy.send(format!("{UPGRADE}GET / HTTP/1.0\r\nHost: b.test\r\n\r\n")).await, &["200 OK", "404 Not"]);
     let task = proxy.become_task("web").await;

@@ -56,7 +56,7 @@ fn from(chain: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_client_is_the_rightmost_untrusted_address() {
+async fn client_ip_is_rightmost_untrusted_x_forwarded_for_address() {
     let proxy = behind_front(&["a.test:80"], &[]).await;
     for (chain, client) in [
         ("203.0.113.7", "203.0.113.7"),
@@ -73,7 +73,7 @@ async fn the_client_is_the_rightmost_untrusted_address() {
 }
 
 #[tokio::test]
-async fn a_malformed_header_does_not_yield_the_address_of_the_front() {
+async fn malformed_x_forwarded_for_does_not_fall_back_to_front_proxy_address() {
     let proxy = behind_front(&["a.test:80,allow=127.0.0.1,allow=10.0.0.0/8"], &[]).await;
     for chain in ["", "unknown", "10.0.0.1,", "ä, 10.0.0.1", "010.0.0.1", &["10.0.0.1"; 40].join(",")] {
         check(&proxy.get("a.test", &from(chain)).await, &["400 Bad", "client address"]);
@@ -89,7 +89,7 @@ async fn a_malformed_header_does_not_yield_the_address_of_the_front() {
 }
 
 #[tokio::test]
-async fn only_a_trusted_front_can_set_forwarding_headers() {
+async fn only_trusted_front_proxy_can_set_forwarding_headers() {
     let proxy = behind_front(&["a.test:80,tls=off", "b.test:80,allow=192.0.2.0/24"], &[]).await;
     let headers = from("203.0.113.9")
         + "CF-Connecting-IP: 203.0.113.7\r\nX-Forwarded-Email: ada\r\nX-Forwarded-Host: b.test\r\n\
@@ -122,7 +122,7 @@ async fn forwarded_client_address_is_resolved_per_request() {
 }
 
 #[tokio::test]
-async fn forwarded_https_avoids_the_protection_of_neither_entrypoint() {
+async fn forwarded_https_does_not_bypass_protection_of_either_entrypoint() {
     const HOST: &str = "Host(`a.test`)";
     const PATH: &str = "Host(`a.test`) && PathPrefix(`/a`)";
     for (routers, status) in [
@@ -172,7 +172,7 @@ async fn a_host_that_can_have_no_certificate_is_neither_redirected_nor_served_in
 }
 
 #[tokio::test]
-async fn a_host_without_a_certificate_gets_the_fallback_and_its_challenge() {
+async fn host_without_certificate_serves_fallback_certificate_and_acme_challenge() {
     let proxy = behind_front(&["a.test:80"], &[]).await;
     let response = ChallengeResponse::Http { token: "t".into(), key_authorization: "t.key".into() };
     proxy.put(Entry::Challenge(Challenge { host: "a.test".into(), response }));
@@ -239,7 +239,7 @@ impl ServerCertVerifier for AcceptAll {
 }
 
 #[tokio::test]
-async fn an_idle_connection_of_a_front_outlasts_that_of_a_client() {
+async fn front_proxy_connection_outlasts_client_keep_alive_timeout() {
     let limits = skep_proxy::Limits { keep_alive: std::time::Duration::from_millis(100), ..Default::default() };
     let proxy = Fixture::with_limits([route("a.test", [])], limits).await;
     trust(&proxy, TRUSTED, "");

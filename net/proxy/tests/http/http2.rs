@@ -116,7 +116,7 @@ async fn accept_upload(listener: &TcpListener) -> TcpStream {
 }
 
 #[tokio::test]
-async fn interim_responses_pass_and_the_task_decides_on_an_upload() {
+async fn http2_interim_responses_pass_and_task_handles_expect_continue() {
     let _frozen = freeze_time();
     let (_proxy, client, listener) = h2c_proxy().await;
     let mut task = Task::serve(listener);
@@ -151,7 +151,7 @@ async fn interim_responses_of_an_http1_task_reach_an_http2_client() {
 }
 
 #[tokio::test]
-async fn an_empty_data_frame_is_not_a_body() {
+async fn empty_http2_data_frame_is_not_forwarded_as_body() {
     let _frozen = freeze_time();
     let proxy = Fixture::new([route("a.test", [])]).await;
     let client = Client::connect(&proxy).await;
@@ -164,7 +164,7 @@ async fn an_empty_data_frame_is_not_a_body() {
 }
 
 #[tokio::test]
-async fn a_get_whose_body_comes_late_is_streamed() {
+async fn http2_get_with_late_body_is_streamed() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let (client, task) = (Client::connect(&proxy).await, proxy.become_task("web").await);
     let (_response, mut upload) = client.start(Request::get("http://a.test/"));
@@ -174,7 +174,7 @@ async fn a_get_whose_body_comes_late_is_streamed() {
 }
 
 #[tokio::test]
-async fn unusual_paths_reach_the_task() {
+async fn unusual_http2_paths_reach_task_percent_encoded() {
     let long = [b"\x64/", &[b'<'; 99][..]].concat();
     // The first is `/?"` in Huffman code.
     for (path, received) in [(&b"\x84\x63\xfc\xfe\x7f"[..], "?%22"), (b"\x02/\xe9", "%E9"), (&long, &"%3C".repeat(99))]
@@ -188,14 +188,14 @@ async fn unusual_paths_reach_the_task() {
 }
 
 #[tokio::test]
-async fn a_task_can_receive_its_address_and_the_target_port_as_the_authority() {
+async fn task_as_host_sets_h2c_authority_to_task_address_and_target_port() {
     let mut h2c = Route { task_as_host: true, ..route("a.test", []) };
     h2c.target.as_mut().unwrap().protocol = Protocol::H2c;
     check(&Fixture::new([h2c]).await.get("a.test/x?y", "").await, &["GET http://127.0.0.1:80/x?y HTTP/2.0"]);
 }
 
 #[tokio::test]
-async fn pings_keep_only_grpc_calls_open() {
+async fn http2_pings_keep_only_grpc_calls_open() {
     let _frozen = freeze_time();
     let (_proxy, mut client, listener) = h2c_proxy().await;
     let mut task = Task::serve(listener);
@@ -219,7 +219,7 @@ async fn pings_keep_only_grpc_calls_open() {
 }
 
 #[tokio::test]
-async fn a_call_that_crosses_goaway_is_sent_again_and_keeps_streaming() {
+async fn grpc_call_racing_goaway_is_retried_and_keeps_streaming() {
     let (_proxy, client, listener) = h2c_proxy().await;
     let (response, mut upload) = client.start(grpc());
     upload.send_data("first ".into(), false).unwrap();
@@ -239,7 +239,7 @@ async fn a_call_that_crosses_goaway_is_sent_again_and_keeps_streaming() {
 }
 
 #[tokio::test]
-async fn a_call_that_goaway_counts_as_processed_is_not_sent_again() {
+async fn grpc_call_processed_before_goaway_is_not_retried() {
     for error_code in [0, 2, 7] {
         let (proxy, client, listener) = h2c_proxy().await;
         let response = client.send(grpc(), "pay");
@@ -252,7 +252,7 @@ async fn a_call_that_goaway_counts_as_processed_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn only_refused_streams_are_sent_again_within_limits() {
+async fn only_refused_http2_streams_are_retried_within_limits() {
     let (_proxy, client, listener) = h2c_proxy().await;
     let mut task = Task::serve(listener);
     for (reason, bytes, attempts) in [
@@ -271,7 +271,7 @@ async fn only_refused_streams_are_sent_again_within_limits() {
 }
 
 #[tokio::test]
-async fn a_client_that_cancels_a_call_resets_it_at_the_task() {
+async fn cancelled_grpc_call_resets_stream_at_task() {
     let (_proxy, client, listener) = h2c_proxy().await;
     let mut task = Task::serve(listener);
     for has_response in [false, true] {
@@ -292,7 +292,7 @@ async fn a_client_that_cancels_a_call_resets_it_at_the_task() {
 }
 
 #[tokio::test]
-async fn a_removed_task_finishes_its_calls_and_loses_its_connection() {
+async fn proxy_drains_and_closes_http2_connection_of_removed_task() {
     let (proxy, client, listener) = h2c_proxy().await;
     let response = client.send(grpc(), "call");
     let mut server = accept_upload(&listener).await;

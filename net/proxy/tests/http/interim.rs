@@ -21,7 +21,7 @@ pub(crate) fn freeze_time() -> std::sync::mpsc::Sender<()> {
 }
 
 #[tokio::test]
-async fn the_task_accepts_or_refuses_an_upload_before_it_starts() {
+async fn proxy_lets_task_accept_or_reject_expect_100_upload() {
     let _frozen = freeze_time();
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
@@ -47,7 +47,7 @@ async fn the_task_accepts_or_refuses_an_upload_before_it_starts() {
 }
 
 #[tokio::test]
-async fn an_upload_starts_if_the_task_ignores_the_expectation_but_not_if_the_route_refuses_it() {
+async fn proxy_sends_100_continue_if_task_ignores_expect_unless_route_denies() {
     let proxy = Fixture::new([route("a.test", []), route("b.test", [Middleware::Allow(vec![])])]).await;
     let _task = proxy.become_task("web").await;
     assert_eq!(read_head(&mut proxy.open(UPLOAD).await).await, CONTINUE);
@@ -55,7 +55,7 @@ async fn an_upload_starts_if_the_task_ignores_the_expectation_but_not_if_the_rou
 }
 
 #[tokio::test]
-async fn interim_responses_arrive_at_once_and_restart_the_idle_timeout() {
+async fn proxy_forwards_interim_responses_immediately_and_resets_idle_timeout() {
     let _frozen = freeze_time();
     let proxy = Fixture::new([Route { idle_timeout_seconds: Some(100), ..route("a.test", []) }]).await;
     let task = proxy.become_task("web").await;
@@ -73,7 +73,7 @@ async fn interim_responses_arrive_at_once_and_restart_the_idle_timeout() {
 }
 
 #[tokio::test]
-async fn interim_responses_are_limited_and_hidden_from_http_1_0() {
+async fn proxy_limits_interim_responses_and_hides_them_from_http_1_0() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let old_upload = UPLOAD.replace("1.1", "1.0") + "body";
     for (request, interim, count) in [
@@ -108,7 +108,7 @@ async fn the_interim_response_to_a_pipelined_request_follows_the_previous_body()
 }
 
 #[tokio::test]
-async fn another_proxy_gets_no_interim_response_except_the_100_that_it_expects() {
+async fn downstream_proxy_gets_no_interim_response_except_expected_100() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let mut front = proxy.open(UPLOAD.replace("Expect", "X-Real-IP: 192.0.2.1\r\nExpect")).await;
     assert_eq!(read_head(&mut front).await, CONTINUE);

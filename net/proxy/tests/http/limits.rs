@@ -8,7 +8,7 @@ use skep_routes::Route;
 use crate::fixture::*;
 
 #[tokio::test]
-async fn large_headers_are_refused() {
+async fn proxy_rejects_oversized_request_headers_with_431() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     check(&proxy.get("a.test", &format!("Large: {}\r\n", "x".repeat(60 << 10))).await, &["200 OK"]);
     for headers in
@@ -19,7 +19,7 @@ async fn large_headers_are_refused() {
 }
 
 #[tokio::test]
-async fn silent_connections_are_closed() {
+async fn proxy_closes_idle_client_connections() {
     let short = Duration::from_millis(100);
     let proxy = Fixture::with_limits([], Limits { first_request: short, ..Limits::default() }).await;
     assert_eq!(proxy.send("").await, "");
@@ -37,7 +37,7 @@ async fn skip(seconds: u64) {
 }
 
 #[tokio::test]
-async fn an_upload_may_take_hours_but_not_stall() {
+async fn proxy_allows_slow_upload_but_times_out_stalled_upload() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let mut client = proxy.open("PUT / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 100\r\n\r\n").await;
@@ -53,7 +53,7 @@ async fn an_upload_may_take_hours_but_not_stall() {
 }
 
 #[tokio::test]
-async fn idle_responses_and_tunnels_end() {
+async fn proxy_idle_timeout_closes_responses_and_tunnels() {
     let proxy = Fixture::new([Route { idle_timeout_seconds: Some(100), ..route("a.test", []) }]).await;
     let task = proxy.become_task("web").await;
     for (request, response) in [(GET, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"), (UPGRADE, SWITCHING)] {
@@ -67,7 +67,7 @@ async fn idle_responses_and_tunnels_end() {
 }
 
 #[tokio::test]
-async fn a_slow_service_holds_up_no_other() {
+async fn slow_service_does_not_block_proxy_requests_to_other_services() {
     let routes = [Route { target: target("slow"), ..route("a.test", []) }, route("b.test", [])];
     let proxy = Fixture::with_limits(routes, Limits::for_open_files(48)).await;
     let task = proxy.become_task("slow").await;
@@ -80,7 +80,7 @@ async fn a_slow_service_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn connections_above_the_limit_wait() {
+async fn proxy_queues_connections_above_the_limit() {
     let proxy = Fixture::with_limits([], Limits { connections: 4, ..Limits::default() }).await;
     for mut client in futures::future::join_all((0..20).map(|_| proxy.open(GET))).await {
         check(&read_head(&mut client).await, &["404 Not"]);
@@ -99,7 +99,7 @@ fn preface() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_read_ends_while_its_connection_is_in_use() {
+async fn proxy_times_out_unread_http2_stream_on_active_connection() {
     let proxy =
         Fixture::new([Route { idle_timeout_seconds: Some(100), ..route("a.test", []) }, route("b.test", [])]).await;
     let task = proxy.become_task("web").await;
@@ -115,7 +115,7 @@ async fn a_stream_that_is_not_read_ends_while_its_connection_is_in_use() {
 }
 
 #[tokio::test]
-async fn an_upload_is_complete_only_if_its_stream_was_not_reset() {
+async fn proxy_completes_http2_upload_only_if_stream_was_not_reset() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let start = [preface(), frame(1, 4, 1, b"\x83\x86\x84\x01\x06a.test"), frame(0, 0, 1, b"part")].concat();

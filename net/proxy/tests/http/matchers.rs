@@ -11,7 +11,7 @@ async fn open_for(rule: &str) -> Fixture {
 }
 
 #[tokio::test]
-async fn the_method_selects_a_router() {
+async fn traefik_method_matcher_selects_router() {
     for (rule, expected) in
         [("Method(`put`, `get`)", "/=200"), ("Method(`HEAD`)", "/=401"), ("!Method(`GET`)", "/=401")]
     {
@@ -20,7 +20,7 @@ async fn the_method_selects_a_router() {
 }
 
 #[tokio::test]
-async fn headers_are_matched_as_the_task_receives_them() {
+async fn traefik_header_matcher_sees_headers_as_forwarded_to_task() {
     for (rule, matching, other) in [
         ("Header(`x-A`, `b`)", "X-a: c\r\nX-a: b\r\n", "X-a: B\r\n"),
         ("Header(`X-A`, `b`)", "X-A: b\r\n", "X-A: b\r\nConnection: x-a\r\n"),
@@ -40,7 +40,7 @@ async fn headers_are_matched_as_the_task_receives_them() {
 }
 
 #[tokio::test]
-async fn queries_are_decoded_as_in_traefik() {
+async fn query_matcher_decodes_queries_like_traefik() {
     for (rule, matching, others) in [
         ("Query(`a`, `b c`)", "a=b+c %61=b%20c a=x&a=b+c x;a=b+c", "a=b A=b+c a=b%2Bc"),
         ("Query(`a`)", "a a=", "a=b b"),
@@ -59,7 +59,7 @@ async fn queries_are_decoded_as_in_traefik() {
 }
 
 #[tokio::test]
-async fn no_spelling_avoids_a_negated_or_combined_path() {
+async fn path_variants_cannot_bypass_negated_or_combined_path_matcher() {
     for (rule, expected) in [
         ("!PathPrefix(`/admin`)", "/=200 /Other=200 /admin=401 /%61dmin=401 /ADMIN=400 /x/..%2Fadmin=400"),
         ("!(Path(`/Metrics`) || Host(`b.test`))", "/Metrics=401 /metrics=400 /Metrics/=400 /Metrics/x=200"),

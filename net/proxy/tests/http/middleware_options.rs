@@ -16,7 +16,7 @@ fn trust_the_client(proxy: &Fixture) {
 }
 
 #[tokio::test]
-async fn an_ip_strategy_reads_only_the_header_of_a_trusted_front() {
+async fn ip_strategy_reads_forwarded_header_only_from_trusted_proxy() {
     for (strategy, chain, status) in [
         ("", "10.0.0.1", " 404 "),
         ("ipStrategy.depth=1", "10.0.0.1", " 200 "),
@@ -53,7 +53,7 @@ async fn rate_limit_has_separate_bucket_per_source_criterion() {
 }
 
 #[tokio::test]
-async fn a_request_is_in_flight_until_its_response_has_ended() {
+async fn inflightreq_middleware_counts_request_until_response_ends() {
     let proxy = proxy_with("inflightreq amount=1").await;
     let task = proxy.become_task("web").await;
     let mut client = proxy.open(GET).await;
@@ -67,7 +67,7 @@ async fn a_request_is_in_flight_until_its_response_has_ended() {
 }
 
 #[tokio::test]
-async fn paths_hosts_and_origins_follow_the_options() {
+async fn traefik_middlewares_apply_path_host_and_origin_options() {
     let strip = "stripprefixregex regex=/v[0-9]+";
     let origins = r"headers accessControlAllowOriginListRegex=^https://\w+\.test$";
     for (middleware, url, header, expected) in [
@@ -99,7 +99,7 @@ async fn strict_transport_security_needs_https_unless_it_is_forced() {
 }
 
 #[tokio::test]
-async fn compression_follows_types_and_sizes() {
+async fn compress_middleware_honors_content_type_and_size_options() {
     let any = "Accept-Encoding: *\r\n";
     for (option, header, is_compressed) in [
         ("", any, true),
@@ -118,7 +118,7 @@ async fn compression_follows_types_and_sizes() {
 }
 
 #[tokio::test]
-async fn only_a_missing_content_type_is_detected() {
+async fn contenttype_middleware_detects_type_only_if_missing() {
     let proxy = proxy_with("contenttype autoDetect=true").await;
     for (header, body, expected) in [
         ("Content-Length: 7\r\n", " <HTML>", "Type: text/html"),
@@ -133,7 +133,7 @@ async fn only_a_missing_content_type_is_detected() {
 }
 
 #[tokio::test]
-async fn an_authentication_response_is_used_as_the_options_select() {
+async fn forward_auth_options_control_use_of_auth_response() {
     let success = "200 OK\r\nX-Auth-User: ann\r\nSet-Cookie: id=1\r\nSet-Cookie: other=2\r\n\r\nbody";
     for (option, auth_response, expected) in [
         ("authResponseHeadersRegex=^X-Auth-", success, &["x-auth-user=ann", "!forged", "!id=1"][..]),
@@ -166,7 +166,7 @@ async fn forward_auth_relative_redirect_resolves_against_auth_server() {
 }
 
 #[tokio::test]
-async fn the_authentication_server_and_the_task_get_the_same_body() {
+async fn forward_auth_sends_same_body_to_auth_server_and_task() {
     let proxy =
         proxy_with("forwardauth address=http://helper forwardBody=true maxBodySize=4 preserveRequestMethod=true").await;
     let helper = proxy.become_task("helper").await;
@@ -181,7 +181,7 @@ async fn the_authentication_server_and_the_task_get_the_same_body() {
 }
 
 #[tokio::test]
-async fn the_authentication_server_gets_the_headers_of_a_front_only_on_request() {
+async fn forward_auth_passes_forwarded_headers_only_with_trust_forward_header() {
     for (trusts, expected) in [
         (false, ["-For: 192.0.2.1\r", "-Host: a.test", "-Prefix: /api", "!front"]),
         (true, ["-For: 10.0.0.1, 192.0.2.1, 127.0.0.1", "-Host: front", "-Prefix: /front", "-Uri: /x\r"]),

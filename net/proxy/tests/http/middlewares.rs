@@ -18,7 +18,7 @@ fn rewrite(regex: &str, replacement: &str) -> Rewrite {
 }
 
 #[tokio::test]
-async fn redirects_name_the_new_location() {
+async fn redirect_middleware_sets_location_header() {
     for (to, expected) in [
         (Redirect::Https(Some(8443)), "Location: https://a.test:8443/x%0D%0A?q\r\n"),
         (Redirect::Origin("https://b.test".into()), "Location: https://b.test/x%0D%0A?q\r\n"),
@@ -32,7 +32,7 @@ async fn redirects_name_the_new_location() {
 }
 
 #[tokio::test]
-async fn paths_are_rewritten_but_never_upwards() {
+async fn path_rewrite_middlewares_apply_and_reject_traversal() {
     let strip = Middleware::StripPrefix(vec!["/api".into()]);
     let other = [Middleware::ReplacePath(rewrite("^/old/(.*)", "/new/$1")), Middleware::AddPrefix("/v1".into())];
     let proxy = Fixture::new([route("a.test", [strip]), route("b.test", other)]).await;
@@ -43,7 +43,7 @@ async fn paths_are_rewritten_but_never_upwards() {
 }
 
 #[tokio::test]
-async fn headers_are_set_and_removed() {
+async fn headers_middleware_sets_and_removes_headers() {
     let headers = Headers {
         request: pairs(&[("X-Role", "guest")]),
         response: pairs(&[("Content-Type", ""), ("X-Frame-Options", "DENY")]),
@@ -62,7 +62,7 @@ async fn headers_are_set_and_removed() {
 }
 
 #[tokio::test]
-async fn rate_and_body_limits_apply() {
+async fn proxy_enforces_rate_and_body_size_limits() {
     let rate = Middleware::RateLimit(RateLimit { requests: 1, period_ms: 3_600_000, burst: 1 });
     let proxy = Fixture::new([route("a.test", [Middleware::MaxBody(4)]), route("b.test", [rate])]).await;
     check(&proxy.get("b.test", "").await, &["200 OK"]);
@@ -133,7 +133,7 @@ async fn forward_auth_admits_only_after_a_success() {
 }
 
 #[tokio::test]
-async fn text_is_compressed_as_it_arrives() {
+async fn compress_middleware_streams_text_responses() {
     let proxy = Fixture::new([route("a.test", [Middleware::Compress])]).await;
     check(&proxy.get("a.test", "Accept-Encoding: gzip\r\n").await, &["!Content-Encoding"]);
     let large = format!("a.test/{}", "x".repeat(2000));
@@ -170,7 +170,7 @@ async fn a_removed_protected_route_does_not_fall_through_at_once() {
         proxy.set_routes([route("a.test", [])]);
         check(&proxy.get("a.test/admin/users", "").await, &[status]);
         check(&proxy.get("a.test/open", "").await, &["200 OK"]);
-        // The same route without protection is deliberate. A wider one must be as strict.
+        // Re-adding the same route without protection is deliberate. A wider route must be as strict as the removed route.
         for (successor, status) in [
             (route("a.test/admin", []), "200 OK"),
             (route("a.test", allow("10.1.0.0/16")), "403 Forbidden"),

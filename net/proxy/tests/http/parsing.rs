@@ -5,7 +5,7 @@ use skep_routes::Middleware;
 use crate::fixture::*;
 
 #[tokio::test]
-async fn unusual_targets_reach_the_task_and_bodies_stay_unchanged() {
+async fn proxy_forwards_unusual_request_targets_and_leaves_bodies_unchanged() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     for (target, received) in [
         (&br#"/q?query={job="x"}<>`|\^%zz"#[..], r"/q?query={job=%22x%22}%3C%3E`|\^%zz"),
@@ -32,7 +32,7 @@ async fn path_escaping_does_not_bypass_protected_route() {
 }
 
 #[tokio::test]
-async fn targets_are_escaped_after_a_refused_upgrade_but_not_in_a_tunnel() {
+async fn proxy_escapes_request_targets_after_rejected_upgrade_but_not_in_tunnel() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let mut client = proxy.open(UPGRADE).await;
     read_until(&mut client, "\n\n").await;
@@ -45,7 +45,7 @@ async fn targets_are_escaped_after_a_refused_upgrade_but_not_in_a_tunnel() {
 }
 
 #[tokio::test]
-async fn an_absolute_target_overrules_the_host_header() {
+async fn proxy_prefers_absolute_request_target_over_host_header() {
     let proxy = Fixture::new([route("a.test", []), route("b.test", [Middleware::Allow(vec![])])]).await;
     let get = async |target, host| proxy.send(format!("GET {target} HTTP/1.0\r\nHost: {host}\r\n\r\n")).await;
     check(&get("http://a.test?x", "b.test").await, &["GET /?x ", "\nhost=a.test\n", "!b.test"]);
@@ -63,7 +63,7 @@ async fn proxy_handles_options_asterisk_itself() {
 }
 
 #[tokio::test]
-async fn response_headers_are_repaired_unless_the_framing_is_unclear() {
+async fn proxy_repairs_response_headers_unless_framing_is_ambiguous() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     for (headers, expected) in [
         ("X-Foo : bar\r\n", "\r\nX-Foo: bar\r\n"),

@@ -45,7 +45,7 @@ pub(crate) async fn assert_statuses(proxy: &Fixture, expected: &str, case: &str)
 }
 
 #[tokio::test]
-async fn a_final_dot_does_not_avoid_the_router_that_traefik_selects() {
+async fn trailing_dot_cannot_bypass_protected_traefik_router() {
     for (open, expected) in [
         ("PathPrefix(`/open/`)", "/open/=200 /open=401 /open/.=400 /open/a/%2e%2e=400 /open/a/.=200 ./open/=200"),
         (r"HostRegexp(`^a\.test$`)", "/=200 ./=400 .:80/=400"),
@@ -58,7 +58,7 @@ async fn a_final_dot_does_not_avoid_the_router_that_traefik_selects() {
 }
 
 #[tokio::test]
-async fn the_spelling_of_a_protected_route_does_not_matter() {
+async fn path_case_and_encoding_cannot_bypass_protected_route() {
     for (rule, expected) in [
         ("PathPrefix(`/Admin`)", "/Admin=401 /admin=400 /ADMIN/x=400 /x/..;/admin=400 /Other=200"),
         ("PathPrefix(`/a%3Ab`)", "/a%3ab=401 /a:b=400"),
@@ -111,7 +111,7 @@ async fn an_open_route_does_not_expose_a_protected_one() {
 }
 
 #[tokio::test]
-async fn http_is_redirected_where_https_is_protected() {
+async fn proxy_redirects_http_if_https_route_is_protected() {
     let (open, protected) = ("web;;99;Host(`a.test`)", "websecure;password;;Host(`a.test`)");
     for (all, expected) in [
         (&["web;;;Host(`a.test`)", protected][..], "/=301"),
@@ -144,7 +144,7 @@ async fn http_is_redirected_where_https_is_protected() {
 }
 
 #[tokio::test]
-async fn limits_apply_to_every_spelling_and_scheme() {
+async fn route_limits_apply_to_every_path_variant_and_scheme() {
     let open = "web;;1;Host(`a.test`)";
     for (limited, expected) in [
         ("web;rate;;Path(`/login`)", "/LOGIN/=200 /login=429 /login/=429 /Login=429 /other=200"),
@@ -163,7 +163,7 @@ async fn limits_apply_to_every_spelling_and_scheme() {
 }
 
 #[tokio::test]
-async fn a_removed_route_is_not_left_to_a_weaker_one() {
+async fn removed_protected_route_does_not_fall_through_to_weaker_route() {
     let admin = "web;password;;PathPrefix(`/admin/`)";
     for (remaining, removed, expected) in [
         (&["web;local;;Host(`a.test`)"][..], admin, "/=200 /admin/=503 /admin=503 /ADMIN/=400"),

@@ -6,7 +6,7 @@ use skep_routes::{Headers, Middleware, Route, Schemes};
 use crate::fixture::*;
 
 #[tokio::test]
-async fn the_most_specific_host_and_then_the_longest_path_wins() {
+async fn proxy_routes_by_most_specific_host_then_longest_path() {
     let named = |name: &str| {
         route(name, [Middleware::Headers(Headers { request: vec![("via".into(), name.into())], response: vec![] })])
     };
@@ -27,7 +27,7 @@ async fn the_most_specific_host_and_then_the_longest_path_wins() {
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_path_avoids_its_route() {
+async fn path_variants_cannot_bypass_their_route() {
     let broken = Route { error: Some("unknown middleware".into()), ..route("a.test/broken", []) };
     let proxy = Fixture::new([
         route("a.test", []),
@@ -88,7 +88,7 @@ async fn clients_cannot_forge_forwarded_headers() {
 }
 
 #[tokio::test]
-async fn ambiguous_requests_are_refused_and_end_the_connection() {
+async fn proxy_rejects_ambiguous_requests_and_closes_connection() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     for headers in [
         "Content-Length: 5\r\nTransfer-Encoding: chunked",
@@ -114,7 +114,7 @@ async fn ambiguous_requests_are_refused_and_end_the_connection() {
 }
 
 #[tokio::test]
-async fn http_is_redirected_unless_a_route_serves_it() {
+async fn proxy_redirects_http_unless_a_route_serves_http() {
     let on = |name, schemes| {
         let mut route = route(name, []);
         route.matcher.schemes = schemes;
@@ -132,7 +132,7 @@ async fn http_is_redirected_unless_a_route_serves_it() {
 }
 
 #[tokio::test]
-async fn the_proxy_protocol_is_read_from_named_balancers_only() {
+async fn proxy_protocol_is_accepted_only_from_configured_load_balancers() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let request = &b"GET / HTTP/1.0\r\nHost: a.test\r\n\r\n"[..];
     let v1 = &b"PROXY TCP4 192.0.2.7 192.0.2.1 50000 81\r\n"[..];
@@ -150,7 +150,7 @@ async fn the_proxy_protocol_is_read_from_named_balancers_only() {
 }
 
 #[tokio::test]
-async fn requests_are_logged_as_json_and_counted_across_changes() {
+async fn proxy_logs_requests_as_json_and_keeps_counts_across_route_changes() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     proxy.get("a.test/\"x?token=hidden", "").await;
     proxy.set_routes([route("a.test", [Middleware::Allow(vec![])])]);

@@ -84,7 +84,7 @@ async fn task_tls_verification_is_per_route_for_shared_task() {
 }
 
 #[tokio::test]
-async fn an_authentication_server_is_unverified_only_on_request() {
+async fn forward_auth_skips_tls_verification_only_if_configured() {
     let ca = authority();
     let (proxy, server) = (Fixture::new([]).await, tls_echo(ca.as_ref(), ca.key()).await);
     proxy.set_tasks("helper", &[server]);
@@ -116,7 +116,7 @@ async fn a_refused_grpc_call_does_not_move_sticky_clients() {
 }
 
 #[tokio::test]
-async fn a_task_with_only_http2_ends_an_outage() {
+async fn route_failure_clears_with_http2_only_tls_task() {
     let ca = authority();
     let proxy = Fixture::new(with_options("protocol=https,target-verify=false")).await;
     let wait_for_failures = async |count| {

@@ -47,7 +47,7 @@ async fn connect(
 }
 
 #[tokio::test]
-async fn the_certificate_is_chosen_by_name_and_survives_an_invalid_update() {
+async fn proxy_selects_certificate_by_name_and_ignores_invalid_update() {
     let proxy = Fixture::new([]).await;
     let [exact, wildcard, _, address] =
         ["a.b.test", "*.b.test", "10.0.0.1", "127.0.0.1"].map(|host| install(&proxy, host));
@@ -76,7 +76,7 @@ async fn acme_challenges_take_precedence_over_routes() {
 }
 
 #[tokio::test]
-async fn http2_reaches_tasks_of_either_version_and_ends_with_goaway() {
+async fn proxy_forwards_http2_to_http1_and_h2c_tasks_and_ends_with_goaway() {
     let mut h2c = route("a.test/h2c", []);
     h2c.target.as_mut().unwrap().protocol = Protocol::H2c;
     let mut plain = route("a.test/plain", []);
@@ -110,7 +110,7 @@ async fn http2_reaches_tasks_of_either_version_and_ends_with_goaway() {
 }
 
 #[tokio::test]
-async fn an_external_authentication_server_must_be_trusted() {
+async fn external_forward_auth_server_needs_trusted_certificate() {
     let server = Fixture::new([route("auth.test", [])]).await;
     let url = "https://auth.test".to_owned();
     let proxy = Fixture::new([route(
