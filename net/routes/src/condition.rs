@@ -28,7 +28,7 @@ pub enum RequestTest {
     Host(HostMatch),
     /// Of its normalised path.
     Path(PathMatch),
-    /// It has this method.
+    /// The request has this method.
     Method(String),
     /// One of the values of the header with this lower-case name matches.
     Header(String, ValueMatch),
@@ -53,7 +53,7 @@ impl RequestTest {
     /// Compiles its regular expression, which may need more memory than [`compile_regex`] allows.
     ///
     /// # Errors
-    /// It is invalid or too large.
+    /// The regular expression is invalid or too large.
     pub fn regex(&self) -> Result<Option<Regex>> {
         let (Self::Host(HostMatch::Regex(text))
         | Self::Path(PathMatch::Regex(text))

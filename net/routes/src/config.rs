@@ -65,11 +65,11 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "crate::wire::WireRoutes", into = "crate::wire::WireRoutes")]
 pub struct ServiceRoutes {
-    /// The service.
+    /// The service's ID.
     pub service_id: String,
-    /// Its name, for the access log and the metrics.
+    /// The service's name, for the access log and the metrics.
     pub service_name: String,
-    /// Its routes.
+    /// The service's routes.
     pub routes: Vec<Route>,
 }
 
@@ -110,18 +110,18 @@ pub enum ChallengeResponse {
 /// The tasks of a service that take new requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backends {
-    /// The service.
+    /// The service's ID.
     pub service_id: String,
     /// The port that routes name.
     pub port: u16,
-    /// The tasks.
+    /// The service's tasks.
     pub tasks: Vec<Task>,
 }
 
 /// A task that takes new requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Task {
-    /// Its ID.
+    /// The task's ID.
     pub id: String,
     /// Where the proxy connects to.
     pub address: SocketAddr,
@@ -130,7 +130,7 @@ pub struct Task {
 /// An authentication server outside the swarm. The proxy can read no files, so the agent resolves its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalServer {
-    /// As in [`ForwardAuth::url`](crate::ForwardAuth::url).
+    /// The server's URL, as in [`ForwardAuth::url`](crate::ForwardAuth::url).
     pub url: String,
     /// Where the proxy connects to, from the host's network namespace.
     pub addresses: Vec<SocketAddr>,

@@ -13,11 +13,11 @@ const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The parts of a service's spec that routes depend on.
 #[derive(Debug, Clone)]
 pub struct ServiceInput<'a> {
-    /// Its ID.
+    /// The service's ID.
     pub id: &'a str,
-    /// Its full name.
+    /// The service's full name.
     pub name: &'a str,
-    /// Its aliases on all networks.
+    /// The service's aliases on all networks.
     pub aliases: Vec<&'a str>,
     /// The labels of the service, not of its containers.
     pub labels: &'a BTreeMap<String, String>,
@@ -44,7 +44,7 @@ pub struct Declaration {
     pub(crate) v1_restriction: Option<crate::traefik::SupersededFrontends>,
     /// The `tls.domains` of its routers that have a resolver.
     pub(crate) domains: Vec<HostMatch>,
-    /// Those that do not depend on other services.
+    /// The differences from Traefik that do not depend on other services.
     pub(crate) differences: Vec<Difference>,
     errors: Vec<String>,
 }

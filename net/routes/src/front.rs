@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn front_settings_are_canonical_or_refused_by_name() {
+    fn front_proxy_settings_are_canonicalized_and_errors_name_the_flag() {
         let networks = ["::ffff:10.1.2.3/104".to_owned()];
         let parsed = FrontSettings::parse(&networks, "X-Forwarded-For", "/ping").unwrap();
         assert_eq!((parsed.trusted_from, parsed.client_ip_header), (vec!["10.0.0.0/8".parse().unwrap()], None));

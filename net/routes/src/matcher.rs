@@ -63,7 +63,7 @@ impl Display for HostMatch {
     }
 }
 
-/// As the value of `tls=`.
+/// Formats the setting as the value of `tls=`.
 impl Display for Tls {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         match self {

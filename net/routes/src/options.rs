@@ -35,7 +35,7 @@ pub struct ErrorPages {
     pub rewrites: Vec<(RangeInclusive<u16>, u16)>,
     /// The service as the user named it.
     pub server: PageServer,
-    /// Its tasks; `None` if it does not exist, which leaves responses unchanged.
+    /// The error page service's tasks; `None` if the service does not exist, which leaves responses unchanged.
     pub target: Option<Target>,
     /// The page's path and query, with the placeholders `{status}`, `{originalStatus}` and `{url}`.
     pub path: String,
@@ -103,7 +103,7 @@ pub struct Compression {
     pub excluded_types: Vec<String>,
     /// The size of the smallest body; `None` for the proxy's default.
     pub min_bytes: Option<u64>,
-    /// Also for clients that send no `Accept-Encoding`.
+    /// Whether to compress even for clients that send no `Accept-Encoding`.
     pub by_default: bool,
 }
 

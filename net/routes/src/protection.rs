@@ -24,7 +24,7 @@ impl Protection {
 }
 
 impl Route {
-    /// Its middlewares that decide who is admitted.
+    /// Returns the route's access-control middlewares.
     pub fn protection(&self) -> Protection {
         Protection(self.middlewares.iter().filter(|middleware| check_of(middleware).is_some()).cloned().collect())
     }

@@ -47,7 +47,7 @@ pub struct Resolved {
 /// A route's use of a container port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortUse {
-    /// The port.
+    /// The container port.
     pub port: u16,
     /// The route's `HOST[/PATH]`, or `forward-auth:PORT`.
     pub route: String,

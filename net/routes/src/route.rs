@@ -112,13 +112,13 @@ pub enum Tls {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// The service.
+    /// The target service's ID.
     pub service_id: String,
     /// The port in its containers.
     pub port: u16,
     /// What they speak there.
     pub protocol: Protocol,
-    /// They speak it over TLS. gRPC calls then use HTTP/2.
+    /// Set if the tasks speak `protocol` over TLS. gRPC calls then use HTTP/2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TaskTls>,
 }
@@ -139,7 +139,7 @@ pub enum Protocol {
 pub struct StickyCookie {
     /// The cookie's name.
     pub name: String,
-    /// Its attributes, as `Path=/; HttpOnly`. The proxy adds `Secure` over HTTPS.
+    /// The cookie's attributes, such as `Path=/; HttpOnly`. The proxy adds `Secure` over HTTPS.
     pub attributes: String,
 }
 
@@ -178,16 +178,16 @@ pub enum Middleware {
     Compress,
     /// Compresses the selected responses with gzip.
     CompressWith(Compression),
-    /// As `Allow`, with another address or status.
+    /// Like `Allow`, with a different client address or response status.
     AllowList(AllowList),
     /// Answers 500 to a request for another host.
     AllowedHosts {
-        /// As clients write them, with any port.
+        /// The allowed hosts as clients write them, with any port.
         hosts: Vec<String>,
         /// The first of these headers that a request has is checked instead of `Host`.
         headers: Vec<String>,
     },
-    /// As `RateLimit`, with a bucket for each source.
+    /// Like `RateLimit`, with a bucket for each source.
     RateLimitBy {
         /// The rate.
         limit: RateLimit,
@@ -208,11 +208,11 @@ pub enum Middleware {
     },
     /// Replaces error responses.
     ErrorPages(ErrorPages),
-    /// As `StripPrefix`, with regular expressions.
+    /// Like `StripPrefix`, with regular expressions.
     StripPrefixRegex(Vec<String>),
     /// Sets response headers over HTTPS only.
     HttpsHeaders {
-        /// Their names and values.
+        /// The response headers' names and values.
         response: Vec<(String, String)>,
         /// A request with one of these headers counts as HTTPS too.
         indicators: Vec<(String, String)>,
@@ -261,7 +261,7 @@ pub struct ForwardAuth {
     pub request_headers: Vec<String>,
     /// The server's headers that replace the client's in the request to the task.
     pub response_headers: Vec<String>,
-    /// So do those whose name, spelled as `X-Auth-User`, matches this.
+    /// The server's headers whose name, spelled like `X-Auth-User`, matches this regular expression also replace the client's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub response_headers_regex: Option<String>,
     /// The names of the server's cookies that are added to the task's response.
@@ -293,7 +293,7 @@ pub struct ForwardAuth {
 /// The location of a redirect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Redirect {
-    /// The same URL over HTTPS, at this port or the proxy's. Requests over HTTPS pass.
+    /// Redirects to the same URL over HTTPS, at this port or the proxy's. Requests over HTTPS pass.
     Https(Option<u16>),
     /// This `scheme://host[:port]`, with the request's path and query.
     Origin(String),
@@ -329,7 +329,7 @@ pub struct Headers {
 pub struct Cors {
     /// The origins that `Access-Control-Allow-Origin` may name, or `*`.
     pub origins: Vec<String>,
-    /// It may also name the origins in which one of these regular expressions is found.
+    /// `Access-Control-Allow-Origin` may also name the origins in which one of these regular expressions is found.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub origin_regexes: Vec<String>,
     /// The other headers of the response to a preflight request.

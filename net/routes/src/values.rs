@@ -32,7 +32,7 @@ const RESERVED_HEADERS: [&str; 11] = [
 /// Compiles a regular expression within limits on its length and memory.
 ///
 /// # Errors
-/// It is invalid or too large.
+/// The pattern is invalid or too large.
 pub fn compile_regex(text: &str) -> Result<Regex> {
     if text.len() > LENGTH_MAX {
         bail!("a regular expression is limited to {LENGTH_MAX} bytes");
@@ -143,7 +143,7 @@ pub(crate) fn number<T: std::str::FromStr>(text: &str) -> Result<T> {
     text.parse().map_err(|_| error!("{text:?} is not a whole number, or is out of range"))
 }
 
-/// As Go's `strconv.ParseBool`.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(crate) fn boolean(text: &str) -> Result<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "1" => Ok(true),

@@ -6,7 +6,7 @@ use crate::htpasswd::Users;
 const BCRYPT: &str = "$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
 
 #[test]
-fn each_hash_accepts_only_its_user_and_password() {
+fn each_htpasswd_hash_type_accepts_only_its_user_and_password() {
     for (hash, password) in [
         (BCRYPT, "secret"),
         ("$apr1$Zx3.k9/Q$DQPzA3jnPbSzUJ9CD1Vkh1", ""),

@@ -12,7 +12,7 @@ fn with_middleware(kind: &str, options: &str) -> Declaration {
 }
 
 #[test]
-fn an_option_that_cannot_be_applied_refuses_the_router() {
+fn unusable_traefik_middleware_option_rejects_the_router() {
     for (kind, options, reason) in [
         ("errors", "status=599-500 service=s", "lower status"),
         ("errors", "status=500 service=missing", "missing"),
@@ -28,7 +28,7 @@ fn an_option_that_cannot_be_applied_refuses_the_router() {
 }
 
 #[test]
-fn a_harmless_option_without_effect_is_reported() {
+fn harmless_ignored_traefik_middleware_option_is_reported() {
     for (kind, options, warning) in [
         ("buffering", "maxrequestbodybytes=1 memrequestbodybytes=1", "in memory"),
         ("buffering", "maxrequestbodybytes=2000000000", "64 MiB"),
@@ -44,7 +44,7 @@ fn a_harmless_option_without_effect_is_reported() {
 }
 
 #[test]
-fn release_0_2_loses_only_the_options_that_it_ignored() {
+fn middlewares_sent_to_release_0_2_omit_only_options_it_ignored() {
     let auth = json!({"url": "https://b.com", "target": null, "request_headers": [], "response_headers": []});
     let sts = json!({"request": [], "response": [["strict-transport-security", "max-age=1"]]});
     let strategy = json!({"depth": 1, "excluded": [], "ipv6_subnet": null});

@@ -65,14 +65,14 @@ fn rules() -> impl Strategy<Value = (String, u64)> {
 
 proptest! {
     #[test]
-    fn matchers_take_exactly_the_requests_of_their_rule((rule, expected) in rules()) {
+    fn route_matchers_match_exactly_the_requests_of_their_traefik_rule((rule, expected) in rules()) {
         let all = routes(&[&service("web", &[], &format!("R.r.rule={rule}"))]);
         prop_assert!(all.iter().all(|route| route.error.is_none()));
         prop_assert_eq!(all.iter().fold(0, |table, route| table | requests_of(&route.matcher)), expected);
     }
 
     #[test]
-    fn normalising_a_path_twice_changes_nothing(path in r"/([/.%2eEaü ]|%2[eEf5]|%32){0,16}") {
+    fn url_path_normalization_is_idempotent(path in r"/([/.%2eEaü ]|%2[eEf5]|%32){0,16}") {
         let normal = normalize_path(&path);
         prop_assert!(matches!(normalize_path(&normal), Cow::Borrowed(_)));
         prop_assert!(normal.is_ascii() && normal.starts_with('/') && !normal.contains("//"));
@@ -80,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn the_text_of_a_route_parses_to_the_same_route(
+    fn route_spec_round_trips_through_text_and_options(
         host in r"[a-cAü]{1,3}(\.com\.?)?|::1|\*\.local|compress",
         path in "/[a1/.:=,%ü ]{0,8}",
         header in r#"A:[a,"=: ]{0,8}"#,
@@ -93,7 +93,7 @@ proptest! {
     }
 
     #[test]
-    fn no_input_panics(text in r#"([ -/:-@\[-`{-~]|[aü1"=,.{}]|a:1,|Host\(`|`\)|&&|\$apr1\$|http://){0,12}"#) {
+    fn route_label_and_htpasswd_parsers_never_panic(text in r#"([ -/:-@\[-`{-~]|[aü1"=,.{}]|a:1,|Host\(`|`\)|&&|\$apr1\$|http://){0,12}"#) {
         let _ = Users::parse(text.as_bytes());
         for labels in ["R.r.rule=X", "R.r.rule=HostRegexp(`X`)||Path(`/X`)", "frontend.rule=Host:X", "X=X", "M.X=X"] {
             routes(&[&service("web", &[&text, &format!("a,redirect={text}")], &labels.replace('X', &text))]);

@@ -4,7 +4,7 @@ use super::{assert_mentions, routes, service};
 use crate::{Declaration, Middleware, Schemes, resolve};
 
 #[test]
-fn an_exact_host_wins_and_then_the_longest_path() {
+fn route_precedence_is_exact_host_then_longest_path() {
     let texts =
         ["*:1,tls=off", "*/long/path:1,tls=off", "*.local:1", "*.local/long/path:1", "a.local:1", "a.local/b:1"];
     let all = routes(&[&service("web", &texts, "R.r.rule=Host(`a.local`) && PathPrefix(`/b/c`)")]);
@@ -13,7 +13,7 @@ fn an_exact_host_wins_and_then_the_longest_path() {
 }
 
 #[test]
-fn the_older_service_wins_a_conflict() {
+fn older_service_wins_route_conflict() {
     let declare =
         |name, text: &str| if text.starts_with("R.") { service(name, &[], text) } else { service(name, &[text], "") };
     for (a, b) in [
@@ -33,7 +33,7 @@ fn the_older_service_wins_a_conflict() {
 }
 
 #[test]
-fn a_host_has_one_certificate_source() {
+fn route_host_has_a_single_certificate_source() {
     let old = service("old", &["a.com:1", "x.b.com:1", "y.x.b.com:1", "[::1]:1", "c.com:1,tls=off"], "");
     let new = service("new", &["a.com/b:1,tls=internal", "*.b.com:1,tls=secret:s"], "");
     let resolved = resolve(&[&old, &new, &service("late", &["a.com/c:1,tls=acme"], "")]);
@@ -47,7 +47,7 @@ fn a_host_has_one_certificate_source() {
 }
 
 #[test]
-fn default_cookie_names_differ_between_services() {
+fn default_sticky_cookie_names_differ_between_services() {
     let all = routes(&[&service("a", &["h/a:1,sticky"], ""), &service("b", &["h/b:1,sticky"], "")]);
     assert_ne!(all[0].sticky, all[1].sticky);
 }

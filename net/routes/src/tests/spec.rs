@@ -75,7 +75,7 @@ fn invalid_routes_are_refused_with_the_remedy() {
 }
 
 #[test]
-fn restrictions_come_first_whatever_the_order_of_options() {
+fn route_restrictions_run_first_regardless_of_option_order() {
     let text = "a/b:80,compress,header=A:,strip-prefix,forward-auth=https://b.com,basic-auth=s,max-body=1k,rate-limit=5/m,allow=::1";
     let expected = json!([
         {"Allow": ["::1/128"]},
@@ -94,7 +94,7 @@ fn restrictions_come_first_whatever_the_order_of_options() {
 }
 
 #[test]
-fn secrets_are_listed_and_renamed() {
+fn route_spec_lists_and_renames_its_secrets() {
     let mut spec: RouteSpec = "a:80,basic-auth=users,tls=secret:cert".parse().unwrap();
     spec.rename_secrets(|name| format!("shop_{name}"));
     assert_eq!(spec.secrets(), ["shop_cert", "shop_users"]);
@@ -102,7 +102,7 @@ fn secrets_are_listed_and_renamed() {
 }
 
 #[test]
-fn paths_are_normalised() {
+fn url_path_normalization_resolves_dots_slashes_and_escapes() {
     for (path, normal) in [
         ("/a//b/./../c/", "/a/c/"),
         ("/a/%2e%2E/%61dmin", "/admin"),
@@ -118,7 +118,7 @@ fn paths_are_normalised() {
 }
 
 #[test]
-fn a_huge_regex_is_refused() {
+fn oversized_route_regex_is_rejected() {
     assert_mentions(&compile_regex("(a{1000}){1000}").unwrap_err().to_string(), "limit");
 }
 

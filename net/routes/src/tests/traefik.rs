@@ -25,7 +25,7 @@ fn assert_steps(route: &Route, expected: Value) {
 }
 
 #[test]
-fn rules_expand_to_matchers() {
+fn traefik_rules_expand_to_route_matchers() {
     for (rule, expected) in [
         ("Host(`A`, \"b\",) && (Path(`/x`) || pathprefix(`/.`))", "a/x a/. b/x b/."),
         ("Host(`a`) || Host(`b`) && Path(`/x`) || Host(`a`)", "a b/x"),
@@ -48,7 +48,7 @@ fn rules_expand_to_matchers() {
 }
 
 #[test]
-fn entrypoints_and_tls_choose_the_schemes() {
+fn traefik_entrypoints_and_tls_select_route_schemes() {
     for (labels, expected) in [
         ("", &[Schemes::Https][..]),
         ("R.r.entryPoints=web", &[Schemes::Http]),
@@ -76,7 +76,7 @@ fn a_router_can_use_the_traefik_service_of_another_service() {
 }
 
 #[test]
-fn middlewares_are_translated_in_order() {
+fn traefik_middlewares_are_translated_in_order() {
     let all = served(&format!(
         "R.r.rule=Host(`a`)
         R.r.middlewares=z, chain,c,d,e,f,g
@@ -116,7 +116,7 @@ fn middlewares_are_translated_in_order() {
 }
 
 #[test]
-fn a_route_is_never_served_without_a_restriction_in_its_labels() {
+fn traefik_route_with_unsupported_restriction_is_blocked() {
     let rule = "R.r.rule=Host(`a`) && PathPrefix(`/admin`)";
     let v2 = [
         (" && Country(`CH`)", "Country"),
@@ -158,7 +158,7 @@ fn a_route_is_never_served_without_a_restriction_in_its_labels() {
 }
 
 #[test]
-fn a_router_without_a_usable_host_blocks_no_other_hosts() {
+fn traefik_router_without_usable_host_blocks_no_other_hosts() {
     for rule in [
         "",
         "Host('a')",
@@ -175,7 +175,7 @@ fn a_router_without_a_usable_host_blocks_no_other_hosts() {
 }
 
 #[test]
-fn the_expansion_of_a_rule_is_bounded() {
+fn traefik_rule_expansion_is_bounded() {
     let list = |start| Vec::from_iter((0..50).map(|number| format!("`{start}{number}`"))).join(",");
     let web = service("web", &[], &format!("R.r.rule=Path({}) && Host({})", list('/'), list('h')));
     assert_mentions(&refusals(&web)[0], "alternatives");
@@ -183,14 +183,14 @@ fn the_expansion_of_a_rule_is_bounded() {
 }
 
 #[test]
-fn a_tcp_router_is_reported_without_refusing_the_service() {
+fn traefik_tcp_router_is_reported_without_rejecting_service() {
     let web = service("web", &[], "tcp.routers.ssh.rule=HostSNI(`*`)");
     assert!(web.errors().is_empty() && !web.is_empty());
     assert_mentions(&resolve(&[&web]).problems[0].message, "publish the port");
 }
 
 #[test]
-fn version_1_segments_inherit_the_other_labels() {
+fn traefik_v1_segments_inherit_service_level_labels() {
     let all = served(
         "docker.network=proxy
         frontend.whiteList.sourceRange=::1
@@ -214,7 +214,7 @@ fn version_1_segments_inherit_the_other_labels() {
 }
 
 #[test]
-fn version_2_routers_replace_version_1_labels() {
+fn traefik_v2_routers_replace_v1_labels() {
     let v2 = format!("R.r.rule=Host(`a`)\nR.r.middlewares=m\nM.m.basicauth.users={USER}");
     assert_eq!(served(&format!("{v2}\nport=1\nfrontend.rule=Host:a\nfrontend.auth.basic={USER}")), served(&v2));
 }
@@ -226,7 +226,7 @@ fn outcome(labels: &str) -> String {
 }
 
 #[test]
-fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
+fn traefik_rule_uses_single_syntax_and_ambiguous_hosts_are_blocked() {
     for (rule, syntax, expected) in [
         ("HostRegexp(`a.b`, `{s:www}.a.b`)", "", r"a.b ~(?i)^(?:www)\.a\.b$"),
         ("HostRegexp(`A.b`) || HostRegexp(`{1:www}.b.`)", "", r"a.b ~(?i)^(?:www)\.b$"),
@@ -277,7 +277,7 @@ fn traefik_router_on_both_entrypoints_prompts_for_auth_over_https_only() {
 }
 
 #[test]
-fn an_open_twin_neither_displaces_a_protected_router_nor_makes_its_port_public() {
+fn open_duplicate_router_keeps_protected_router_and_its_port_private() {
     for entrypoints in ["web", "web,websecure"] {
         let labels = format!(
             "R.a.rule=Host(`a`)\nR.a.entrypoints={entrypoints}
@@ -290,19 +290,19 @@ fn an_open_twin_neither_displaces_a_protected_router_nor_makes_its_port_public()
 }
 
 #[test]
-fn an_unrelated_middleware_does_not_replace_a_version_1_password() {
+fn unrelated_middleware_does_not_replace_traefik_v1_basic_auth() {
     let labels = format!("R.r.rule=Host(`a`)\nR.r.middlewares=m\nM.m.compress=true\nfrontend.auth.basic={USER}");
     assert_eq!(outcome(&labels), "!a");
 }
 
 #[test]
-fn an_ipv4_mapped_network_contains_ipv4_clients() {
+fn client_ip_rule_treats_ipv4_mapped_network_as_ipv4() {
     let clients = |network: &str| served(&format!("R.r.rule=!ClientIP(`{network}`)")).remove(0).matcher.clients;
     assert_eq!(clients("::ffff:10.0.0.0/104"), clients("10.0.0.0/8"));
 }
 
 #[test]
-fn only_a_router_for_the_whole_frontend_replaces_a_version_1_password() {
+fn only_router_covering_whole_frontend_replaces_traefik_v1_basic_auth() {
     for (frontend, open, restricted, expected) in [
         ("Host:a", "Host(`a`)", "Host(`a`) && Path(`/metrics`)", "!a a/metrics"),
         ("Host:a", "Host(`a`)", "Host(`b`)", "!a b"),

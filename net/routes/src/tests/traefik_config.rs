@@ -102,7 +102,7 @@ fn a_router_is_served_only_where_traefik_serves_it() {
 }
 
 #[test]
-fn the_provider_decides_which_services_are_exposed_and_by_which_rule() {
+fn traefik_provider_options_select_exposed_services_and_rules() {
     let port = "S.s.loadbalancer.server.port=1; zone=public";
     for (option, labels, expected) in [
         ("exposedByDefault=false", ROUTER, ""),
@@ -128,7 +128,7 @@ fn the_provider_decides_which_services_are_exposed_and_by_which_rule() {
 }
 
 #[test]
-fn labels_cannot_replace_the_middlewares_of_files_or_entrypoints() {
+fn traefik_labels_cannot_override_file_or_entrypoint_middlewares() {
     let files = format!("M.all.chain.middlewares=auth; M.auth.basicAuth.users={USER}");
     let labels = |names: &str| format!("{ROUTER}; R.r.middlewares={names}; M.auth.addprefix.prefix=/a");
     let resolved = resolve(&format!("{PORTS}; E.plain.http.middlewares=all@file"), &files, &labels("auth"));
@@ -141,7 +141,7 @@ fn labels_cannot_replace_the_middlewares_of_files_or_entrypoints() {
 }
 
 #[test]
-fn a_router_in_a_file_serves_only_swarm_services() {
+fn traefik_file_router_serves_only_swarm_services() {
     let files = |url: &str| {
         format!("{ROUTER}; R.r.service=s; S.s.loadBalancer.servers[0].url={url}; S.s.loadBalancer.passHostHeader=false")
     };
@@ -154,7 +154,7 @@ fn a_router_in_a_file_serves_only_swarm_services() {
 }
 
 #[test]
-fn options_that_require_client_certificates_block_the_whole_host() {
+fn traefik_tls_options_requiring_client_certificates_block_whole_host() {
     let strict = "clientAuth.clientAuthType=RequireAndVerifyClientCert";
     for (files, name, expected) in [
         ("", "default", "Https:a/b"),
@@ -187,7 +187,7 @@ fn traefik_task_tls_is_verified_unless_insecure_skip_verify_is_set() {
 }
 
 #[test]
-fn a_name_is_ordered_only_if_a_router_names_a_resolver() {
+fn certificate_is_ordered_only_if_traefik_router_names_a_resolver() {
     let plain = Context::default();
     let held = Context { acme_hosts: ["a.com".into()].into(), ..Context::default() };
     let fallback = Context { has_fallback_certificate: true, ..Context::default() };
@@ -221,7 +221,7 @@ fn traefik_router_without_host_or_tls_serves_http_unless_it_has_auth() {
 }
 
 #[test]
-fn only_the_affected_routers_are_refused_with_all_their_problems() {
+fn only_invalid_traefik_routers_are_rejected_with_all_their_errors() {
     let labels = "M.geo.plugin.geo.allow=CH; M.zip.compress=true; S.s.loadbalancer.passhostheader=false;
         R.bad.rule=Host(`a`); R.bad.middlewares=geo,zip,lost@file; R.bad.one=1; R.bad.two=2;
         R.dashboard.rule=Host(`b`); R.dashboard.service=api@internal;
@@ -239,7 +239,7 @@ fn only_the_affected_routers_are_refused_with_all_their_problems() {
 }
 
 #[test]
-fn options_without_effect_are_reported() {
+fn ignored_traefik_config_options_are_reported() {
     let fixed = format!("{PORTS}; E.safe.http3=true; providers.redis.password=hunter2; hostResolver.resolvDepth=1");
     let labels = format!("{ROUTER}; S.s.loadbalancer.healthcheck.path=/; skep.routers.typo.tls=acme");
     let resolved = resolve(&fixed, "tls.options.default.sniStrict=true; htp.routers.a.rule=b", &labels);
@@ -254,7 +254,7 @@ const GUARDED: &str = "enable=true; R.r.rule=Host(`a.com`); R.admin.rule=Host(`a
                        M.g.ipallowlist.sourcerange=10.0.0.0/8; S.s.loadbalancer.server.port=80";
 
 #[test]
-fn a_mistyped_label_is_a_breakage_but_a_deliberate_change_is_not() {
+fn route_breakage_check_flags_label_typo_but_not_deliberate_change() {
     for fixed in [String::new(), format!("{PORTS}; providers.swarm.exposedbydefault=false")] {
         let before = resolve(&fixed, "", GUARDED);
         for (old, new, is_broken) in [
@@ -284,7 +284,7 @@ fn a_mistyped_label_is_a_breakage_but_a_deliberate_change_is_not() {
 }
 
 #[test]
-fn a_change_of_another_service_can_be_a_breakage() {
+fn route_breakage_check_flags_change_in_another_service() {
     let user = "R.r.rule=Host(`a.com`); R.r.middlewares=zip";
     let resolve = |labels: [&str; 2]| resolve_in(Context::default(), "", "", &labels);
     let overriding = "M.zip.compress=true; R.x.rule=Host(`a.com`); R.x.priority=99; R.x.tsl=true";
@@ -305,7 +305,7 @@ fn a_misspelt_key_that_traefik_rejects_leaves_no_open_router() {
 }
 
 #[test]
-fn a_mistyped_label_is_a_breakage_when_its_router_moves_to_another_service() {
+fn route_breakage_check_flags_label_typo_when_router_changes_service() {
     for fixed in [String::new(), format!("{PORTS}; providers.swarm.exposedbydefault=false")] {
         let before = resolve(&fixed, "", GUARDED);
         for (old, new, is_broken) in [
@@ -323,7 +323,7 @@ fn a_mistyped_label_is_a_breakage_when_its_router_moves_to_another_service() {
 }
 
 #[test]
-fn invalid_values_that_release_0_2_0_ignored_only_warn() {
+fn invalid_middleware_values_ignored_by_release_0_2_0_only_warn() {
     let auth = "; M.m.forwardauth.address=https://b.com";
     for (option, more) in [
         ("compress.minresponsebodybytes=-1", ""),
@@ -344,7 +344,7 @@ fn invalid_values_that_release_0_2_0_ignored_only_warn() {
 }
 
 #[test]
-fn version_1_lists_its_ssl_proxy_headers_in_one_label() {
+fn traefik_v1_ssl_proxy_headers_are_parsed_from_single_label() {
     let labels =
         "frontend.rule=Host:a.com; frontend.headers.stsSeconds=9; frontend.headers.sslProxyHeaders=A:https||B:on";
     let resolved = resolve("", "", labels);

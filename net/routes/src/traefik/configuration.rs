@@ -43,7 +43,7 @@ pub struct TraefikConfig {
     /// The default is under `""`.
     pub(super) transports: BTreeMap<String, Result<Transport>>,
     pub(super) tls_options: TlsOptions,
-    /// They refuse every router.
+    /// Errors that cause every router to be rejected.
     pub(super) errors: Vec<Error>,
     /// What the files define, and the differences of the whole configuration.
     pub(crate) file: Declaration,

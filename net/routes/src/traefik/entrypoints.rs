@@ -17,7 +17,7 @@ pub(super) struct Entrypoint {
     pub(super) tls: Option<RouterTls>,
     /// A semicolon does not separate query parameters.
     pub(super) encodes_semicolons: bool,
-    /// They refuse all of its routers.
+    /// Errors that cause all of this entrypoint's routers to be rejected.
     pub(super) errors: Vec<Error>,
 }
 

@@ -14,7 +14,7 @@ const KEYS_SHOWN_MAX: usize = 16;
 /// The labels at and below one key. The label at that key itself has the key `""`.
 #[derive(Clone, Default)]
 pub(super) struct Labels {
-    /// Their common start, for messages.
+    /// The labels' common key prefix, for messages.
     pub(super) prefix: String,
     /// By the rest of the key, in lower case.
     pub(super) values: BTreeMap<String, String>,

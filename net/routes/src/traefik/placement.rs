@@ -15,7 +15,7 @@ pub(super) struct Placement<'a> {
     pub(super) tls: Option<&'a RouterTls>,
     pub(super) certificate: CertificateNeed,
     pub(super) middlewares: &'a [String],
-    /// It answers instead of the router.
+    /// The entrypoint's redirect, which responds instead of the router.
     pub(super) redirect: Option<Redirection>,
     /// Nothing says that Traefik served it over HTTPS.
     pub(super) assumes_https: bool,

@@ -29,7 +29,7 @@ pub(super) struct Router {
     pub(super) middleware_names: Vec<String>,
     pub(super) backend: Option<Backend>,
     pub(super) backend_name: Option<String>,
-    /// It leads to Traefik's dashboard, ping or metrics, so no application is lost with it.
+    /// Whether the router targets Traefik's dashboard, ping or metrics, so that dropping it affects no application.
     pub(super) is_traefik_itself: bool,
     /// A frontend of Traefik 1, which has no way to name a resolver.
     pub(super) is_v1: bool,

@@ -79,7 +79,7 @@ impl Rule {
                 )),
             };
             match matcher {
-                // It matches no host in Traefik, so a leftover catch-all must not block them all.
+                // Such a pattern matches no host in Traefik, so a leftover catch-all must not block all hosts.
                 Ok(_) if lower == "hostregexp" && syntax == Syntax::Regexes && is_template(text) => {
                     Self { matchers: Vec::new(), error: check_syntax(&lower, text, syntax).err() }
                 }

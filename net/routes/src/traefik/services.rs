@@ -81,7 +81,7 @@ pub(super) fn server_scheme(text: &str) -> Result<ServerScheme> {
     }
 }
 
-/// As in Traefik, the URL's path means nothing.
+/// Reads the load balancer's server URL. Its path is ignored, as in Traefik.
 fn server_url(balancer: &mut Labels) -> Result<Option<(ServerScheme, values::Url)>> {
     if balancer.values.contains_key("servers[1].url") {
         return Err(balancer.error("servers", error!("several servers are not supported: name one swarm service")));

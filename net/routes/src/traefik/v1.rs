@@ -68,7 +68,7 @@ fn rule(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
             Err(error) => rule.error = rule.error.or(Some(error)),
         }
     }
-    // Their order in the rule does not matter to Traefik.
+    // Traefik ignores the order of the modifiers in the rule.
     modifiers.sort_by_key(|modifier| match modifier {
         Middleware::StripPrefix(_) => 0,
         Middleware::AddPrefix(_) => 1,
@@ -157,7 +157,7 @@ fn redirect(mut labels: Labels) -> Result<Vec<Middleware>> {
     if to.is_none() && labels.values.contains_key("regex") {
         return steps("redirectregex", labels);
     }
-    // As in Traefik, the entrypoint wins.
+    // As in Traefik, a redirect to an entrypoint takes precedence over a regex redirect.
     labels.ignore(&["regex", "replacement"]);
     let permanent = labels.flag("permanent")?;
     labels.finish()?;
