@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_formats_of_all_versions_are_read() {
+    fn acme_json_of_every_traefik_version_is_parsed() {
         let domain = json!({"Main": "A.test.", "SANs": ["*.a.test", "a.test"]});
         let current = json!({"domain": {"main": "a.test", "sans": ["*.a.test"]}, "certificate": "Yw==", "key": "aw=="});
         for file in [
@@ -84,13 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_entry_is_returned_without_its_content() {
+    fn damaged_acme_json_entry_is_returned_without_pem() {
         let file = br#"{"Certificates": [{"domain": {"main": "a.test"}, "certificate": "Yw==", "key": "!"}]}"#;
         assert_eq!(parse(file).unwrap()[0].pem, None);
     }
 
     #[test]
-    fn other_files_are_refused() {
+    fn invalid_empty_or_oversized_acme_json_is_rejected() {
         let many = json!({"Certificates": vec![json!({"domain": {"main": "a"}}); HOSTS_MAX + 1]}).to_string();
         for (file, expected) in [
             (&b""[..], "not valid JSON"),

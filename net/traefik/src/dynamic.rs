@@ -8,7 +8,7 @@ use crate::files::{Entry, MISSING, Reader, read_text};
 use crate::flat::{self, Options, is_within};
 use crate::report::Report;
 
-/// It also ends a loop of symbolic links.
+/// The maximum number of paths to read. The limit also ends symbolic link loops.
 const PATHS_MAX: usize = 1000;
 
 pub(crate) fn is_dynamic_key(key: &str) -> bool {

@@ -13,9 +13,9 @@ const STATIC_REMEDY: &str = "name a file with Traefik's static configuration wit
 /// Traefik's own configuration.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// As `entrypoints.web.address`.
+    /// Static options, such as `entrypoints.web.address`.
     pub static_options: Options,
-    /// As `http.middlewares.auth.basicauth.users`.
+    /// Dynamic options, such as `http.middlewares.auth.basicauth.users`.
     pub dynamic_options: Options,
 }
 

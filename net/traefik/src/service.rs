@@ -9,9 +9,9 @@ use crate::arguments::is_traefik_program;
 /// A service. It has no `Debug`, since its variables and files may hold passwords.
 #[derive(Clone, Default)]
 pub struct Service {
-    /// Its full name, which also serves as its ID.
+    /// The service's full name, which also serves as its ID.
     pub name: String,
-    /// Its aliases on all networks.
+    /// The service's aliases on all networks.
     pub aliases: Vec<String>,
     /// The labels of the service.
     pub labels: BTreeMap<String, String>,
@@ -21,19 +21,19 @@ pub struct Service {
     pub routes: Vec<String>,
     /// The container's TCP ports, each with its published port, or 0 if the swarm chooses that.
     pub ports: Vec<(u16, u16)>,
-    /// Its tasks are on the ingress network without Traefik's labels.
+    /// Whether the service's tasks are on the ingress network even without Traefik's labels.
     pub is_on_ingress: bool,
-    /// It is a job, or on the network `host` or `none`.
+    /// Whether the service is a job, or on the network `host` or `none`.
     pub is_unroutable: bool,
-    /// Its image.
+    /// The service's image.
     pub image: String,
-    /// Its entrypoint, followed by its arguments.
+    /// The container's entrypoint, followed by its arguments.
     pub command: Vec<String>,
     /// Each as `NAME=VALUE`.
     pub environment: Vec<String>,
-    /// Its working directory; empty for the root.
+    /// The container's working directory; empty for the root.
     pub directory: String,
-    /// Its volumes, configs and secrets, by their path in the container.
+    /// The service's volumes, configs and secrets, by their path in the container.
     pub mounts: BTreeMap<String, Mount>,
 }
 

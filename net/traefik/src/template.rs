@@ -55,13 +55,13 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_filled_in_and_comments_need_none() {
+    fn traefik_template_expands_env_and_allows_unset_variables_in_comments() {
         let text = "x: {{env \"A\"}}.{{ env `AB` }}\r\n# {{ env `UNSET` }}backend\n# {{ .Name }}";
         assert_eq!(rendered(text).unwrap(), "x: a=1.b\r\n# backend\n# {{ .Name }}");
     }
 
     #[test]
-    fn unknown_values_and_other_actions_are_refused() {
+    fn traefik_template_rejects_unknown_variables_and_other_actions() {
         for (text, expected) in [
             ("\n{{ env `UNSET` }}", "line 2 is a Go template that needs UNSET"),
             ("{{ env `EMPTY` }}", "needs EMPTY"),

@@ -61,7 +61,7 @@ fn assert_reported(report: &Report, text: &str) {
 }
 
 #[test]
-fn yaml_toml_flags_and_variables_give_the_same_options() {
+fn traefik_yaml_toml_flags_and_env_give_the_same_options() {
     let expected = options(
         "ping=true entrypoints.web.address=:80 entrypoints.web.http.middlewares=a,b entrypoints.web.http.tls.domains[0].main=A",
     );
@@ -88,18 +88,18 @@ fn yaml_toml_flags_and_variables_give_the_same_options() {
 }
 
 #[test]
-fn an_empty_argument_is_accepted_only_at_the_end() {
+fn traefik_flags_accept_an_empty_argument_only_at_the_end() {
     let parse = |command: [&str; 2]| arguments::parse_flags(&command.map(str::to_owned)).ok();
     assert_eq!([["--ping", ""], ["", "--ping"]].map(parse), [Some(options("ping=true")), None]);
 }
 
 #[test]
-fn list_items_with_commas_stay_apart() {
+fn traefik_config_list_items_containing_commas_stay_separate() {
     assert_eq!(flat::parse("a.yml", "a: ['x{1,2}', y]\nb: []").unwrap(), options("a[0]=x{1,2} a[1]=y b="));
 }
 
 #[test]
-fn whatever_cannot_be_read_is_an_error_with_its_name() {
+fn traefik_check_reports_unreadable_configuration_by_name() {
     let mounted = |path: &str, mount| Service { mounts: [(path.to_owned(), mount)].into(), ..with_directory(&[]) };
     let file = |text: &str| with_directory(&[("/d/a.yml", text)]);
     let aliases = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(20));
@@ -142,7 +142,7 @@ fn one_of_several_traefik_services_must_be_chosen() {
 }
 
 #[test]
-fn middlewares_and_users_are_found_through_mounts() {
+fn traefik_check_finds_middlewares_and_users_files_through_mounts() {
     let users = format!("# admins\r\n{USER}\r\n\r\n");
     let toml = "[http.middlewares]\nlogin.basicAuth.usersFile = '/users'\nlost.basicAuth.usersFile = '/lost'";
     let mut edge = with_directory(&[("/d/deep/b.toml", toml), ("/d/README", "{{"), ("/users", &users)]);
@@ -158,7 +158,7 @@ fn middlewares_and_users_are_found_through_mounts() {
 }
 
 #[test]
-fn a_part_without_a_source_stays_as_imported() {
+fn traefik_check_keeps_imported_options_that_have_no_new_source() {
     let (_, stored) = run(&[with_directory(&[("/d/a.yml", "http: {middlewares: {old: {compress: {}}}}")])]);
     assert!(check(&[], &SOURCES, &stored, Default::default()).1 == stored);
     let paths = split("/host");
@@ -168,7 +168,7 @@ fn a_part_without_a_source_stays_as_imported() {
 }
 
 #[test]
-fn unreachable_tasks_and_routers_of_containers_are_errors() {
+fn traefik_check_rejects_unroutable_services_and_container_label_routers() {
     let app = guarded("a", "guard@file");
     let misplaced = Service { name: "b".into(), container_labels: app.labels.clone(), ..Service::default() };
     for (service, expected) in [(Service { is_unroutable: true, ..app }, "host and none"), (misplaced, "deploy.labels")]
@@ -193,7 +193,7 @@ fn labels_on_the_traefik_service_itself_get_a_warning() {
 }
 
 #[test]
-fn unused_credentials_are_neither_stored_nor_reported() {
+fn unused_traefik_credentials_are_neither_stored_nor_reported() {
     let dynamic = format!(
         "tls: {{certificates: [{{keyFile: hunter2}}]}}\nhttp: {{middlewares: {{a: {{plugin: {{p: {{token: hunter2}}}}}}, \
          b: {{digestAuth: {{users: [hunter2]}}}}, c: {{basicAuth: {{users: ['{USER}']}}}}}}}}"
@@ -211,7 +211,7 @@ fn unused_credentials_are_neither_stored_nor_reported() {
 }
 
 #[test]
-fn flags_come_from_the_published_entrypoints_and_the_production_resolver() {
+fn traefik_check_derives_flags_from_entrypoints_and_production_resolver() {
     let flags = "--entrypoints.a.address=:8000 --entrypoints.a.forwardedheaders.trustedips=10.0.0.0/8,::1 --ping.entrypoint=a \
                  --entrypoints.a.proxyprotocol.insecure --entrypoints.b.address=:443 \
                  --entrypoints.b.forwardedheaders.trustedips=0.0.0.0/0 --certificatesresolvers.a.acme.caserver=https://staging \
@@ -245,7 +245,7 @@ fn traefik_1_keeps_its_redirect_and_never_loses_an_entrypoints_password() {
 
 proptest! {
     #[test]
-    fn any_file_is_either_read_or_reported(text in "(http|tls|entrypoints|<<|: |[-\\[\\]{}.,=&*!'aé1 \n]){0,30}", toml: bool) {
+    fn arbitrary_traefik_config_file_is_either_parsed_or_reported(text in "(http|tls|entrypoints|<<|: |[-\\[\\]{}.,=&*!'aé1 \n]){0,30}", toml: bool) {
         let path = if toml { "/traefik.toml" } else { "/traefik.yml" };
         let (report, configuration) = run(&[traefik("", &[(path, &text)])]);
         prop_assert_eq!(report.is_incomplete, configuration.static_options.is_empty());
@@ -253,7 +253,7 @@ proptest! {
 }
 
 #[test]
-fn a_missing_provider_and_a_misplaced_section_are_reported() {
+fn traefik_check_reports_missing_provider_and_misplaced_section() {
     for flags in ["--ping", "--providers.swarm=false"] {
         assert_reported(&run(&[traefik(flags, &[])]).0, "Traefik reads no labels");
     }
