@@ -16,7 +16,7 @@ impl JsonStreamFormat {
     pub(crate) const JSON: Self = Self("application/json");
     /// One object per line.
     pub(crate) const LINES: Self = Self("application/jsonl");
-    /// The same format under another content type.
+    /// One object per line, under the NDJSON content type.
     pub(crate) const DELIMITED: Self = Self("application/x-ndjson");
     const SEQUENCE: Self = Self("application/json-seq");
 

@@ -64,7 +64,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub enum Listening {
     /// A Unix socket that the server creates.
     Unix(PathBuf),
-    /// TCP.
+    /// A TCP address to listen on.
     Tcp(SocketAddr),
     /// A listening socket inherited from the parent process (socket activation).
     Open(OwnedFd),
@@ -118,7 +118,7 @@ pub enum ServeError {
     /// A certificate or key file is unusable.
     #[error("cannot use {path}: {reason}", path = path.display())]
     Certificate {
-        /// The file.
+        /// The path of the certificate or key file.
         path: PathBuf,
         /// Why the file is unusable.
         reason: String,
@@ -143,7 +143,7 @@ pub async fn serve(
 /// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
 ///
 /// # Errors
-/// As [`serve`].
+/// Same errors as [`serve`].
 pub async fn serve_pages(
     router: Router,
     listening: Vec<Listening>,
@@ -307,7 +307,7 @@ impl Server {
     }
 }
 
-/// Answers a request.
+/// Handles one HTTP request.
 ///
 /// # Errors
 /// The handler has hijacked the connection, so there is no response.

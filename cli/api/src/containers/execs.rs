@@ -71,9 +71,9 @@ enum ExecStage {
 
 /// The starting client's handle on an exec process.
 pub(super) struct StartedExec {
-    /// Its input once it runs, or the error that prevented it from starting.
+    /// The exec process's input once it runs, or the error that prevented it from starting.
     pub(super) input: oneshot::Receiver<Result<SessionInput, Error>>,
-    /// Its output. Dropping the receiver detaches the client.
+    /// The exec process's output. Dropping the receiver detaches the client.
     pub(super) outputs: mpsc::Receiver<Output>,
 }
 
@@ -125,7 +125,7 @@ impl Execs {
     /// Starts an exec process and supervises it until it exits. The server stays up meanwhile.
     ///
     /// # Errors
-    /// It was started before.
+    /// The exec instance was already started.
     pub(super) fn start_exec(
         &self,
         engine: Engine,

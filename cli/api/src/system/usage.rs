@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_of_items_is_omitted() {
+    fn system_df_json_omits_empty_item_list() {
         let usage = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(52), true);
         assert_eq!(usage["VolumeUsage"], json!({"ActiveCount": 0, "TotalCount": 0, "Reclaimable": 0, "TotalSize": 0}));
     }
