@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_counts_only_before_the_command_and_overrides_the_variable() {
+    fn host_flag_applies_only_before_subcommand_and_overrides_env_var() {
         for flags in ["-H ssh://a,ssh://b", "--host=ssh://a -Hssh://b", "--host ssh://a -H=ssh://b"] {
             let invocation = detect(&format!("-l debug {flags} service create --host x:1"), "ssh://c").unwrap();
             let hosts: Vec<_> = invocation.destinations().unwrap().into_iter().map(|to| to.host).collect();
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_or_invalid_flag_never_selects_this_host() {
+    fn empty_or_invalid_host_flag_never_selects_local_host() {
         for line in ["-H  stack rm a", "--host= stack rm a", "-H tcp://a ps", "-H"] {
             assert!(detect(line, "").unwrap().destinations().is_err(), "{line}");
         }

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_matching_entry_counts_and_a_missing_helper_is_an_error() {
+    fn registry_credentials_use_longest_match_and_fail_on_missing_helper() {
         let text = r#"{"credHelpers": {"c.io": "not-installed"}, "auths": {"https://index.docker.io/v1/": {"auth": "dTpwOnE="},
             "a.io": {"password": "all"}, "a.io/team": {"password": "team"}, "b.io": {}, "https://d.io/x": {"password": "url"}}}"#;
         let password = |registry, name| find_in_file(text, registry, name).unwrap().map(|login| login.password);

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn destinations_are_parsed_and_options_in_disguise_are_refused() {
+    fn ssh_destination_parses_and_rejects_disguised_options() {
         let of = |user: Option<&str>, host: &str, port| {
             Ok(Destination { user: user.map(Into::into), host: host.into(), port })
         };

@@ -34,7 +34,7 @@ pub enum Control {
 pub struct Start {
     /// The command line, without the program's name and `--host`.
     pub arguments: Vec<String>,
-    /// Those of [`DISPLAY_VARIABLES`] that are set.
+    /// The variables in [`DISPLAY_VARIABLES`] that are set.
     pub variables: BTreeMap<String, String>,
     /// Which of stdin, stdout and stderr are terminals.
     pub terminals: [bool; 3],
@@ -55,14 +55,14 @@ pub enum Request {
     Variable(String),
     /// The start of a file. The answer is the number of bytes that follow it.
     ReadFile {
-        /// As on the command line.
+        /// The file's path as written on the command line.
         path: String,
         /// The most bytes to read.
         limit: usize,
     },
     /// Replace a file with one that only its owner can read.
     WriteFile {
-        /// As on the command line.
+        /// The file's path as written on the command line.
         path: String,
         /// The number of bytes that follow.
         size: usize,
@@ -133,7 +133,7 @@ pub fn receive<T: DeserializeOwned>(mut stream: impl Read) -> io::Result<T> {
 /// Reads the bytes that a message has announced.
 ///
 /// # Errors
-/// They are too many, or the stream ends or fails.
+/// `size` exceeds the limit, or the stream ends or fails.
 pub fn receive_bytes(mut stream: impl Read, size: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; check_size(size)?];
     stream.read_exact(&mut bytes)?;

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_greeting_is_found_after_noise_and_another_protocol_is_refused() {
+    fn ssh_greeting_is_found_after_banner_and_protocol_mismatch_is_rejected() {
         let text = format!("Welcome\nno newline{GREETING}{PROTOCOL} 9.9.9\nframes");
         let mut rest = text.as_bytes();
         assert!(read_greeting(&mut rest).unwrap());

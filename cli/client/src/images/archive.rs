@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_missing_layer_is_sent_from_each_format() {
+    fn image_transfer_sends_only_missing_layer_from_each_archive_format() {
         let mut gzip = Vec::new();
         GzEncoder::new(b"top".as_slice(), Compression::best()).read_to_end(&mut gzip).unwrap();
         for archive in [
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_archive_or_a_foreign_layer_is_an_error() {
+    fn image_transfer_rejects_incomplete_archive_or_foreign_layer() {
         let archive = archive([("1/layer.tar", b""), ("blobs/sha256/x", b"top"), ("3/layer.tar", b"")]);
         for diff_id in ["sha256:a", "sha256:x"] {
             assert!(sent_layers(&archive, diff_id).unwrap_err().to_string().contains("lacks layer"));

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_built_for_the_nodes_and_a_mismatch_is_refused() {
+    fn stack_build_targets_node_platform_and_rejects_mismatch() {
         let (arm, mixed) = (&["linux/aarch64"][..], &["linux/aarch64", "linux/x86_64"][..]);
         for (keys, nodes, expected) in [
             ("build: .", arm, "--platform=linux/arm64"),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_builds_run_once_and_one_name_has_one_build() {
+    fn stack_build_merges_equal_builds_and_rejects_conflicting_image_name() {
         let nodes = ["linux/amd64"];
         let planned =
             plan("a: {build: ., image: app}, b: {build: ., image: app}, c: {build: .}, d: {image: x}", &nodes);

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_that_is_cut_at_any_byte_is_an_error() {
+    fn image_transfer_content_truncated_at_any_byte_is_an_error() {
         let mut wire = Vec::new();
         send_content(&mut wire, b"layer".as_slice()).unwrap();
         assert_eq!(io::read_to_string(ContentReader::new(wire.as_slice())).unwrap(), "layer");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_error_of_the_sender_reaches_the_receiver() {
+    fn image_transfer_forwards_sender_read_error_to_receiver() {
         let mut wire = Vec::new();
         let error = send_content(&mut wire, std::fs::File::open("/").unwrap()).unwrap_err();
         let received = io::read_to_string(ContentReader::new(wire.as_slice())).unwrap_err();

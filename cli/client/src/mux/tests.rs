@@ -9,7 +9,7 @@ fn pair() -> (Connection, Connection) {
 }
 
 #[test]
-fn an_unread_stream_is_bounded_and_does_not_block_the_others() {
+fn mux_unread_stream_is_bounded_and_does_not_block_other_streams() {
     let (manager, client) = pair();
     let (mut large, mut small) = (manager.open().unwrap(), manager.open().unwrap());
     let text = "0123456".repeat(WINDOW / 2);
@@ -26,7 +26,7 @@ fn an_unread_stream_is_bounded_and_does_not_block_the_others() {
 }
 
 #[test]
-fn a_cut_is_never_the_end_of_a_stream() {
+fn mux_connection_loss_is_a_read_error_not_eof() {
     let (manager, client) = pair();
     let (reader, mut writer) = (manager.open().unwrap(), client.accept().unwrap());
     writer.write_all(b"half").unwrap();
@@ -36,7 +36,7 @@ fn a_cut_is_never_the_end_of_a_stream() {
 }
 
 #[test]
-fn an_idle_connection_sends_heartbeats_and_silence_ends_it() {
+fn mux_idle_connection_sends_heartbeats_and_times_out_on_silence() {
     let (mut up, down) = (io::pipe().unwrap(), io::pipe().unwrap());
     let connection = Connection::with_heartbeat(down.0, up.1, Duration::from_millis(50));
     let mut frame = [1; 9];
@@ -46,7 +46,7 @@ fn an_idle_connection_sends_heartbeats_and_silence_ends_it() {
 }
 
 #[test]
-fn invalid_frames_end_the_connection() {
+fn mux_invalid_frames_close_the_connection() {
     let overrun = encode_frame(DATA, 1, FRAME_BYTES_MAX, &[0; FRAME_BYTES_MAX]).repeat(WINDOW / FRAME_BYTES_MAX + 1);
     let headers = [(DATA, 1 << 31), (CREDIT, 1), (OPEN, 0), (b'W', 0)];
     for bytes in headers.map(|(kind, number)| encode_frame(kind, 1, number, &[])).into_iter().chain([overrun]) {
