@@ -29,7 +29,7 @@ impl Config {
     /// For `compose config`. As in Compose, the document has the names of the project and of all its resources.
     ///
     /// # Errors
-    /// As [`load`](crate::load()).
+    /// Same errors as [`load`](crate::load()).
     pub fn for_compose(request: &Request<'_>) -> Result<Self> {
         let (mut config, context) = Self::load(request, request.name.as_deref())?;
         for position in context.include_dependent_values {
@@ -55,7 +55,7 @@ impl Config {
     /// If the files cannot be loaded without the name, the document is for the Compose project's name, with a warning.
     ///
     /// # Errors
-    /// As [`load`](crate::load()).
+    /// Same errors as [`load`](crate::load()).
     pub fn for_stack(request: &Request<'_>) -> Result<Self> {
         let selects_file = Cell::new(false);
         let read = |path: &Path| {
@@ -151,7 +151,7 @@ impl Config {
     /// The document as YAML.
     ///
     /// # Errors
-    /// It cannot be written as YAML.
+    /// The document cannot be serialized as YAML.
     pub fn to_yaml(&self) -> Result<String> {
         output::to_yaml(&self.document)
     }

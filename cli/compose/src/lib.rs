@@ -57,5 +57,5 @@ pub use pulls::ImagePolicy;
 #[allow(deprecated)]
 pub use compat::{complete, is_name};
 
-/// Variables by name.
+/// Environment variables by name.
 pub type Environment = std::collections::BTreeMap<String, String>;

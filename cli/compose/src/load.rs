@@ -20,7 +20,7 @@ const ENV_FILE: &str = ".env";
 /// The variable that holds the project name.
 pub(crate) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
-/// Reads a file.
+/// A callback that reads a file as text.
 pub(crate) type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// The files and options of a project to load.
@@ -41,20 +41,20 @@ pub struct Request<'a> {
     pub services: Vec<String>,
     /// Skips interpolation.
     pub is_raw: bool,
-    /// Reads a file.
+    /// The callback through which the loader reads files.
     pub read: ReadFileFn<'a>,
 }
 
 /// A loaded project and its warnings.
 #[derive(Debug)]
 pub struct Loaded {
-    /// The project.
+    /// The loaded Compose project.
     pub project: Project,
     /// Warnings in line order, deduplicated.
     pub warnings: Vec<Warning>,
 }
 
-/// Reads a project.
+/// Loads a project from its Compose files.
 ///
 /// # Errors
 /// A file cannot be read or is invalid. The error has its name and line.

@@ -68,7 +68,7 @@ impl LocalProject {
     /// Loads the project, and reads `env_file` and `label_file` only for [`Self::services`] and their dependencies.
     ///
     /// # Errors
-    /// As [`Self::load`]; there is no such service.
+    /// Same errors as [`Self::load`], or a selected service does not exist.
     pub fn load_selected(&self) -> Result<Loaded> {
         self.load_with(crate::load::load_selected)
     }
@@ -85,7 +85,7 @@ impl LocalProject {
     /// Loads the project without reading `env_file` and `label_file`, for a command that creates no container.
     ///
     /// # Errors
-    /// As [`Self::load`].
+    /// Same errors as [`Self::load`].
     pub fn load_without_service_files(&self) -> Result<Loaded> {
         self.load_with(crate::load::load_without_service_files)
     }
@@ -93,7 +93,7 @@ impl LocalProject {
     /// Loads the project as one document, with [`Config::for_stack`] or [`Config::for_compose`].
     ///
     /// # Errors
-    /// As [`Self::load`].
+    /// Same errors as [`Self::load`].
     pub fn load_config(&self, load: fn(&Request<'_>) -> Result<Config>) -> Result<Config> {
         self.with_request(load)
     }
@@ -101,7 +101,7 @@ impl LocalProject {
     /// Loads the project, and packs it for another machine. Both results have the warnings.
     ///
     /// # Errors
-    /// As [`Self::load`] and [`Bundle::new`]; a bind mount has a relative source.
+    /// Same errors as [`Self::load`] and [`Bundle::new`], or a bind mount has a relative source.
     pub fn load_bundle(&self) -> Result<(Loaded, Bundle)> {
         let mut loaded = self.load()?;
         crate::bundle::check_bind_sources(&mut loaded)?;
@@ -112,7 +112,7 @@ impl LocalProject {
     /// Adds the variables of the env files to [`Self::environment`].
     ///
     /// # Errors
-    /// As [`crate::load_env_files`].
+    /// Same errors as [`crate::load_env_files`].
     pub fn read_env_files(&mut self) -> Result<()> {
         let (directory, env_files) = (self.project_directory()?, self.absolute_env_files()?);
         crate::load_env_files(&mut self.environment, &directory, &env_files, &read_text)

@@ -65,7 +65,7 @@ impl TreeSize {
     }
 }
 
-/// What a node holds.
+/// The content of a YAML node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) enum Value {
     #[default]
@@ -216,7 +216,7 @@ impl Node {
         if rest.is_empty() { Some(position) } else { value.position_of_key_path(rest) }
     }
 
-    /// Its size with everything below it.
+    /// The size of this node and all its descendants.
     pub(crate) fn tree_size(&self) -> TreeSize {
         let add = |sum: TreeSize, (key, inner): (&str, &Node)| {
             let inner = inner.tree_size();

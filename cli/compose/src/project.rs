@@ -24,7 +24,7 @@ pub struct Project {
     pub usual_name: String,
     /// The project directory.
     pub directory: PathBuf,
-    /// Its files, as given in the request.
+    /// The project's Compose files, as listed in the request.
     pub files: Vec<PathBuf>,
     /// The enabled services.
     pub services: BTreeMap<String, Service>,
@@ -32,11 +32,11 @@ pub struct Project {
     pub inactive: BTreeMap<String, Service>,
     /// Networks, by their keys in the Compose files.
     pub networks: BTreeMap<String, Network>,
-    /// Volumes.
+    /// The top-level `volumes`, by key.
     pub volumes: BTreeMap<String, Volume>,
-    /// Secrets.
+    /// The top-level `secrets`, by key.
     pub secrets: BTreeMap<String, Blob>,
-    /// Configs.
+    /// The top-level `configs`, by key.
     pub configs: BTreeMap<String, Blob>,
     pub(crate) environment: Environment,
     pub(crate) tree: Node,
@@ -51,7 +51,7 @@ pub struct Project {
 /// The source of a secret's or config's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// It already exists.
+    /// The secret or config already exists.
     External,
     /// A local file.
     File(PathBuf),
@@ -174,7 +174,7 @@ impl Project {
     /// The named services and their dependencies, in dependency order; all services if none is named.
     ///
     /// # Errors
-    /// There is no such service.
+    /// A service in `names` does not exist.
     pub fn select_services(&self, names: &[String], with_dependencies: bool) -> Result<Vec<&str>> {
         if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
             return Err(Error::new(format!("no such service: {name}")));
@@ -236,7 +236,7 @@ impl Project {
     /// The whole project as one YAML file, in long syntax.
     ///
     /// # Errors
-    /// It cannot be written as YAML.
+    /// The project cannot be serialized as YAML.
     pub fn to_yaml(&self) -> Result<String> {
         output::to_yaml(&self.to_document()?)
     }
@@ -244,7 +244,7 @@ impl Project {
     /// Renders the project as JSON.
     ///
     /// # Errors
-    /// It cannot be written as JSON.
+    /// The project cannot be serialized as JSON.
     pub fn to_json(&self) -> Result<String> {
         Ok(format!("{:#}\n", self.to_document()?))
     }

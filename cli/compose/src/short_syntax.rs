@@ -80,7 +80,7 @@ fn pair_host_and_container_ports(
 /// `[SOURCE:]TARGET[:OPTIONS]`.
 ///
 /// # Errors
-/// It has no target, or too many parts.
+/// The volume spec has no target, or too many parts.
 pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
     let invalid = |reason: &str| Error::at(position, format!("invalid spec: {text}: {reason}"));
     let parts: Vec<&str> = text.split(':').collect();

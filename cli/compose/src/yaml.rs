@@ -205,7 +205,7 @@ impl<'a> YamlReader<'a> {
         loop {
             let (key, position) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
-                // As text, also where a value would be null.
+                // A key is read as text, even if the same literal would be null as a value.
                 (Event::Scalar(key, _, 0, _), position) if is_null_literal(&key) => (key.into_owned(), position),
                 (event, position) => match self.node_from_event(event, position.clone(), depth)?.value {
                     Value::Text(key) => (key, position),

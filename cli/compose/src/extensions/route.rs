@@ -141,7 +141,7 @@ fn field(name: &str, value: &str) -> String {
     if value.contains([',', '"']) { format!("\"{}\"", field.replace('"', "\"\"")) } else { field }
 }
 
-// Not derived: an untagged enum loses the lines of errors, and the coercion of scalars.
+// Implemented by hand: a derived untagged enum loses the line numbers of errors, and the coercion of scalars.
 impl<'de> Deserialize<'de> for Route {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(RouteVisitor)

@@ -46,7 +46,7 @@ fn included_compose_file_resolves_secrets_and_env_from_its_variables() {
 }
 
 #[test]
-fn a_bundle_has_the_project_and_no_unused_variable() {
+fn compose_bundle_preserves_project_and_omits_unused_variables() {
     let local = loaded(&FILES, |request| {
         request.profiles = vec!["on".to_owned()];
         request.environment.insert("TOKEN".to_owned(), "private".to_owned());
@@ -63,7 +63,7 @@ fn a_bundle_has_the_project_and_no_unused_variable() {
 }
 
 #[test]
-fn an_incomplete_or_newer_bundle_is_refused() {
+fn incomplete_or_newer_compose_bundle_is_rejected() {
     let text = pack(&loaded(&FILES, |_| {}).unwrap());
     let error = unpack(&text.replace("label_file", "novelty")).unwrap_err().to_string();
     assert!(error.starts_with("/p/compose.yaml:4: services.web: additional properties 'novelty'"), "{error}");
@@ -74,7 +74,7 @@ fn an_incomplete_or_newer_bundle_is_refused() {
 }
 
 #[test]
-fn paths_of_the_sender_are_not_mounted_in_silence() {
+fn compose_bundle_rejects_or_warns_of_bind_mounts_of_client_paths() {
     let check = |mount: &str, above: &str| {
         let text = format!(
             "services:\n  base: {{image: a, profiles: [off], volumes: ['{mount}:/data']}}\n  \

@@ -14,7 +14,7 @@ fn variable(loaded: &Loaded, name: &str) -> String {
 }
 
 #[test]
-fn env_files_in_other_encodings_are_read_or_refused_by_name() {
+fn non_utf8_env_file_is_decoded_or_rejected_with_its_path() {
     let file = web("environment: {PW: '${PW:-default}'}");
     let password =
         |bytes: &[u8]| with(&[("/p/compose.yaml", &file), ("/p/.env", &decode(bytes))]).map(|it| variable(&it, "PW"));
@@ -29,7 +29,7 @@ fn env_files_in_other_encodings_are_read_or_refused_by_name() {
 }
 
 #[test]
-fn only_a_missing_env_file_is_skipped() {
+fn missing_env_file_is_skipped_but_permission_error_fails() {
     let complete =
         |kind: io::ErrorKind| crate::load_env_files(&mut Environment::new(), "/p".as_ref(), &[], &|_| Err(kind.into()));
     assert!(complete(io::ErrorKind::NotFound).is_ok() && complete(io::ErrorKind::IsADirectory).is_ok());
@@ -37,7 +37,7 @@ fn only_a_missing_env_file_is_skipped() {
 }
 
 #[test]
-fn env_files_see_earlier_files_and_the_service_and_warn_of_unset_variables() {
+fn env_file_interpolates_earlier_files_and_service_env_and_warns_if_unset() {
     let file = web("env_file: [a.env, b.env]\nenvironment: {PORT: 5}");
     let read = |b| with(&[("/p/compose.yaml", &file), ("/p/a.env", "HOST=db"), ("/p/b.env", b)]);
     let chained = read("URL=pg://${HOST}:$PORT/$A").unwrap();
@@ -48,7 +48,7 @@ fn env_files_see_earlier_files_and_the_service_and_warn_of_unset_variables() {
 }
 
 #[test]
-fn forms_that_compose_accepts_are_accepted() {
+fn compose_loader_accepts_unusual_syntax_that_docker_compose_accepts() {
     let text = web(
         "user: \"root\"# note\ncommand: [cat, -]\nhealthcheck: {test: x, interval: 1d1h}\nlabels: {&k a: b}\nsysctls: {*k : c}",
     );
@@ -74,7 +74,7 @@ fn forms_that_compose_accepts_are_accepted() {
 }
 
 #[test]
-fn an_included_service_can_be_changed_and_extended() {
+fn included_compose_service_can_be_overridden_and_extended() {
     let main_file = "include: [a.yaml]\nservices: {db: {user: me}, web: {extends: log}}";
     let project =
         with(&[("/p/compose.yaml", main_file), ("/p/a.yaml", "services: {db: {image: db}, log: {image: log}}")])
@@ -107,7 +107,7 @@ fn compose_errors_suggest_corrections() {
 }
 
 #[test]
-fn expansion_is_limited_in_bytes() {
+fn compose_alias_and_variable_expansion_is_limited_to_64_mib() {
     let aliases = |name: &str| vec![format!("*{name}"); 100].join(",");
     let text = format!("x-a: &a {}\nx-b: &b [{}]\nx-c: [{}]", "x".repeat(10_000), aliases("a"), aliases("b"));
     assert!(refused(&text).contains("more than 64 MiB"));
@@ -116,7 +116,7 @@ fn expansion_is_limited_in_bytes() {
 }
 
 #[test]
-fn each_included_or_extended_file_is_read_once() {
+fn included_or_extended_compose_file_is_read_once() {
     let reads = Cell::new(0);
     let read = |path: &Path| {
         let stem = path.file_stem().unwrap().to_str().unwrap();

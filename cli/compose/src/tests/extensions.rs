@@ -7,7 +7,7 @@ use super::{loaded, merged, project, refused, web};
 const SCHEMA: &str = include_str!("../../../../docs/reference/x-skep.schema.json");
 
 #[test]
-fn errors_have_a_line_and_a_suggestion() {
+fn x_skep_errors_include_line_number_and_suggestion() {
     for (keys, expected) in [
         ("x-skep:\n  volume_afinity: true", "did you mean 'volume_affinity'?"),
         ("x-skep:\n  canary: 1", "did you mean 'update_canary'?"),
@@ -39,7 +39,7 @@ fn errors_have_a_line_and_a_suggestion() {
 }
 
 #[test]
-fn anchors_variables_extends_and_includes_apply() {
+fn x_skep_supports_anchors_variables_extends_and_includes() {
     let main = "include: [base.yaml]
 x-common: &common {update_canary: $A}
 services:
@@ -55,7 +55,7 @@ services:
 }
 
 #[test]
-fn either_spelling_of_a_key_overrides_the_other() {
+fn x_skep_hyphen_and_underscore_keys_override_each_other() {
     for (old, new) in [("update_canary", "update-canary"), ("update-canary", "update_canary")] {
         let base = web(&format!("x-skep: {{{old}: 1}}"));
         let update = format!("x-skep: {{{new}: 2}}");
@@ -76,7 +76,7 @@ fn either_spelling_of_a_key_overrides_the_other() {
 }
 
 #[test]
-fn user_defined_names_keep_their_hyphens_and_underscores() {
+fn x_skep_key_normalization_leaves_user_defined_names_unchanged() {
     let text = "x-notes: {x-skep: {stop-drain: a}}
 services:
   stop-drain: {image: a, labels: {stop-drain: a, stop_drain: b}}
@@ -92,7 +92,7 @@ services:
 }
 
 #[test]
-fn a_single_backup_is_merged_and_a_list_is_replaced() {
+fn compose_override_merges_single_backup_and_replaces_backup_list() {
     let file = |backup: &str| format!("volumes:\n  data:\n    x-skep:\n      backup: {backup}\n");
     let over = |above: &str| {
         merged(&file("{target: a, schedule: '@daily', pre_hook: old}"), &file(above)).volumes["data"]
@@ -109,7 +109,7 @@ fn a_single_backup_is_merged_and_a_list_is_replaced() {
 }
 
 #[test]
-fn an_override_replaces_routes_by_host_and_path() {
+fn compose_override_replaces_routes_by_host_and_path() {
     let below = web("x-skep: {routes: ['a:80', 'a/api:80,compress', 'host=b,\"header=X:y,host=a\",target=80']}");
     let over = |routes: &str| {
         let printed = merged(&below, &web(&format!("x-skep:\n  routes: {routes}"))).to_json().unwrap();
@@ -124,7 +124,7 @@ fn an_override_replaces_routes_by_host_and_path() {
 }
 
 #[test]
-fn a_mapping_with_newer_route_options_becomes_the_same_route_as_text() {
+fn x_skep_route_mapping_with_newer_options_converts_to_short_syntax() {
     let route =
         r#"{host: a, target: 80, buffer: true, error-page: 'http://b/{status}', error-status: 404, header: 'A:"b",c'}"#;
     let project = project(&web(&format!("x-skep: {{routes: [{route}]}}")));
@@ -202,7 +202,7 @@ fn with_hyphenated_keys(value: &Value) -> Value {
 }
 
 #[test]
-fn the_schema_and_the_parser_agree() {
+fn x_skep_json_schema_matches_parser() {
     let root: Value = serde_json::from_str(SCHEMA).unwrap();
     let mut choices = Vec::new();
     for definition in root["definitions"].as_object().unwrap().values() {
