@@ -21,7 +21,7 @@ pub enum CertificateError {
     /// A file cannot be read.
     #[error("cannot read {path}", path = path.display())]
     Read {
-        /// The file.
+        /// The path of the file that caused the error.
         path: PathBuf,
         /// The underlying I/O error.
         #[source]

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_hidden_in_specs_and_in_changes_at_any_depth() {
+    fn dashboard_hides_credentials_in_specs_and_diffs_at_any_depth() {
         let spec = json!({
             "Labels": { "traefik.http.middlewares.a.basicauth.users": "s3cret" },
             "Routes": ["host=a.example,\"request-header=Key:a,s3cret\"", "host=b,forward-auth=http://u:s3cret@c"],
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_change_names_the_variables_that_differ() {
+    fn dashboard_redacted_diff_names_changed_env_variables() {
         let rows = diff("Env", json!(["A=1", "B=1", "C=1"]), json!(["A=1", "B=2", "D"]), Visibility::Hidden);
         let expected = json!([
             { "field": "Env.B", "before": HIDDEN, "after": HIDDEN },
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_fields_are_omitted_except_a_global_mode() {
+    fn dashboard_omits_empty_spec_fields_except_global_mode() {
         let fields = list_fields(&json!({ "Labels": {}, "After": [], "Mode": { "Global": {} } }), Visibility::Hidden);
         assert_eq!(fields, [json!({ "field": "Mode.Global", "value": true })]);
     }

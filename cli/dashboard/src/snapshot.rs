@@ -156,7 +156,7 @@ pub(crate) struct Snapshot {
     networks: Table<NetworkLine>,
     operations: Table<OperationLine>,
     loads: Table<Load>,
-    /// Oldest first.
+    /// Recent events, oldest first.
     events: VecDeque<Message>,
     events_untold: usize,
 }
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn polled_operations_are_sent_only_when_they_change() {
+    fn dashboard_sends_polled_operations_only_when_changed() {
         let poll = |operations: &[(&str, u64)]| {
             let line =
                 |&(id, bytes): &(&str, u64)| OperationLine { id: id.to_owned(), bytes, ..OperationLine::default() };
