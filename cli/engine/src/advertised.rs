@@ -39,7 +39,7 @@ impl AdvertisedState {
         Ok(state.unwrap_or_default())
     }
 
-    /// The generic resources.
+    /// Returns the generic resources that this host advertises.
     pub(crate) fn generic_resources(&self) -> Resources {
         let units = |(kind, names): (&String, &Vec<String>)| (kind.clone(), ResourceUnits { names: names.clone() });
         Resources {

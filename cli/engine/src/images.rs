@@ -276,7 +276,7 @@ impl Engine {
         Ok(removed.into_iter().map(to_docker_deleted).collect())
     }
 
-    /// As [`Self::prune_images`], but keeps the images for which `is_spared` holds.
+    /// Like [`Self::prune_images`], but keeps the images for which `is_spared` returns true.
     pub(crate) fn prune_images_except(
         &self,
         request: &PruneImages,
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_platform_may_be_an_operating_system_or_an_architecture_alone() {
+    fn image_platform_accepts_os_or_architecture_alone() {
         let read = |text: &str| PlatformChoice::read(Some(text)).map(|choice| choice.0.unwrap());
         assert_eq!(read("s390x").unwrap().to_string(), "linux/s390x");
         assert_eq!(read("freebsd").unwrap().os, "freebsd");

@@ -44,7 +44,7 @@ impl Engine {
     /// System information for this host only. Blocks.
     ///
     /// # Errors
-    /// As [`Engine::info`].
+    /// Same errors as [`Engine::info`].
     pub fn machine_info(&self) -> Result<Info> {
         let runtime = self.runtime()?;
         let containers = runtime.list(true)?;

@@ -68,7 +68,7 @@ pub use skep_common::{ErrorKind, template};
 pub use skep_docker_types as docker;
 pub use skep_runtime::dispatch_hidden_commands;
 
-/// This program's version.
+/// The version of skep.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The Docker Engine release with the same API version. Clients compare the version fields with their minimum.

@@ -19,9 +19,9 @@ pub use crate::compat::kept_login;
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Login {
-    /// The user.
+    /// The registry user name.
     pub username: String,
-    /// The password.
+    /// The registry password.
     pub password: String,
     /// The registry; `None` means docker.io.
     #[serde(rename = "serveraddress")]

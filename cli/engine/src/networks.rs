@@ -118,7 +118,7 @@ impl Engine {
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
                 let spec = NetworkSpec { moves_here: is_migration, ..to_local_spec(request, driver)? };
-                // Its address pools would be ignored in silence.
+                // Fail on an unreadable `daemon.json`, whose address pools would otherwise be silently ignored.
                 skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
                 let runtime = self.runtime()?;
                 let created = runtime.net().create_network(&spec)?;

@@ -41,7 +41,7 @@ struct Tarball {
 pub struct Binary {
     /// The file's contents.
     pub content: Bytes,
-    /// Its SHA-256, in hexadecimal.
+    /// The SHA-256 digest, in hexadecimal.
     pub sha256: String,
 }
 
@@ -63,7 +63,7 @@ impl Binary {
 }
 
 impl Release {
-    /// As [`Self::open_with_key`], with this host's release key if it has one.
+    /// Opens a release like [`Self::open_with_key`], with this host's release key if it has one.
     ///
     /// # Errors
     /// As [`ReleaseKey::load`] and [`Self::open_with_key`].
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn checksum_lists_are_read_as_tools_and_editors_save_them() {
+    fn release_checksum_list_accepts_bom_crlf_and_file_name_prefixes() {
         let list = "\u{feff}AB12 *skep-1.2.3-linux-x86_64.tar.gz\r\ncd34  ./skep-1.2.3-linux-aarch64.tar.gz\r\nef  install.sh\r\n";
         let release = open(list.as_bytes()).unwrap();
         let found: Vec<_> = release.tarballs.iter().map(|it| (it.architecture.as_str(), it.sha256.as_str())).collect();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_exactly_one_version_is_refused() {
+    fn release_checksum_list_without_exactly_one_version_is_rejected() {
         let refusal = |list: &[u8]| open(list).unwrap_err().to_string();
         assert!(refusal(b"<html>\xff").contains("lists no skep-VERSION"));
         assert!(refusal(b"ab  skep-1/../../x-linux-x86_64.tar.gz").contains("lists no skep-VERSION"));

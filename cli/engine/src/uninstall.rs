@@ -21,7 +21,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The entries that skep creates in its data root. The Debian package's postrm has the same list.
 const DATA_ENTRIES: &str = "advertised.json agent.log agent.log.1 build-cache builds cdi containers images leases networks proxy \
     shims.log shims.log.1 swarm swarm.lock swarm.new swarm.old upgrade-snapshots volumes";
-/// The same for its run root.
+/// The entries that skep creates in its run root.
 const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard.sock data-root dial-stdio.sock dns docker-sockets \
     docker.sock ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \
     volume-operations volumes waiting.json";
@@ -122,7 +122,7 @@ fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathB
             fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         }
     }
-    // It stays if it has other entries, or is a mount point.
+    // The directory stays if it has other entries, or is a mount point.
     fs::remove_dir(root).ok();
     Ok(others)
 }
@@ -149,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_debian_package_purges_the_same_entries() {
+    fn debian_postrm_purges_same_entries_as_uninstall() {
         let (_, rest) = include_str!("../../packaging/deb/skep.postrm").split_once("for name in").unwrap();
         let names = rest.split(';').next().unwrap().split_whitespace().filter(|name| *name != "\\");
         assert_eq!(Vec::from_iter(names).join(" "), DATA_ENTRIES);
     }
 
     #[test]
-    fn a_purge_through_a_link_keeps_the_other_data_of_the_disk() {
+    fn uninstall_purge_through_symlink_keeps_unrelated_data() {
         let directory = tempfile::tempdir().unwrap();
         let (disk, root) = (directory.path().join("disk"), directory.path().join("skep"));
         for name in ["docker", "events", "swarm.old", "volumes", "volumes.bak"] {

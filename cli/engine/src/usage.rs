@@ -42,7 +42,7 @@ impl Kind {
         }
     }
 
-    /// Its field name in the disk usage response.
+    /// This kind's field name in the disk usage response.
     pub fn field(self) -> &'static str {
         match self {
             Self::Image => "Images",
@@ -78,7 +78,7 @@ pub struct Totals {
     pub total: usize,
     /// The bytes that removing the unused ones would free.
     pub reclaimable: i64,
-    /// Their total size.
+    /// The total size of all objects of this kind.
     #[serde(rename = "TotalSize")]
     pub size: i64,
 }

@@ -53,10 +53,10 @@ impl Engine {
         Ok(self.back_up_volume_with_note(name, repository, policy)?.0)
     }
 
-    /// As [`Self::back_up_volume`], and also returns the notes for the user, or "".
+    /// Like [`Self::back_up_volume`], but also returns the notes for the user, or an empty string.
     ///
     /// # Errors
-    /// As [`Self::back_up_volume`].
+    /// Same errors as [`Self::back_up_volume`].
     pub fn back_up_volume_with_note(
         &self,
         name: &str,
@@ -70,7 +70,7 @@ impl Engine {
     /// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
     ///
     /// # Errors
-    /// As [`Self::back_up_volume`].
+    /// Same errors as [`Self::back_up_volume`].
     pub fn back_up_volumes(
         &self,
         names: &[String],
@@ -103,7 +103,7 @@ impl Engine {
     /// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
     ///
     /// # Errors
-    /// As [`Self::restore_volume`].
+    /// Same errors as [`Self::restore_volume`].
     pub fn restore_volumes(
         &self,
         options: &RestoreOptions,
@@ -131,7 +131,7 @@ impl Engine {
     /// As [`Self::list_backups`], with the tags, and with the IDs of the snapshots that are known to be damaged.
     ///
     /// # Errors
-    /// As [`Self::list_backups`].
+    /// Same errors as [`Self::list_backups`].
     pub fn list_backup_catalog(&self, repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
         volume_data::list_backup_catalog(repository)
     }
@@ -177,7 +177,7 @@ impl Engine {
     /// As [`Self::fetch_swarm_snapshot`], among the origins with this prefix. Returns the snapshot that it has taken.
     ///
     /// # Errors
-    /// As [`Self::fetch_swarm_snapshot`].
+    /// Same errors as [`Self::fetch_swarm_snapshot`].
     pub fn fetch_swarm_snapshot_from(
         &self,
         repository: &RepositoryFiles,

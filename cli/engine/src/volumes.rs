@@ -72,7 +72,7 @@ impl Engine {
         Ok(to_docker_volume(&self.runtime()?.volumes().get(name)?))
     }
 
-    /// Volumes, by name.
+    /// Lists volumes, sorted by name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
@@ -95,7 +95,7 @@ impl Engine {
     /// Lists volumes by name, each with its size and the number of `containers` that use it.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The volumes cannot be read.
     pub(crate) fn list_volumes_with_usage(&self, containers: &[Summary]) -> Result<Vec<docker::Volume>> {
         let uses = |container: &Summary, name: &str| {
             container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == name)
@@ -131,7 +131,7 @@ impl Engine {
     /// One sentence for each unused volume that this prune selects, but keeps for the swarm.
     ///
     /// # Errors
-    /// As [`Self::prune_volumes`].
+    /// Same errors as [`Self::prune_volumes`].
     pub fn volumes_kept_by_prune(&self, request: &PruneVolumes) -> Result<Vec<String>> {
         self.describe_kept_volumes(request, &BTreeSet::new())
     }
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_anonymous_volumes_have_dockers_label() {
+    fn only_anonymous_volumes_get_docker_anonymous_label() {
         for anonymous in [true, false] {
             let (name, created, labels, options, mountpoint) = Default::default();
             let converted = to_docker_volume(&Volume { name, created, labels, options, mountpoint, anonymous });

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiter_is_matched_with_the_holder_of_its_lock() {
+    fn proc_locks_parser_matches_waiter_with_lock_holder() {
         let locks = "1: FLOCK  ADVISORY  WRITE 12 00:1a:7 0 EOF\n2: FLOCK  ADVISORY  WRITE 34 fe:00:7 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 56 fe:00:7 0 EOF\n2:  -> FLOCK  ADVISORY  READ 12 fe:00:7 0 EOF\n";
         assert_eq!([12, 56, 34].map(|pid| parse_lock_holders(locks, pid)), [vec![34], vec![34], vec![]]);

@@ -50,7 +50,7 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
     let mut previous = Verdict::Healthy;
     loop {
         sleep(interval).await;
-        // Not the measured time, which would include a suspension.
+        // Advance by the interval, not by the measured time, which would include a suspension.
         liveness().advance(interval, timeout);
         let stalls = liveness().stalls();
         let verdict = policy.decide(interval, (!stalls.is_empty()).then(|| Stall::observe(pid)));
@@ -67,7 +67,7 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
             Verdict::Restart => {
                 tracing::error!(stalls, "the agent hangs, and needs a restart");
                 let engine = engine.clone();
-                // Not awaited: this thread must never wait for a disk.
+                // The dump is not awaited: this thread must never wait for a disk.
                 drop(crate::spawn_blocking(move || dump::save(&engine, dump::HANG_FILE)));
             }
         }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hung_disk_and_a_foreign_lock_cause_no_restart() {
+    fn watchdog_does_not_restart_agent_for_hung_disk_or_foreign_lock() {
         let full_disk = Stall { has_storage_error: true, ..Stall::default() };
         for stall in [blocked(7), full_disk, Stall { waits_for_other_process: true, ..Stall::default() }] {
             let mut policy = RestartPolicy::new(None);
@@ -158,14 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_disk_access_does_not_hide_a_hang() {
+    fn watchdog_restarts_hung_agent_despite_ordinary_disk_access() {
         let mut policy = RestartPolicy::new(None);
         policy.decide(MINUTE, Some(blocked(0)));
         assert!((1..100).all(|thread| policy.decide(MINUTE, Some(blocked(thread))) == Verdict::Restart));
     }
 
     #[test]
-    fn a_restart_that_did_not_help_is_repeated_only_after_half_an_hour() {
+    fn watchdog_repeats_ineffective_restart_only_after_30_minutes() {
         let mut policy = RestartPolicy::new(Some(MINUTE));
         assert_eq!((2..100).find(|_| policy.decide(MINUTE, Some(Stall::default())) == Verdict::Restart), Some(30));
     }

@@ -76,7 +76,7 @@ volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
 ";
 
     #[test]
-    fn traefik_labels_get_a_warning_unless_the_project_runs_traefik() {
+    fn compose_warns_of_traefik_labels_unless_project_runs_traefik() {
         let count = |labels: &str, other: &str| {
             let project = project(&format!("services: {{a: {{image: i, {labels}}}, b: {{image: '{other}'}}}}"));
             ignored_key_warnings(&project, "a", &project.services["a"]).len()
@@ -88,7 +88,7 @@ volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
     }
 
     #[test]
-    fn each_ignored_key_gets_a_warning_with_its_line() {
+    fn compose_warns_of_each_ignored_key_with_line_number() {
         let project = project(FILE);
         let warnings = ignored_key_warnings(&project, "db", &project.services["db"]);
         let lines: Vec<usize> = warnings.into_iter().filter_map(|warning| Some(warning.place?.line)).collect();

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_give_the_order_and_the_images() {
+    fn compose_project_from_labels_recovers_dependency_order_and_images() {
         let members = [member("app", "db:service_healthy:true,removed:service_started:false"), member("db", "")];
         let project = project_from_containers("shop", &members).unwrap();
         assert_eq!(project.services_in_dependency_order(), ["db", "app"]);
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_dependencies_do_not_hide_the_services() {
+    fn compose_project_from_labels_keeps_services_with_invalid_dependencies() {
         for members in [&[member("a", "b"), member("b", "a")][..], &[member("a", "b:odd"), member("b", "")], &[]] {
             assert_eq!(project_from_containers("shop", members).unwrap().services.len(), members.len());
         }

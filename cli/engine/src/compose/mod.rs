@@ -62,7 +62,7 @@ const VERSION: &str = "com.docker.compose.version";
 pub struct ProgressEvent {
     /// `Network`, `Volume` or `Container`; or `Warning`, whose text is in `name` and which has no state.
     pub kind: &'static str,
-    /// Its name.
+    /// The name of the affected resource.
     pub name: String,
     /// `Created`, `Started`, and so on.
     pub state: &'static str,
@@ -84,13 +84,13 @@ fn report_progress(on_progress: Tell<'_>, kind: &'static str, name: &str, state:
 /// A container of a project.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Member {
-    /// Its service.
+    /// The Compose service that the container belongs to.
     pub service: String,
-    /// Its replica number within the service.
+    /// The container's replica number within the service.
     pub number: u64,
     /// Whether it was created by `compose run`.
     pub is_one_off: bool,
-    /// The container.
+    /// The container's list entry.
     pub container: Summary,
 }
 

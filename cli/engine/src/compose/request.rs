@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn each_restart_condition_keeps_its_meaning() {
+    fn compose_restart_conditions_map_to_container_restart_policies() {
         for (condition, policy) in [
             ("no", "no"),
             ("None", "no"),

@@ -48,7 +48,7 @@ impl Engine {
     /// `compose start`: starts the stopped containers of these services, which are in dependency order.
     ///
     /// # Errors
-    /// As [`Self::start_members`].
+    /// Same errors as [`Self::start_members`].
     pub async fn compose_start(&self, project: &Project, services: &[&str], progress: Tell<'_>) -> Result<()> {
         let members = self.load_project_containers(project).await?;
         for key in services {

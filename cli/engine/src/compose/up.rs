@@ -30,7 +30,7 @@ const REMOVE_KEEPING_VOLUMES: RemoveContainer = RemoveContainer { force: true, v
 /// Which containers are recreated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Recreate {
-    /// Those that differ from their definition.
+    /// The containers that differ from their definition.
     #[default]
     Changed,
     /// All of the named services. Their dependencies are recreated only if they differ.
@@ -127,7 +127,7 @@ impl Engine {
     /// Running containers are not recreated.
     ///
     /// # Errors
-    /// As [`Self::compose_up`].
+    /// Same errors as [`Self::compose_up`].
     pub async fn prepare_one_off(
         &self,
         project: &Project,
@@ -149,7 +149,7 @@ impl Engine {
     /// Creates a container from a [`Engine::one_off_container`] request.
     ///
     /// # Errors
-    /// As [`Engine::create_container`].
+    /// Same errors as [`Engine::create_container`].
     pub async fn create_one_off(
         &self,
         project: &Project,

@@ -35,7 +35,7 @@ impl Engine {
     /// a swarm network.
     ///
     /// # Errors
-    /// As [`Self::connect_network`].
+    /// Same errors as [`Self::connect_network`].
     pub fn begin_connection(&self, network: &str, request: &ConnectRequest) -> Result<Option<PendingConnection>> {
         reject_unknown_fields(&request.other)?;
         let runtime = self.runtime()?;
@@ -71,7 +71,7 @@ impl Engine {
     /// Connects a container to a network of the swarm.
     ///
     /// # Errors
-    /// As [`Self::connect_network`].
+    /// Same errors as [`Self::connect_network`].
     pub async fn finish_connection(
         &self,
         PendingConnection { runtime, mut container }: PendingConnection,
@@ -105,7 +105,7 @@ impl Engine {
     /// be passed to [`Self::release_address_leases`].
     ///
     /// # Errors
-    /// As [`Self::disconnect_network`].
+    /// Same errors as [`Self::disconnect_network`].
     pub fn begin_disconnection(&self, network: &str, request: &DisconnectRequest) -> Result<Vec<Lease>> {
         let runtime = self.runtime()?;
         let (record, state) = runtime.record(&request.container)?;

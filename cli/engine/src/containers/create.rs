@@ -20,7 +20,7 @@ pub use crate::compat::{Begun, Unfinished};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateContainer {
-    /// Its name; generated if `None`.
+    /// The container's name; generated if `None`.
     pub name: Option<String>,
     /// The required image platform, `OS[/ARCHITECTURE[/VARIANT]]`; defaults to the host's.
     pub platform: Option<String>,
@@ -36,7 +36,7 @@ pub struct CreateContainer {
 pub enum CreateProgress {
     /// The container was created.
     Made(CreateResponse),
-    /// It first needs an address lease from the swarm: [`Engine::finish_container_creation`].
+    /// The container first needs an address lease from the swarm: call [`Engine::finish_container_creation`].
     OnOverlays(Box<PendingContainer>),
 }
 
@@ -74,7 +74,7 @@ impl Engine {
     /// unless it is on a swarm overlay.
     ///
     /// # Errors
-    /// As [`Self::create_container`].
+    /// Same errors as [`Self::create_container`].
     pub fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
         let mut read = parse_container_request(&runtime, request)?;
@@ -103,7 +103,7 @@ impl Engine {
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
-    /// As [`Self::create_container`].
+    /// Same errors as [`Self::create_container`].
     pub async fn finish_container_creation(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
         let PendingContainer { runtime, mut read, overlays } = unfinished;
         let leases = self.acquire_address_leases(&runtime, &mut read.config, &overlays).await?;

@@ -41,7 +41,7 @@ impl Engine {
     /// Stops all containers and the proxy for a host shutdown. Containers restart after boot according to their restart policies.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// The containers cannot be listed.
     pub fn halt_containers(&self) -> Result<()> {
         self.runtime()?.halt()?;
         self.stop_proxy()
@@ -50,7 +50,7 @@ impl Engine {
     /// Stops a container if it is running, and starts it. Returns warnings for the user.
     ///
     /// # Errors
-    /// As [`Self::stop_container`] and [`Self::start_container`].
+    /// Same errors as [`Self::stop_container`] and [`Self::start_container`].
     pub fn restart_container(&self, name_or_id: &str, options: &StopOptions) -> Result<Vec<String>> {
         Ok(self.runtime()?.restart(name_or_id, options)?)
     }
@@ -63,7 +63,7 @@ impl Engine {
         Ok(self.runtime()?.kill(name_or_id, signal)?)
     }
 
-    /// Freezes a container.
+    /// Pauses a container by freezing its processes.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.
@@ -71,7 +71,7 @@ impl Engine {
         Ok(self.runtime()?.pause(name_or_id)?)
     }
 
-    /// Thaws a container.
+    /// Unpauses a container by thawing its processes.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is not paused.

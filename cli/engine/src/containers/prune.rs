@@ -70,7 +70,7 @@ impl Engine {
                     pruned.space_reclaimed += size;
                     pruned.containers_deleted.push(container.id);
                 }
-                // It was started or removed concurrently.
+                // The container was started or removed concurrently.
                 Err(error) => {
                     tracing::warn!(container = container.id, %error, "cannot prune the container; skipping it")
                 }

@@ -14,7 +14,7 @@ use crate::error::Result;
 pub struct RemoveContainer {
     /// Kill the container if it is running.
     pub force: bool,
-    /// Also remove its anonymous volumes.
+    /// Also remove the container's anonymous volumes.
     #[serde(rename = "v")]
     pub volumes: bool,
 }
@@ -43,7 +43,7 @@ impl Engine {
     /// leases, to be passed to [`Self::release_address_leases`].
     ///
     /// # Errors
-    /// As [`Self::remove_container`].
+    /// Same errors as [`Self::remove_container`].
     pub fn begin_container_removal(&self, name_or_id: &str, options: RemoveContainer) -> Result<Vec<leases::Lease>> {
         let runtime = self.runtime()?;
         let address_leases = match runtime.record(name_or_id) {
@@ -53,7 +53,7 @@ impl Engine {
             Err(_) => Vec::new(),
         };
         match runtime.remove(name_or_id, &RemoveOptions { force: options.force, volumes: options.volumes }) {
-            // It was removed concurrently.
+            // The container was removed concurrently.
             Err(error) if options.force && error.is_not_found() => {}
             removed => removed?,
         }

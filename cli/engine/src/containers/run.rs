@@ -16,7 +16,7 @@ pub struct NewContainer {
     runtime: Runtime,
     leases: Vec<Lease>,
     auto_remove: bool,
-    /// Its ID.
+    /// The new container's ID.
     pub id: String,
     /// Warnings of the creation.
     pub warnings: Vec<String>,
@@ -26,7 +26,7 @@ impl Engine {
     /// [`Self::create_container`] for a caller outside an async runtime.
     ///
     /// # Errors
-    /// As [`Self::create_container`].
+    /// Same errors as [`Self::create_container`].
     pub fn create_container_blocking(&self, request: &CreateContainer) -> Result<NewContainer> {
         let created = match self.begin_container_creation(request)? {
             CreateProgress::Made(created) => created,
@@ -57,7 +57,7 @@ impl NewContainer {
     /// Starts it in the background, and returns the warnings.
     ///
     /// # Errors
-    /// It did not start. As in Docker, it stays unless it has `--rm`.
+    /// The container did not start. As in Docker, it is not removed unless it has `--rm`.
     pub fn start(&self) -> Result<Vec<String>> {
         self.runtime.start(&self.id).map_err(|error| self.clean_up_failed_start(error))
     }
@@ -65,7 +65,7 @@ impl NewContainer {
     /// Starts it with its streams attached. Call [`Self::release_leases_after_exit`] when it has exited.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// Same errors as [`Self::start`].
     pub fn start_attached(&self, streams: Attach) -> Result<Session> {
         self.runtime.start_attached(&self.id, streams).map_err(|error| self.clean_up_failed_start(error))
     }
@@ -73,7 +73,7 @@ impl NewContainer {
     /// Releases the overlay addresses of a `--rm` container, which its shim has removed.
     ///
     /// # Errors
-    /// As [`Engine::release_address_leases_blocking`].
+    /// Same errors as [`Engine::release_address_leases_blocking`].
     pub fn release_leases_after_exit(&self) -> Result<()> {
         if self.auto_remove { self.engine.release_address_leases_blocking(&self.leases) } else { Ok(()) }
     }

@@ -38,5 +38,5 @@ pub(crate) fn to_docker_tls_info(root: &RootCa, authority: &NodeAuthority) -> Tl
     }
 }
 
-/// The protocol's name.
+/// The name of the external CA protocol.
 pub(crate) const CFSSL: &str = "cfssl";

@@ -183,7 +183,7 @@ mod tests {
     use crate::convert::service_from_docker;
 
     #[test]
-    fn a_later_edit_shows_a_part_that_was_omitted() {
+    fn service_inspect_shows_originally_omitted_field_after_edit() {
         let requested: ServiceSpec =
             serde_json::from_value(json!({"TaskTemplate": {"ContainerSpec": {"Image": "a"}}})).unwrap();
         let mut spec = service_from_docker::to_proto_spec(&requested).unwrap();

@@ -48,7 +48,7 @@ impl SwarmEventWatch {
     /// Reads all requested past events. Cancel safe: it can be called again.
     ///
     /// # Errors
-    /// As [`Self::next`].
+    /// Same errors as [`Self::next`].
     pub(super) async fn read_history(&mut self) -> Result<Vec<EventItem>> {
         while !self.is_caught_up && self.receive_response().await? {}
         Ok(self.ready.drain(..).collect())

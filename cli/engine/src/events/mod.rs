@@ -121,7 +121,7 @@ impl Engine {
     /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
     ///
     /// # Errors
-    /// As [`Self::events`].
+    /// Same errors as [`Self::events`].
     pub fn begin_events(&self, request: ReadEvents) -> Result<impl Iterator<Item = Result<Message>> + use<>> {
         let events = self.open_event_reader(&request)?.map(|event| Ok(to_docker_event(event?)));
         Ok(events.filter(move |event| event.as_ref().map_or(true, |event| request.matches(event))))
@@ -157,7 +157,7 @@ impl Swarm {
     /// Events of nodes (all, if none is named; `self` is this node) and their tasks.
     ///
     /// # Errors
-    /// As [`Self::service_events`].
+    /// Same errors as [`Self::service_events`].
     pub async fn node_events(&self, nodes: &[String], request: ReadEvents) -> Result<Events> {
         let ids = self.resolve_self_node_names(nodes).await?;
         self.events(EventScope::Nodes, &ids, request).await
@@ -167,7 +167,7 @@ impl Swarm {
     /// full task count.
     ///
     /// # Errors
-    /// As [`Self::service_events`].
+    /// Same errors as [`Self::service_events`].
     pub async fn all_events(&self, request: ReadEvents) -> Result<Events> {
         self.events(EventScope::All, &[], request).await
     }

@@ -21,7 +21,7 @@ use crate::error::{Result, chain_of};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon a firewall that was enabled or changed is noticed, and a failure is retried.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while firewalld runs, which is expensive to query.
+/// The recheck interval while firewalld runs, which is expensive to query.
 const FIREWALLD_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long `swarm init` and `swarm join` wait for the rules.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);

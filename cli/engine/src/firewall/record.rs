@@ -169,7 +169,7 @@ impl Engine {
     /// Removes skep's rules from firewalld and ufw, after [`Self::shut_down`]. Blocks.
     ///
     /// # Errors
-    /// As [`Self::close_unused_swarm_ports`].
+    /// Same errors as [`Self::close_unused_swarm_ports`].
     pub fn close_swarm_ports(&self) -> Result<()> {
         if !is_in_host_network() || ![INSTALLATION, RECORD].iter().any(|path| Path::new(path).exists()) {
             return Ok(());

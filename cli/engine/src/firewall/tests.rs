@@ -62,7 +62,7 @@ fn open_port(port: Port) -> Rule {
 }
 
 #[test]
-fn a_thousand_nodes_on_a_private_subnet_need_five_rules() {
+fn firewall_needs_five_rules_for_1000_nodes_on_private_subnet() {
     let peers: Vec<String> = (0..1000).map(|n| format!("10.0.{}.{}", 1 + n / 250, n % 250)).collect();
     let expected = [
         "allow in on eth1 from any to 10.0.0.1 port 2377 proto tcp",
@@ -77,7 +77,7 @@ fn a_thousand_nodes_on_a_private_subnet_need_five_rules() {
 }
 
 #[test]
-fn on_a_public_subnet_the_rules_follow_the_nodes() {
+fn firewall_rules_track_node_addresses_on_public_subnet() {
     let vxlan = |rules: &[Rule]| Vec::from_iter(texts(rules).into_iter().filter(|text| text.contains("4789")));
     let rules = settle(&[], &manager("192.0.2.1/24", &["192.0.2.2"]).1, Vec::new(), None);
     assert_eq!(vxlan(&rules), ["allow in on eth1 from 192.0.2.2 to any port 4789 proto udp"]);
@@ -86,7 +86,7 @@ fn on_a_public_subnet_the_rules_follow_the_nodes() {
 }
 
 #[test]
-fn the_limits_and_denials_of_the_operator_are_not_widened() {
+fn firewall_plan_respects_operator_limits_and_deny_rules() {
     let (_, flows) = manager("10.0.0.1/16", &["10.0.0.2"]);
     for tuple in [
         "allow any any 0.0.0.0/0 any 10.0.0.0/24 in",
@@ -107,7 +107,7 @@ fn the_limits_and_denials_of_the_operator_are_not_widened() {
 }
 
 #[test]
-fn an_upgrade_narrows_the_open_ports_and_opens_no_other() {
+fn firewall_upgrade_narrows_open_ports_and_opens_no_new_port() {
     let (_, flows) = manager("10.0.0.1/24", &["10.0.0.2"]);
     assert_eq!(settle(&[], &flows, Vec::new(), Some(&[])), []);
     let open = [open_port(Port::Udp(4789))];
@@ -117,7 +117,7 @@ fn an_upgrade_narrows_the_open_ports_and_opens_no_other() {
 }
 
 #[test]
-fn a_source_chooses_the_zone_before_an_interface_does() {
+fn firewalld_zone_is_selected_by_source_before_interface() {
     let zones = Zones {
         by_source: vec![(parse_subnet("fd00:2::/64").unwrap(), "work".into())],
         by_interface: [("eth1".into(), "internal".into())].into(),
@@ -131,7 +131,7 @@ fn a_source_chooses_the_zone_before_an_interface_does() {
 }
 
 #[test]
-fn the_check_names_denials_and_exposed_tunnels() {
+fn firewall_check_reports_denied_ports_and_exposed_vxlan() {
     let (member, flows) = manager("10.0.0.1/24", &["10.0.0.2"]);
     let rules = settle(&[], &flows, Vec::new(), None);
     let check = |tuple: &str| {
@@ -145,7 +145,7 @@ fn the_check_names_denials_and_exposed_tunnels() {
 }
 
 #[test]
-fn a_quoted_log_prefix_is_not_an_action() {
+fn firewalld_rich_rule_quoted_log_prefix_is_not_parsed_as_action() {
     let fields = firewalld::parse_rich_rule(r#"rule source NOT ipset="a" log prefix="do not accept this" drop"#);
     let names = ["drop", "log", "log prefix", "rule", "source", "source ipset", "source not"];
     assert_eq!(Vec::from_iter(fields.keys()), names);

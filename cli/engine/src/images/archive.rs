@@ -42,7 +42,7 @@ impl Engine {
     /// As [`Self::save_images`], but leaves out the layers with these diff IDs, for a receiver that has them.
     ///
     /// # Errors
-    /// As [`Self::save_images`].
+    /// Same errors as [`Self::save_images`].
     pub fn save_images_without_layers(
         &self,
         request: &SaveImages,

@@ -95,7 +95,7 @@ impl Engine {
     /// Builds an image from a plain or compressed context archive that includes the Dockerfile. Blocks.
     ///
     /// # Errors
-    /// As [`Self::build_image`]; the archive cannot be read, or has no Dockerfile.
+    /// Same errors as [`Self::build_image`], or the archive cannot be read or has no Dockerfile.
     pub fn build_archive(
         &self,
         request: &BuildImage,

@@ -20,7 +20,7 @@ impl Engine {
     /// Builds an image with `server`, and calls `progress` for every step. Dropping the future cancels the build.
     ///
     /// # Errors
-    /// As [`BuildKit::build`].
+    /// Same errors as [`BuildKit::build`].
     pub async fn build_with_buildkit(
         &self,
         server: &BuildKit,

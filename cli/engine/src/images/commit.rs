@@ -29,7 +29,7 @@ const TAR_BLOCK_BYTES: usize = 512;
 pub struct CommitContainer {
     /// The container's name or ID.
     pub container: String,
-    /// The image's name.
+    /// The name to tag the new image with.
     pub reference: Option<Reference>,
     /// The author.
     pub author: String,
@@ -46,7 +46,7 @@ pub struct CommitContainer {
 /// Options for importing a filesystem archive as an image.
 #[derive(Debug, Clone, Default)]
 pub struct ImportImage {
-    /// The image's name.
+    /// The name to tag the new image with.
     pub reference: Option<Reference>,
     /// The commit message; if empty, the source is named.
     pub message: String,
@@ -133,7 +133,7 @@ impl Engine {
     /// [`Self::import_image`] from an `http` or `https` URL; `progress` is notified once there is content to download.
     ///
     /// # Errors
-    /// As [`Self::import_image`], or the download fails.
+    /// Same errors as [`Self::import_image`], or the download fails.
     pub async fn import_image_from(
         &self,
         url: &str,

@@ -24,7 +24,7 @@ impl Engine {
     /// [`Engine::info`] with everything that clients expect of a daemon.
     ///
     /// # Errors
-    /// As [`Engine::info`].
+    /// Same errors as [`Engine::info`].
     pub async fn daemon_info(&self) -> Result<Info> {
         let (info, engine) = (self.info().await?, self.clone());
         run_blocking(move || Ok(with_daemon_fields(info, &AdvertisedState::load(&engine.roots().root)?.labels))).await

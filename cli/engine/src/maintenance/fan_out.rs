@@ -30,7 +30,7 @@ const PRUNE_TIMEOUT: Duration = Duration::from_secs(900);
 pub struct NodeResult<T> {
     /// The node's ID.
     pub node_id: String,
-    /// Its host name, or its ID if it has reported none.
+    /// The node's host name, or its ID if it has reported none.
     pub hostname: String,
     /// The error does not repeat the node's name.
     pub result: Result<T>,
@@ -80,7 +80,7 @@ impl Swarm {
         Ok(results.map(report).collect())
     }
 
-    /// As [`Self::prune_all_nodes`], and reports the volumes that were kept.
+    /// Prunes like [`Self::prune_all_nodes`], and also reports the volumes that were not removed.
     ///
     /// # Errors
     /// As [`Self::prune_all_nodes`].
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_of_slots_and_unfinished_operations_are_spared_on_their_nodes() {
+    fn prune_all_nodes_spares_volumes_of_slots_and_unfinished_operations() {
         let copy = |node: &str, users| VolumeStatus {
             copy: Some(VolumeCopy { name: "data".into(), node_id: node.into(), ..VolumeCopy::default() }),
             users: vec![VolumeUser::default(); users],

@@ -67,7 +67,7 @@ impl Engine {
         response.map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the answer: {error}")))
     }
 
-    /// Also returns after a timeout: the removal then names the container.
+    /// Waits for tasks to release `volume`. Also returns after a timeout: the removal's error then names the container.
     async fn wait_for_tasks_to_release(&self, volume: &str) -> Result<()> {
         let deadline = Instant::now() + TASK_REMOVAL_TIMEOUT;
         while Instant::now() < deadline {

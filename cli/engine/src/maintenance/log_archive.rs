@@ -49,7 +49,7 @@ impl Engine {
     /// Operates on this node's log archive.
     ///
     /// # Errors
-    /// Its files cannot be read or changed.
+    /// The archive's files cannot be read or changed.
     pub fn manage_log_archive(&self, request: &LogArchiveRequest) -> Result<LogArchiveReport> {
         let archive = self.runtime()?.log_archive();
         let (mut removed, mut matched) = (Vec::new(), BTreeSet::new());

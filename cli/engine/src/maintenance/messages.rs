@@ -48,13 +48,13 @@ pub struct NodeDiskUsage {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneSelection {
-    /// As in [`PruneContainers`].
+    /// Container filters, as in [`PruneContainers`].
     pub containers: Option<Filters>,
-    /// As in [`PruneNetworks`].
+    /// Network filters, as in [`PruneNetworks`].
     pub networks: Option<Filters>,
-    /// As in [`PruneVolumes`].
+    /// Volume filters, as in [`PruneVolumes`].
     pub volumes: Option<Filters>,
-    /// As in [`PruneImages`].
+    /// Image filters, as in [`PruneImages`].
     pub images: Option<Filters>,
     /// Whether to clear the build cache.
     pub build_cache: bool,
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_with_unknown_or_missing_parts_are_refused() {
+    fn maintenance_request_with_unknown_or_missing_fields_is_rejected() {
         let parses = |json: &str| serde_json::from_str::<Request>(json).is_ok();
         assert!(parses(r#"{"prune": {"selection": {"images": {}}, "spared_volumes": []}}"#));
         assert!(!parses(r#"{"prune": {"selection": {"dry_run": true}, "spared_volumes": []}}"#));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_validated_and_until_becomes_absolute() {
+    fn prune_filters_are_validated_and_until_becomes_absolute() {
         let normalize = |key: &str, value: &str| {
             let mut filters = Filters::default();
             filters.add(key, value);

@@ -205,7 +205,7 @@ pub(super) struct VolumeCopy {
 #[derive(Debug)]
 pub(super) struct ContainerCreation {
     pub(super) request: Box<CreateContainer>,
-    /// Its image, regardless of the local name.
+    /// The container's image, regardless of the local name.
     pub(super) image: Image,
     /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,

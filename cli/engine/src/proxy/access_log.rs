@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tail_has_whole_lines_without_control_characters() {
+    fn access_log_tail_has_whole_lines_without_control_characters() {
         let tail = |count| printable_tail(b"a\nb\x1b\n", count);
         assert_eq!([tail(Some(0)), tail(Some(1)), tail(Some(3))], ["", "b\u{fffd}\n", "a\nb\u{fffd}\n"]);
         assert_eq!(tail(None), tail(Some(2)));

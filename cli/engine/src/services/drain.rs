@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_that_crashes_does_not_end_the_drain_or_its_repetition() {
+    fn drain_wait_continues_after_replacement_task_crashes() {
         let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
         let (old, failed) = (("a", Shutdown, Shutdown, ""), ("b", Failed, Shutdown, "exit 1"));
         let (line, _) = assess(&mut watch, 1, &[old, failed, ("b", Starting, Running, "")]);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_awaited_until_it_runs_elsewhere_even_without_task_history() {
+    fn drain_waits_until_slot_runs_elsewhere_even_without_task_history() {
         let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
         watch.running_since.insert(Task::default().id.to_string(), Instant::now() - MONITOR_MAX);
         for (replicas, tasks, line, can_progress) in [

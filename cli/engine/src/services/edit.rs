@@ -63,7 +63,7 @@ pub struct Edit {
     pub labels: Change<String, (String, String)>,
     /// Published ports. A removal without a published port matches all entries with its target port.
     pub ports: Change<docker::PortConfig, docker::PortConfig>,
-    /// Constraints.
+    /// Placement constraints.
     pub constraints: Change<String, String>,
     /// Placement preferences; affinities are matched by service only.
     pub preferences: Change<docker::Preference, docker::Preference>,
@@ -77,9 +77,9 @@ pub struct Edit {
     pub env: Change<String, String>,
     /// Additional groups.
     pub groups: Change<String, String>,
-    /// Name servers.
+    /// DNS servers.
     pub dns_nameservers: Change<String, String>,
-    /// Search domains.
+    /// DNS search domains.
     pub dns_search: Change<String, String>,
     /// Options of the resolver.
     pub dns_options: Change<String, String>,
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_are_identified_by_volume_and_target() {
+    fn service_update_identifies_backups_by_volume_and_target() {
         let backup = |volume: &str, target: &str| docker::VolumeBackup {
             volume: volume.to_owned(),
             target: target.to_owned(),

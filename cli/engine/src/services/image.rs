@@ -21,7 +21,7 @@ use crate::error::{Error, Result, chain_of};
 pub struct Pinning {
     /// Leave the tag for the nodes to resolve.
     pub no_resolve: bool,
-    /// As `no_resolve`, and leave the name as it is written.
+    /// Like `no_resolve`, but also leaves the image name as written.
     pub as_named: bool,
     /// Send the caller's registry credentials with the service.
     pub with_auth: bool,

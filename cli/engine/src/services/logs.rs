@@ -124,7 +124,7 @@ impl Swarm {
         Ok(self.read_logs(to_request(name, options)).await?.map_ok(|found| found.item).boxed())
     }
 
-    /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
+    /// Streams logs like [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`]. The stream yields an error if the logs end up incomplete, or if no node knows the target.

@@ -24,12 +24,12 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VolumeAccess {
-    /// It reads them, on the node that has the data.
+    /// The task mounts the volumes read-only, on the node that has the data.
     #[default]
     ReadOnly,
-    /// It also writes to those that the service writes to.
+    /// The task can also write to the volumes that the service writes to.
     ReadWrite,
-    /// It does not mount them.
+    /// The task does not mount the volumes.
     None,
 }
 

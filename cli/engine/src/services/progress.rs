@@ -99,13 +99,13 @@ pub struct Tasks {
 /// The progress of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// Its slot number in sortable form, or its node ID.
+    /// The task's slot number in sortable form, or its node ID.
     pub place: String,
-    /// Its node's name, if the task is identified by node.
+    /// The name of the task's node, if the task is identified by node.
     pub node: Option<String>,
     /// Docker's name for its state; `None` if it is neither in nor approaching its desired state.
     pub state: Option<String>,
-    /// Its progress step, out of [`Tasks::steps`].
+    /// The task's progress step, out of [`Tasks::steps`].
     pub step: usize,
     /// Why the task failed or is waiting; otherwise empty.
     pub error: String,

@@ -58,7 +58,7 @@ impl Swarm {
         Ok(warnings.collect())
     }
 
-    /// The same for one service, if its labels change.
+    /// Returns the `label_warnings` of one service, if its labels change.
     pub(super) async fn changed_label_warnings(
         &self,
         before: Option<&ServiceSpec>,

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unprotected_volumes_get_a_warning() {
+    fn volume_left_behind_warning_is_only_for_unprotected_volumes() {
         let unprotected = database(|it| it.spec.mode = Mode::Replicated(50));
         let warnings = locations().warnings(None, &unprotected);
         assert!(warnings[0].starts_with("db.1 to db.50: the data in volume data is left behind"), "{warnings:?}");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_the_last_policy_of_a_mounted_volume_gets_a_warning() {
+    fn removing_last_backup_policy_of_mounted_volume_warns() {
         let saved_to = |target: &str| {
             let policy = api::BackupPolicy { volume: "data".into(), target: target.into(), ..Default::default() };
             database(|it| it.spec.backups = vec![policy])
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_that_exclude_the_data_get_a_warning() {
+    fn placement_constraints_that_exclude_the_volume_node_warn() {
         let warnings = locations().warnings(Some(&on_node("a")), &on_node("b"));
         let expected = "db.1: the constraints exclude a, where the data in volume data is left behind";
         assert!(warnings.len() == 1 && warnings[0].starts_with(expected), "{warnings:?}");

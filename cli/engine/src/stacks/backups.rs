@@ -120,7 +120,7 @@ mod tests {
 ";
 
     #[test]
-    fn a_backup_belongs_to_the_named_service_or_the_first_writer() {
+    fn stack_backup_policy_belongs_to_named_service_or_first_writer() {
         let owner = |backup: &str| {
             let backup = backup.replace("target: t", "target: t, schedule: '@daily'");
             let project = project(&format!("{SERVICES}volumes:\n  data:\n    x-skep:\n      backup: {backup}\n"));

@@ -63,7 +63,7 @@ pub struct Deployed {
 pub struct StartedRelease {
     /// `None`, with a warning, if the swarm cannot store a release and all changes were made directly.
     pub release: Option<Release>,
-    /// Its services and warnings.
+    /// The deployment's services and warnings.
     pub deployed: Deployed,
 }
 

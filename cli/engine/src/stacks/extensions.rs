@@ -211,7 +211,7 @@ volumes: {data: {x-skep: {VOLUME}}}
     }
 
     #[test]
-    fn every_key_has_an_effect_that_ends_when_it_is_removed() {
+    fn every_x_skep_key_changes_the_spec_and_reverts_when_removed() {
         let service = [
             "affinity: db",
             "anti_affinity: [{service: other, external: true, weight: 5}]",
@@ -258,7 +258,7 @@ volumes: {data: {x-skep: {VOLUME}}}
     }
 
     #[test]
-    fn conflicts_are_refused_with_their_line() {
+    fn invalid_x_skep_settings_are_rejected_with_line_number() {
         for (text, line, expected) in [
             (file("SERVICE", "single: true, cron: {schedule: '@daily'}"), 4, "deploy.mode: replicated"),
             (file("SERVICE", "autoscale: {max: 2}"), 4, "set `cpu` or `memory`"),

@@ -68,7 +68,7 @@ impl Prepared {
     /// contents of secrets.
     ///
     /// # Errors
-    /// It cannot be written as JSON.
+    /// The plan cannot be serialized as JSON.
     pub fn to_plan_file(&self, plan: &Plan) -> Result<String> {
         let desired = &self.desired;
         let content = Content {

@@ -35,10 +35,10 @@ impl Swarm {
         Ok(self.client().list_releases(ListReleasesRequest { stack: stack.to_owned() }).await?.releases)
     }
 
-    /// As [`Self::list_releases`], but never empty.
+    /// Lists releases like [`Self::list_releases`], but never returns an empty list.
     ///
     /// # Errors
-    /// Also [`ErrorKind::NotFound`].
+    /// Those of `list_releases`, and [`ErrorKind::NotFound`] if the stack has no releases.
     pub async fn stack_history(&self, stack: &str) -> Result<Vec<Release>> {
         let missing = format!("stack {stack} has no releases: its history starts with the next `skep stack deploy`");
         Some(self.list_releases(stack).await?).filter(|all| !all.is_empty()).ok_or_else(|| Error::not_found(missing))

@@ -151,7 +151,7 @@ impl BuiltImage {
 /// A stack in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stack {
-    /// Its name.
+    /// The stack's name.
     pub name: String,
     /// How many services it has.
     pub services: usize,

@@ -136,7 +136,7 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Change {
-    /// Its path in docker's JSON.
+    /// The field's path in Docker's JSON.
     pub field: String,
     /// The current value; null if unset.
     pub before: Value,
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_free_before_another_service_takes_it() {
+    fn stack_plan_releases_route_before_another_service_takes_it() {
         let file = |api: &str, web: &str, extra_keys: &str| {
             format!(
                 "services:\n  api: {{image: i, x-skep: {{routes: [{api}]}}}}\n  web: {{image: i, x-skep: {{routes: [{web}]}}{extra_keys}}}\n"

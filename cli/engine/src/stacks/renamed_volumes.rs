@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unconfirmed_change_of_the_project_name_is_refused_and_others_get_a_warning() {
+    fn volume_rename_by_project_name_needs_confirmation_and_other_renames_warn() {
         for (old, service, volumes, warnings) in [
             ("checkout_data", "db", "data: {}", None),
             ("checkout_data", "renamed", "data: {}", None),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_stack_keeps_its_volumes_per_slot_and_both_remedies_work() {
+    fn volume_rename_check_covers_slots_of_removed_stack_and_remedies_work() {
         let copies = [VolumeCopy { name: "old_s2".into(), slots: vec!["app_db.2".into()], ..VolumeCopy::default() }];
         let deploy = |service, volumes: &str| {
             let (project, services) = stack(service, volumes);

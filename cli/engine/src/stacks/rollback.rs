@@ -77,7 +77,7 @@ impl Swarm {
             Some(number) => self.plan_return(stack, number, &history, options).await?,
             None => self.plan_return_to_last_good(stack, &history, options).await?,
         };
-        // There is no file for which an index could be checked.
+        // A rollback has no Compose file against which the plan's index could be checked.
         plan.index.clear();
         self.check_rollback_images(&mut plan, registries).await?;
         if let Some(next) = history.iter().find(|release| Some(release.number) > plan.rollback_target()) {

@@ -123,7 +123,7 @@ fn steps(plan: &Plan) -> Vec<(Action, &str)> {
     plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect()
 }
 
-/// The same services with nothing but an image and their mode.
+/// Returns the services of `full` with only an image and their mode.
 fn minimal_version(full: &DesiredStack) -> DesiredStack {
     let mut minimal = stack("services: {a: {image: other}}");
     let template = minimal.services.remove(0);
@@ -168,7 +168,7 @@ fn valid_fixtures() -> Vec<DesiredStack> {
 }
 
 #[test]
-fn after_a_rollback_the_plan_of_every_fixture_is_empty() {
+fn stack_plan_is_empty_after_rollback_for_every_fixture() {
     let (fixtures, mut differences) = (valid_fixtures(), Vec::new());
     assert!(fixtures.len() >= 6);
     for (full, next) in fixtures.iter().zip(fixtures.iter().cycle().skip(1)) {
@@ -213,7 +213,7 @@ fn with_files(secret: &str, config: &str) -> DesiredStack {
 }
 
 #[test]
-fn a_document_does_not_depend_on_the_values_of_secrets() {
+fn release_document_does_not_depend_on_secret_values() {
     let mut model = Model::default();
     model.deploy(&with_files("first", "c"), false);
     model.deploy(&with_files("second", "c"), false);
@@ -238,7 +238,7 @@ fn stack_rollback_restores_secret_only_on_request_and_if_still_stored() {
 }
 
 #[test]
-fn a_large_config_returns_by_its_version() {
+fn stack_rollback_restores_large_config_by_version() {
     let mut model = Model::default();
     model.deploy(&with_files("s", &"x".repeat(600_000)), false);
     model.deploy(&with_files("s", "small"), false);
@@ -247,7 +247,7 @@ fn a_large_config_returns_by_its_version() {
 }
 
 #[test]
-fn a_rollback_removes_only_services_that_later_releases_added() {
+fn stack_rollback_removes_only_services_added_by_later_releases() {
     let mut model = Model::default();
     for name in ["db", "web", "added"] {
         model.deploy(&stack(&format!("services: {{{name}: {{image: a}}}}")), false);
@@ -261,7 +261,7 @@ fn a_rollback_removes_only_services_that_later_releases_added() {
 }
 
 #[test]
-fn a_rollback_warns_of_a_volume_that_it_leaves_behind() {
+fn stack_rollback_warns_of_volume_left_behind() {
     let mut model = Model::default();
     for name in ["old", "new"] {
         model.deploy(
@@ -273,7 +273,7 @@ fn a_rollback_warns_of_a_volume_that_it_leaves_behind() {
 }
 
 #[test]
-fn a_diff_distinguishes_scaling_from_replacing() {
+fn release_diff_distinguishes_scaling_from_replacing() {
     let mut model = Model::default();
     model.deploy(&stack("services: {a: {image: a}, b: {image: b}, c: {image: c}}"), true);
     model.deploy(&stack("services: {a: {image: a, scale: 2}, b: {image: new}, d: {image: d}}"), true);
@@ -283,7 +283,7 @@ fn a_diff_distinguishes_scaling_from_replacing() {
 }
 
 #[test]
-fn a_rollback_does_not_skip_a_job_that_never_completed() {
+fn stack_rollback_does_not_skip_job_that_never_completed() {
     let mut model = Model::default();
     model.deploy(&stack("services: {migrate: {image: a, deploy: {mode: replicated-job}}}"), false);
     model.history[0].set_state(ReleaseState::Failed);
@@ -296,7 +296,7 @@ fn a_rollback_does_not_skip_a_job_that_never_completed() {
 }
 
 #[test]
-fn a_rename_warns_of_the_protection_and_the_backup_that_it_drops() {
+fn stack_service_rename_warns_of_dropped_route_protection_and_backup() {
     let file = |name: &str, routes: &str, volume: &str| {
         stack(&format!(
             "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{routes: [{routes}]}}}}}}\nvolumes: {{d: {{{volume}}}}}"

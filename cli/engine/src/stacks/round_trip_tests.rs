@@ -95,7 +95,7 @@ pub(super) fn fixture_stacks(name: &str) -> Vec<DesiredStack> {
 }
 
 #[test]
-fn a_bundle_gives_the_same_stack_as_its_files() {
+fn compose_bundle_yields_same_stack_as_its_files() {
     for input in fixtures() {
         let local = input.run(Some("prod"), false, load).unwrap();
         let desired = |project| build_desired_stack(project).map_err(|error| error.to_string());
@@ -131,7 +131,7 @@ fn deploying_the_output_of_stack_config_changes_nothing() {
 }
 
 #[test]
-fn the_output_of_compose_config_is_the_same_project_in_another_directory() {
+fn compose_config_output_is_same_project_in_another_directory() {
     for (original, is_raw) in fixtures().iter().flat_map(|input| [(input, false), (input, true)]) {
         let config = original.run(None, is_raw, Config::for_compose).unwrap();
         for text in [config.to_yaml().unwrap(), config.to_json()] {
@@ -185,7 +185,7 @@ fn stack_config_assumes_the_project_name_where_it_selects_a_file_or_a_key() {
 }
 
 #[test]
-fn a_variable_of_an_include_is_not_lost_without_interpolation() {
+fn uninterpolated_config_reports_variable_set_by_include_env_file() {
     let text = "include: [{path: sub/variable.yaml, env_file: sub/literal.env}]\nservices: {db: {image: i}}";
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compose/tests/round_trip/-");
     let mut input = Input::new(vec![file], Some(text.to_owned()));

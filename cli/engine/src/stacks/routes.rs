@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_means_the_same_as_a_string() {
+    fn compose_route_mapping_and_string_forms_are_equivalent() {
         let parse = |route: &str| routes_by_service(&with_routes(&[route])).unwrap()["web"][0].to_string();
         for (mapping, text) in [
             (
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_secrets_are_named_by_their_keys() {
+    fn compose_routes_refer_to_declared_secrets_by_key() {
         let routes = ["a:80,basic-auth=users,tls=secret:cert", "{host: b, target: 80, basic-auth: other}"];
         let stack = build_desired_stack(&with_routes(&routes)).unwrap();
         assert_eq!(Vec::from_iter(route_secrets(&stack.services[0])), ["app_users", "other", "wildcard"]);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_and_duplicate_routes_are_refused_with_their_line() {
+    fn invalid_and_duplicate_compose_routes_are_rejected_with_line_number() {
         for (route, expected) in [("b:80,compres", "compres"), ("{host: A, target: 81}", "already has the route a")] {
             let error = validate_routes(&with_routes(&["a:80", route])).unwrap_err().to_string();
             assert!(error.starts_with("/p/compose.yaml:8: ") && error.contains(expected), "{error}");

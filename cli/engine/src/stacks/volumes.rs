@@ -38,7 +38,7 @@ pub struct StackVolume {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct StackVolumes {
-    /// Those to remove with the stacks, by node.
+    /// The volumes to remove with the stacks, by node.
     pub removable: Vec<StackVolume>,
     /// The others, each with the reason.
     pub kept: Vec<(StackVolume, String)>,

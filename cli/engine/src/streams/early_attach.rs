@@ -14,7 +14,7 @@ pub struct Attachment {
     pub has_terminal: bool,
     /// The process accepts input.
     pub takes_input: bool,
-    /// Its stdin is closed when this client's input ends.
+    /// Whether the container's stdin is closed when this client's input ends.
     pub ends_input: bool,
     state: Ahead,
 }

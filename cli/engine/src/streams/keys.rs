@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 
-/// Ctrl-P Ctrl-Q.
+/// The default detach sequence: Ctrl-P Ctrl-Q.
 const DEFAULT_KEYS: [u8; 2] = [0x10, 0x11];
 
 /// Detects the detach keys in user input.

@@ -119,7 +119,7 @@ impl Engine {
         run_blocking(move || Ok(work(&engine.runtime()?)?)).await
     }
 
-    /// The same for read-only work.
+    /// Runs short, blocking, read-only work on another thread.
     async fn read_with_runtime<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,

@@ -29,7 +29,7 @@ impl Swarm {
     /// Removes a webhook.
     ///
     /// # Errors
-    /// There is no such target.
+    /// The alert target does not exist.
     pub async fn remove_alert_target(&self, name: &str) -> Result<()> {
         self.client().remove_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
         Ok(())
@@ -38,7 +38,7 @@ impl Swarm {
     /// Lets a restored or recovered swarm use a webhook again.
     ///
     /// # Errors
-    /// There is no such target.
+    /// The alert target does not exist.
     pub async fn resume_alert_target(&self, name: &str) -> Result<()> {
         self.client().resume_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
         Ok(())
@@ -82,7 +82,7 @@ impl Swarm {
     /// Changes the delay or threshold of a kind of problem.
     ///
     /// # Errors
-    /// There is no such kind, or a value is out of range.
+    /// The alert kind does not exist, or a value is out of range.
     pub async fn update_alert_kind(&self, request: UpdateAlertKindRequest) -> Result<()> {
         self.client().update_alert_kind(request).await?;
         Ok(())

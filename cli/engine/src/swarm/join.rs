@@ -56,7 +56,7 @@ pub(super) struct Addresses {
     pub(super) data_path: String,
 }
 
-/// As [`parse_availability`]; the default is `active`.
+/// Parses like [`parse_availability`], but an empty string means `active`.
 fn parse_initial_availability(text: &str) -> Result<NodeAvailability> {
     non_empty(text).map_or(Ok(NodeAvailability::Active), parse_availability)
 }

@@ -154,7 +154,7 @@ impl Swarm {
         self.change_with_proxy_options(change, None).await
     }
 
-    /// As [`Self::change`], and changes the proxy's options in the same transaction.
+    /// Updates the swarm like [`Self::change`], and changes the proxy's options in the same transaction.
     ///
     /// # Errors
     /// As for [`Self::change`]; [`crate::ErrorKind::Conflict`] if a node or a secret's other uses prevent an option.

@@ -34,13 +34,13 @@ pub struct Overview {
     pub gone: Vec<String>,
 }
 
-/// A node.
+/// A node in the overview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeLine {
-    /// Its id.
+    /// The node's ID.
     pub id: String,
-    /// Its host name.
+    /// The node's host name.
     pub name: String,
     /// `manager` or `worker`.
     pub role: &'static str,
@@ -48,31 +48,31 @@ pub struct NodeLine {
     pub state: &'static str,
     /// `active`, `pause` or `drain`.
     pub availability: &'static str,
-    /// Its address.
+    /// The node's address.
     pub address: String,
     /// Whether it is the Raft leader.
     pub leads: bool,
-    /// Its error or status message; empty if there is none.
+    /// The node's error or status message; empty if there is none.
     pub trouble: String,
     /// CPU capacity, in billionths of a CPU.
     pub nano_cpus: i64,
-    /// Memory.
+    /// Memory capacity, in bytes.
     pub memory_bytes: i64,
-    /// Its skep version.
+    /// The node's skep version.
     pub version: String,
     /// The labels set through the managers.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A service.
+/// A service in the overview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceLine {
-    /// Its id.
+    /// The service's ID.
     pub id: String,
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Its stack; empty if it has none.
+    /// The service's stack; empty if it has none.
     pub stack: String,
     /// `replicated`, `global`, …
     pub mode: &'static str,
@@ -94,7 +94,7 @@ pub struct ServiceLine {
     pub update: &'static str,
     /// The managers' status message for that update.
     pub update_message: String,
-    /// Its allocation error; empty if there is none.
+    /// The service's allocation error; empty if there is none.
     pub trouble: String,
 }
 
@@ -112,21 +112,21 @@ pub struct PortLine {
     pub is_hosts: bool,
 }
 
-/// A task.
+/// A task in the overview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TaskLine {
-    /// Its id.
+    /// The task's ID.
     pub id: String,
     /// The id of its service.
     pub service: String,
-    /// Its slot; 0 for a global service.
+    /// The task's slot; 0 for a global service.
     pub slot: u64,
     /// The ID of the task's node; empty until it is assigned.
     pub node: String,
-    /// Its current state.
+    /// The task's current state.
     pub state: &'static str,
-    /// Its desired state.
+    /// The task's desired state.
     pub desired: &'static str,
     /// When it entered its current state, in milliseconds since 1970.
     pub since: i64,
@@ -146,15 +146,15 @@ pub struct TaskLine {
     pub volume_warning: String,
 }
 
-/// A network.
+/// A network in the overview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkLine {
-    /// Its id.
+    /// The network's ID.
     pub id: String,
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its stack; empty if it has none.
+    /// The network's stack; empty if it has none.
     pub stack: String,
     /// `overlay`, …
     pub driver: String,
@@ -162,11 +162,11 @@ pub struct NetworkLine {
     pub subnets: Vec<String>,
     /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// It has no external connectivity.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
     /// Whether this is the ingress network, which load-balances published ports.
     pub ingress: bool,
-    /// Its allocation error; empty if there is none.
+    /// The network's allocation error; empty if there is none.
     pub trouble: String,
 }
 
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_backoff_is_shown_as_a_crash_loop() {
+    fn overview_shows_restart_backoff_as_crash_loop() {
         let mut task = Task { not_before_ns: 9, failures: 3, ..Task::default() };
         task.set_desired_state(TaskState::Ready);
         assert_eq!(to_task_line(&task).trouble, "crash loop");

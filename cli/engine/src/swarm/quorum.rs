@@ -31,7 +31,7 @@ pub struct Manager {
     pub silence: Option<String>,
     /// Whether it is the Raft leader.
     pub leads: bool,
-    /// Its latest Raft log entry; `None` if not reported.
+    /// The manager's latest Raft log entry; `None` if not reported.
     pub newest: Option<Entry>,
 }
 

@@ -56,7 +56,7 @@ pub struct ListedRoute {
     pub expires_at: Option<Timestamp>,
     /// The error of the route or its certificate; empty if there is none.
     pub error: String,
-    /// It comes from Traefik's labels.
+    /// Whether the route comes from Traefik labels.
     pub from_labels: bool,
 }
 

@@ -67,7 +67,7 @@ pub struct AgentOptions {
 /// Why the agent has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentExit {
-    /// It got a signal, left its swarm, or was idle.
+    /// The agent received a signal, left its swarm, or was idle.
     Stopped,
     /// A manager has asked for a restart: the caller is to execute the binary again.
     Restart,

@@ -87,7 +87,7 @@ impl Engine {
         let fetch = async {
             let client = self.swarm().await?;
             let (mut swarm, options) = tokio::try_join!(client.inspect(), client.proxy_options())?;
-            // Not in `inspect`, whose spec clients write back.
+            // `inspect` omits the proxy options, because clients write its spec back.
             swarm.spec.other.extend(proxy_options::to_info_json(&options).map(|it| ("ProxyOptions".to_owned(), it)));
             Ok::<_, Error>(swarm)
         };

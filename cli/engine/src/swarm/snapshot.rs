@@ -63,7 +63,7 @@ pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
     describe_with_unlock_key(path, key, None)
 }
 
-/// As [`describe`], for a key file that may be [locked](is_key_locked).
+/// Describes a snapshot like [`describe`], with a key file that may be [locked](is_key_locked).
 ///
 /// # Errors
 /// As [`describe`]; also if the unlock key is needed, and is missing or wrong.
@@ -179,7 +179,7 @@ impl Engine {
         self.swarm_restore_with_unlock_key(restore, None, program).await
     }
 
-    /// As [`Engine::swarm_restore`], for a key file that may be [locked](is_key_locked).
+    /// Restores a swarm like [`Engine::swarm_restore`], with a key file that may be [locked](is_key_locked).
     ///
     /// # Errors
     /// As [`Engine::swarm_restore`]; also if the unlock key is needed, and is missing or wrong.

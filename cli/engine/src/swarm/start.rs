@@ -35,7 +35,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connected agent, and its process if this command started it.
 pub(super) struct Agent {
-    /// The connection.
+    /// The connection to the agent.
     pub(super) client: Client,
     /// The async runtime reaps it when it exits, however long the caller lives.
     started: Option<Child>,

@@ -23,7 +23,7 @@ pub struct Token {
     pub id: String,
     /// The role that it grants.
     pub role: Role,
-    /// The token.
+    /// The join token.
     pub token: String,
     /// The expiry time in RFC 3339; `None` if the token does not expire.
     pub expires_at: Option<String>,

@@ -42,13 +42,13 @@ pub enum Rank {
 /// The upgrade action for a node.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// It already runs the release.
+    /// The node already runs the release.
     None,
     /// Send the binary, then restart the agent.
     Install(Binary),
     /// The binary is installed: restart the agent.
     Restart(Binary),
-    /// It cannot be upgraded from here: the reason and the remedy.
+    /// The node cannot be upgraded from here; holds the reason and the remedy.
     Skip(String),
 }
 
@@ -59,7 +59,7 @@ pub struct Step {
     pub node_id: String,
     /// The node's host name.
     pub hostname: String,
-    /// Its place in the order.
+    /// The node's position in the upgrade order.
     pub rank: Rank,
     /// The version that it runs.
     pub version: String,
@@ -93,7 +93,7 @@ impl Swarm {
         Ok(self.plan_upgrade_with_warnings(release).await?.steps)
     }
 
-    /// As [`Self::plan_upgrade`], with warnings.
+    /// Plans like [`Self::plan_upgrade`], and also returns warnings.
     ///
     /// # Errors
     /// As [`Self::plan_upgrade`].
@@ -114,7 +114,7 @@ impl Swarm {
                     "its version cannot be upgraded remotely; install the release there and restart its agent"
                         .to_owned(),
                 ),
-                // That agent would write the file again, where it hides the package's.
+                // An agent without rollback support would recreate the removed binary, shadowing the package's.
                 Some(Some((status, Rollback::Unsupported))) if status.installed_sha256.is_empty() => Action::Skip(
                     "its binary was removed, as by a package; run `systemctl restart skep-agent` there".to_owned(),
                 ),
@@ -156,7 +156,7 @@ impl Swarm {
             false => (limit, "its old version has no rollback, so see `journalctl -u skep-agent` there"),
         };
         if matches!(step.action, Action::Install(_)) {
-            // Also before the transfer, so that a refusal leaves no untried binary installed.
+            // Check the quorum before the transfer too, so that a failed check leaves no untested binary installed.
             self.require_quorum_without(step).await?;
             let sending = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
             timeout(limit, sending).await.map_err(|_| timeout_error("the binary was not transferred"))??;

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_has_only_its_health_and_an_old_leader_is_judged_by_its_operations() {
+    fn backup_health_is_per_volume_copy_and_uses_operations_with_old_leader() {
         let copy = |node| VolumeCopy { id: VolumeCopy::id_of("data", node), name: "data".into(), ..Default::default() };
         let run = |(phase, time_ns): (VolumePhase, i64)| VolumeOperation {
             id: format!("{phase:?}"),

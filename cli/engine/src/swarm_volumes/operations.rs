@@ -26,7 +26,7 @@ const CLEANUP_WAIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Operation {
-    /// Its ID.
+    /// The operation's ID.
     pub id: String,
     /// `move`, `backup`, `restore`, `swarm backup`, `check`, `verify` or `prune`.
     pub kind: String,
@@ -38,7 +38,7 @@ pub struct Operation {
     pub destination: String,
     /// Its phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
     pub state: String,
-    /// Its error and notes.
+    /// The operation's error and notes.
     pub message: String,
     /// Bytes processed.
     pub bytes: u64,
@@ -54,11 +54,11 @@ pub struct Operation {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Outcome {
-    /// Its last state.
+    /// The operation's final state.
     pub operation: Operation,
-    /// Its snapshots, report and output. Empty while a manager runs release 0.2.0.
+    /// The operation's snapshots, report and output. Empty while a manager runs release 0.2.0.
     pub details: OperationDetails,
-    /// It has not failed.
+    /// Whether the operation ended without failing.
     pub is_complete: bool,
 }
 
@@ -158,7 +158,7 @@ impl Swarm {
     /// Cancels an operation, given its ID or its volume. Returns its ID.
     ///
     /// # Errors
-    /// There is none, or it can no longer be cancelled.
+    /// The operation does not exist, or can no longer be cancelled.
     pub async fn cancel_volume_operation(&self, reference: &str) -> Result<String> {
         Ok(self.client().cancel_operation(OperationRequest { r#ref: reference.to_owned() }).await?.id)
     }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_for_both_volumes_and_the_state_gets_a_warning_in_either_order() {
+    fn backup_password_shared_by_volumes_and_swarm_state_warns_in_either_order() {
         let target = |(name, secret): (&str, &str)| BackupTarget {
             name: name.into(),
             url: name.into(),

@@ -16,7 +16,7 @@ use crate::{ErrorKind, Result};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotSummary {
-    /// Its ID.
+    /// The snapshot's ID.
     pub id: String,
     /// When it was made, by the clock of its host.
     pub time: Timestamp,
@@ -91,7 +91,7 @@ impl Swarm {
         Ok(self.client().remove_snapshots(request).await?.removed)
     }
 
-    /// As [`Self::list_backups`], with origins and damage unless the leader runs release 0.2.0.
+    /// Lists snapshots like [`Self::list_backups`], with origins and damage unless the leader runs release 0.2.0.
     ///
     /// # Errors
     /// There is no such target, or the leader cannot read the repository.
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_snapshots_and_incomplete_sets_are_marked() {
+    fn backup_ls_marks_damaged_snapshots_and_incomplete_sets() {
         let entry = |(set, volume): (&str, &str)| CatalogEntry {
             id: format!("{volume}{set}"),
             tags: format!("set={set} volume={volume} member=data member=wal").split(' ').map(Into::into).collect(),

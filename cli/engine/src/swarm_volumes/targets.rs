@@ -30,7 +30,7 @@ impl Swarm {
     /// Removes a target. Its repository stays.
     ///
     /// # Errors
-    /// There is none, or a service uses it.
+    /// The target does not exist, or a service uses it.
     pub async fn remove_backup_target(&self, name: &str) -> Result<()> {
         self.client().remove_backup_target(BackupTargetRequest { name: name.to_owned() }).await?;
         Ok(())

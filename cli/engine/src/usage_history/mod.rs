@@ -71,7 +71,7 @@ pub struct UsagePoint {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct MissingNode {
-    /// Its ID.
+    /// The node's ID.
     pub node_id: String,
     /// The node's host name.
     pub hostname: String,

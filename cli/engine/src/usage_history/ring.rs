@@ -78,7 +78,7 @@ impl Ring {
 
     fn read_file(&self, number: u64, mut visit: impl FnMut(Sample)) -> io::Result<()> {
         let file = match File::open(self.path(number)) {
-            // It was the oldest, and has just been dropped.
+            // The file was the oldest, and has just been deleted.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             file => file?,
         };

@@ -37,7 +37,7 @@ fn chart(nodes: &[(&Ring, Moment)]) -> String {
 }
 
 #[test]
-fn clock_steps_move_no_sample_and_gaps_stay_gaps() {
+fn usage_history_ignores_clock_steps_and_preserves_gaps() {
     let samples = [(1, 500, 1), (2, 9_000_000, 2), (3, 0, 3), (6, 505, 4)];
     let (_directory, ring) = ring_with(samples.map(|(uptime, wall, cpu)| sample(moment("a", uptime, wall), cpu)));
     assert_eq!(chart(&[(&ring, moment("a", 6, 77))]), "1 2 3 - - 4");
@@ -46,7 +46,7 @@ fn clock_steps_move_no_sample_and_gaps_stay_gaps() {
 }
 
 #[test]
-fn an_earlier_boot_is_placed_by_its_last_sample_unless_that_is_impossible() {
+fn usage_history_aligns_earlier_boot_by_last_sample_if_possible() {
     let ends = [moment("a", 1, 0), moment("a", 2, 500), moment("b", 1, 0)];
     let (_directory, ring) = ring_with(ends.into_iter().zip(1..).map(|(end, cpu)| sample(end, cpu)));
     assert_eq!(chart(&[(&ring, moment("b", 1, 0))]), "3");
@@ -54,7 +54,7 @@ fn an_earlier_boot_is_placed_by_its_last_sample_unless_that_is_impossible() {
 }
 
 #[test]
-fn a_sum_is_partial_only_while_a_node_of_the_service_has_a_gap() {
+fn service_usage_sum_is_partial_only_while_its_node_has_a_gap() {
     let (_first, steady) = ring_with((1..=5).map(|minute| sample(moment("a", minute, minute), 1)));
     let (_second, late) = ring_with([12, 14, 15].map(|minute| sample(moment("b", minute, 900), 10)));
     let (_third, unrelated) = ring_with([Sample { services: [].into(), ..sample(moment("c", 1, 1), 0) }]);
@@ -63,7 +63,7 @@ fn a_sum_is_partial_only_while_a_node_of_the_service_has_a_gap() {
 }
 
 #[test]
-fn the_ring_keeps_a_whole_day_and_drops_the_rest() {
+fn usage_history_retains_a_full_day_and_drops_older_samples() {
     let end = |count: i64| Moment { uptime_ms: count * 60_700, ..moment("a", 0, 0) };
     let (_directory, ring) = ring_with((1..=1561).map(|count| Sample { span_ms: 60_700, ..sample(end(count), 1) }));
     assert_eq!(fs::read_dir(&ring.directory).unwrap().count(), FILES_MAX);
@@ -72,7 +72,7 @@ fn the_ring_keeps_a_whole_day_and_drops_the_rest() {
 }
 
 #[test]
-fn damage_loses_only_the_damaged_samples() {
+fn usage_history_corruption_loses_only_damaged_samples() {
     let (_directory, ring) = ring_with([1, 2].map(|minute| sample(moment("a", minute, 0), 1)));
     let file = fs::File::options().write(true).open(ring.directory.join("0.jsonl")).unwrap();
     file.set_len(file.metadata().unwrap().len() - 9).unwrap();
@@ -90,7 +90,7 @@ fn reading(minute: i64, tasks: &[(&str, &str, Option<u64>)]) -> Reading {
 }
 
 #[test]
-fn a_sample_sums_the_tasks_of_each_service_and_guesses_nothing() {
+fn usage_sample_sums_tasks_per_service_without_guessing_missing_data() {
     let before = reading(1, &[("web", "old", Some(600)), ("web", "gone", Some(50)), ("db", "d", None)]);
     let tasks = [("web", "old", Some(660)), ("web", "new", Some(30)), ("db", "d", Some(9000))];
     let services = reading(2, &tasks).sample_since(&before).unwrap().services;
@@ -99,7 +99,7 @@ fn a_sample_sums_the_tasks_of_each_service_and_guesses_nothing() {
 }
 
 #[test]
-fn services_beyond_the_limit_are_unknown() {
+fn usage_of_services_beyond_sample_limit_is_unknown() {
     let names = Vec::from_iter((0..SERVICES_MAX).map(|number| number.to_string()).chain(["web".to_owned()]));
     let tasks = Vec::from_iter(names.iter().map(|name| (name.as_str(), "c", Some(1))));
     let (_directory, ring) = ring_with(reading(2, &tasks).sample_since(&reading(1, &[])));
@@ -107,7 +107,7 @@ fn services_beyond_the_limit_are_unknown() {
 }
 
 #[test]
-fn idle_time_and_reclaimable_memory_are_not_use() {
+fn host_usage_excludes_idle_time_and_reclaimable_memory() {
     let meminfo = "MemTotal: 10 kB\nMemFree: 1 kB\nMemAvailable: 7 kB\n";
     let counters = parse_machine_counters("cpu  1 2 3 400 500 6 7 800 1 0\ncpu0 1\n", meminfo);
     assert_eq!(counters, Some(Counters { cpu_ns: 190_000_000, memory_bytes: 3072 }));

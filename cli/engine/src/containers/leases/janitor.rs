@@ -46,7 +46,7 @@ enum ContainerChange {
 enum LeaseState {
     /// The container was removed or has left the network.
     Gone,
-    /// It exists, in this state.
+    /// The container exists, in this state.
     There(AttachmentUpdate),
     /// The container has this address, but the node no longer gets a lease for it: the swarm was restored, or the node
     /// rejoined. Without an address there is no local evidence either way, so the swarm is assumed not to know it.
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_from_the_future_ages_from_now() -> std::io::Result<()> {
+    fn lease_marker_with_future_mtime_ages_from_now() -> std::io::Result<()> {
         let (marker, future) =
             (tempfile::NamedTempFile::new()?, SystemTime::from(jiff::Timestamp::now()) + Duration::from_hours(24));
         marker.as_file().set_modified(future)?;

@@ -31,7 +31,7 @@ pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
 /// Parses a container's updated limits; omitted ones are unchanged.
 ///
 /// # Errors
-/// As [`parse_create_limits`].
+/// Same errors as [`parse_create_limits`].
 pub(crate) fn parse_update_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     reject_if_set("DeviceRequests", &resources.device_requests)?;

@@ -227,7 +227,7 @@ pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, str::to_owned)
 }
 
-/// As [`parse_bind`], with `host_path` making a client's relative host path absolute.
+/// Like [`parse_bind`], but `host_path` makes a client's relative host path absolute.
 ///
 /// # Errors
 /// Docker's error message.

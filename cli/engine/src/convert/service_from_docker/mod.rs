@@ -88,7 +88,7 @@ pub(crate) fn to_proto_spec(request: &docker::ServiceSpec) -> Result<ServiceSpec
 /// Merges a request into a specification.
 ///
 /// # Errors
-/// As [`to_proto_spec`].
+/// Same errors as [`to_proto_spec`].
 pub(crate) fn merge_spec(spec: &mut ServiceSpec, requested: &docker::ServiceSpec) -> Result<()> {
     reject_unknown_fields(&requested.other)?;
     let annotations = spec.annotations.get_or_insert_default();

@@ -53,7 +53,7 @@ impl Engine {
     }
 }
 
-/// Buildah's storage.
+/// The build cache, which is buildah's storage directory.
 pub(super) struct Cache {
     directory: PathBuf,
     run: PathBuf,

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unknown_instructions_are_reported() {
+    fn dockerfile_check_reports_only_unknown_instructions() {
         assert_eq!(first_unknown("FROM a\n\nCOPYY a b\n"), Some((3, "COPYY")));
         for valid in [
             "\u{feff}from a\r\nRUN a \\ \r\n# comment\n\n  b\n",

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_version_gets_flags_that_it_knows() {
+    fn buildah_flags_match_buildah_version() {
         assert_eq!(Version::parse("buildah version 1.22.3 (image-spec 1.0.1-dev)"), Some(Version(1, 22)));
         assert_eq!(Version::parse("usage"), None);
         let flags = |minor| [false, true].map(|always| Version(1, minor).pull_flag(always));

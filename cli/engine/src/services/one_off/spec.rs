@@ -59,7 +59,7 @@ impl Source {
     fn restrict_mounts(&self, task: &mut TaskSpec, access: VolumeAccess) -> Result<Vec<String>> {
         let mounts = &mut task.container.mounts;
         let is_per_task = |mount: &Mount| [".Task.ID", ".Task.Name"].iter().any(|field| mount.source.contains(field));
-        // As anonymous volumes, these are removed with the container.
+        // Per-task volumes become anonymous, so they are removed with the container.
         mounts
             .iter_mut()
             .filter(|it| it.r#type() == MountType::Volume && is_per_task(it))
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_withheld_spec_is_not_run_even_without_an_update_status() {
+    fn one_off_task_ignores_withheld_spec_even_without_update_status() {
         let mut source = Source { is_spec_withheld: true, ..source() };
         source.service.previous_spec.get_or_insert_default().task.container.image = "old".into();
         assert_eq!(source.admitted_task_spec().container.image, "old");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_get_neither_a_second_writer_nor_an_empty_copy() {
+    fn one_off_task_creates_no_second_volume_writer_or_empty_copy() {
         let mut source = source();
         let task = derive(&source, VolumeAccess::ReadOnly).unwrap();
         assert_eq!((task.container.mounts[0].source.as_str(), task.container.mounts[0].read_only), ("db-2", true));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn old_nodes_are_avoided() {
+    fn one_off_task_avoids_nodes_with_old_versions() {
         let mut source = source();
         source.tasks[0].node_id = "old".into();
         assert!(derive(&source, VolumeAccess::ReadOnly).unwrap_err().contains("too old"));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_task_gets_no_traffic_and_no_restart() {
+    fn one_off_task_has_no_aliases_stack_label_or_restart() {
         let mut source = source();
         let spec = &mut source.service.spec.task;
         spec.networks.push(NetworkAttachmentSpec { aliases: vec!["db".into()], ..Default::default() });

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_towards_another_node_is_a_warning_unless_the_leader_reaches_none() {
+    fn connectivity_fault_to_peer_is_warning_unless_leader_reaches_no_node() {
         assert_eq!(counts(|_| ()), (0, 0));
         let silence = |it: &mut Observation| it.tunnels.extend([(Ipv4Addr::new(10, 0, 0, 3), TunnelState::Silent)]);
         assert_eq!(counts(silence), (0, 1));
@@ -217,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_tunnel_is_a_problem_only_if_the_swarm_has_an_ingress_network() {
+    fn connectivity_check_fails_on_missing_tunnel_only_with_ingress_network() {
         assert_eq!(counts(|it| it.tunnels.clear()), (1, 1));
         assert_eq!(counts(|it| (it.tunnels, it.probe.has_ingress_network) = (BTreeMap::new(), false)), (0, 1));
     }
 
     #[test]
-    fn an_address_is_blamed_only_if_the_leader_cannot_reach_it() {
+    fn connectivity_check_blames_advertise_address_only_if_unreachable() {
         assert_eq!(counts(|it| it.probe.caller = Some(node(9))), (0, 0));
         let unreachable = |number| {
             let caller = ProbedNode { node_port_error: "timeout".to_owned(), ..node(number) };
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_must_vote_and_lock_its_keys() {
+    fn connectivity_check_requires_manager_to_vote_and_lock_its_keys() {
         assert!(report(|it| it.probe.is_manager = true).format_problems().contains("open 2399/tcp on this node"));
         let voter = report(|it| (it.probe.is_manager, it.probe.is_reachable_voter) = (true, true));
         assert!(voter.format_problems().contains("unlock key"));

@@ -12,7 +12,7 @@ pub const ACME_JSON_BYTES_MAX: usize = acme_json::FILE_BYTES_MAX;
 /// What has happened to the certificate of one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CertificateOutcome {
-    /// It is stored.
+    /// The certificate was stored.
     Imported,
     /// The swarm already has it, or a better one.
     Unchanged,

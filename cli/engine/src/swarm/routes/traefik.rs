@@ -35,11 +35,11 @@ impl RouteContext {
 /// When [`Swarm::import_traefik`] stores a configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportMode {
-    /// Never.
+    /// Never store the configuration.
     DryRun,
     /// If it is complete, and no route would be opened or stop being served.
     IfSafe,
-    /// Always.
+    /// Always store the configuration.
     Force,
 }
 
