@@ -339,7 +339,7 @@ fn parse_extra_host(line: &str) -> Option<String> {
 pub(crate) struct AssignedNetworkInfo {
     pub(crate) name: String,
     pub(crate) ingress: bool,
-    /// Not an overlay: this host allocates its addresses.
+    /// Whether the network is local rather than an overlay, so that this host allocates its addresses.
     pub(crate) is_local: bool,
 }
 

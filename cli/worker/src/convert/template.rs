@@ -101,7 +101,7 @@ impl TemplateContext {
         Ok(filled.into_bytes())
     }
 
-    /// The task's environment.
+    /// Returns the task's environment variables with their templates expanded.
     fn expand_env_vars(&self, task: &Task) -> Result<Vec<(String, String)>, ExecutorError> {
         let variables = task.spec.container.env.iter().map(|variable| {
             let variable = self.expand(variable)?;

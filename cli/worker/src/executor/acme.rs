@@ -73,7 +73,7 @@ impl Client {
         result
     }
 
-    /// As [`Self::with_account`], and keeps the last `Retry-After`.
+    /// Like [`Self::with_account`], but also keeps the last `Retry-After`.
     async fn with_order<T, F>(
         &self,
         account: &AcmeAccount,

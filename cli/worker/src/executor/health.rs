@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hung_measurement_is_reported_and_not_started_again() {
+    async fn hung_node_health_measurement_is_reported_and_not_restarted() {
         let (release, released) = std::sync::mpsc::channel();
         let (mut measurement, short) = (Measurement::default(), Duration::from_millis(1));
         assert!(measurement.take(short, move || released.recv().unwrap()).await.is_err());
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_missing_disk_is_an_error_but_a_missing_directory_is_not() {
+    fn disk_health_reports_dangling_symlink_but_not_missing_directory() {
         let root = tempfile::tempdir().unwrap();
         let volumes = root.path().join("volumes");
         assert_eq!(measure_disk(&volumes), None);

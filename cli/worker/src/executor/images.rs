@@ -57,7 +57,7 @@ impl ActivePull {
 
 impl Progress for ActivePull {
     fn layer(&self, _: &Digest, event: LayerEvent) {
-        // Not progress: peers waiting on a stalled pull should try another source.
+        // Retrying and waiting do not count as progress: peers waiting on a stalled pull should try another source.
         if !matches!(event, LayerEvent::Retrying { .. } | LayerEvent::Waiting) {
             self.record_progress();
         }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::logs::{stream_task_entries, to_unix_nanoseconds};
 use super::{ExecutorState, from_runtime_error, run_on_blocking_pool, run_on_own_thread};
 
-/// A batch is sent when it reaches one of these limits. An empty one tells the leader that the search makes progress.
+/// A batch is sent when it reaches one of these limits. An empty batch shows the leader that the search is making progress.
 const BATCH_LINES: usize = 256;
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);

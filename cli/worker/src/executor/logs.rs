@@ -22,7 +22,7 @@ pub(super) fn stream_task_logs(
     stream_task_entries(executor, task, options).map_ok(to_log_line).boxed()
 }
 
-/// As [`stream_task_logs`], in the runtime's format.
+/// Like [`stream_task_logs`], but yields entries in the runtime's format.
 pub(super) fn stream_task_entries(
     executor: Arc<ExecutorState>,
     task: Arc<Task>,

@@ -218,7 +218,7 @@ impl Pulls {
         self.pulled.clone()
     }
 
-    /// Also marks the image as used, so that it is not collected before its container exists.
+    /// Whether the image is stored locally. Also marks it as used, so that it is not collected before its container exists.
     async fn is_image_local(&self, image: &str) -> Result<bool, ExecutorError> {
         let (images, image) = (self.runtime.images().clone(), image.to_owned());
         run_on_blocking_pool(move || Ok(images.mark_used(&image).is_ok())).await

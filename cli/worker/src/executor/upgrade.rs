@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_binary_that_is_truncated_or_does_not_run_replaces_nothing() {
+    async fn upgrade_keeps_old_binary_if_new_binary_is_truncated_or_fails_to_run() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("skep");
         fs::write(&path, "old").unwrap();

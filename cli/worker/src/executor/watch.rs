@@ -23,7 +23,7 @@ const BUFFER: usize = 16 * 1024;
 /// How long the reading thread outlives the watcher at most, milliseconds.
 const POLL_TIMEOUT_MS: u16 = 5000;
 
-/// All watched directories.
+/// The inotify watcher that all watched directories share.
 pub(super) struct Watcher {
     shared: Arc<Shared>,
 }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watermarks_must_be_ordered_percentages() {
+    fn image_gc_watermarks_must_be_ordered_percentages() {
         for (high, low, is_valid) in [(85, 80, true), (1, 0, true), (80, 80, false), (70, 80, false), (100, 80, false)]
         {
             assert_eq!(ImageGcPolicy::new(high, low, Duration::ZERO).is_ok(), is_valid, "{high} {low}");
@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_computed_as_by_df() {
+    fn image_gc_computes_disk_usage_like_df() {
         assert_eq!([used_percent(1000, 150, 150), used_percent(1000, 149, 149)], [85, 86]);
         assert_eq!([used_percent(1000, 50, 0), used_percent(u64::MAX, 0, 0)], [100, 100]);
         assert_eq!([used_percent(0, 0, 0), used_percent(0, 5, 5)], [0, 0]);
     }
 
     #[test]
-    fn only_old_unused_registry_images_are_chosen_oldest_first() {
+    fn image_gc_selects_only_old_unused_registry_images_oldest_first() {
         let directory = tempfile::tempdir().unwrap();
         let store = ImageStore::open(directory.path()).unwrap();
         let blank =

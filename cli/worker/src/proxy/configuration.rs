@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_are_the_serving_tasks_of_targets_and_only_changes_are_sent() {
+    fn proxy_backends_are_serving_target_tasks_and_only_changes_are_sent() {
         let target = |service: &str| Some(Target { service_id: service.to_owned(), port: 80, ..Target::default() });
         let url = "http://auth.test/";
         let auth = |target| Middleware::ForwardAuth(ForwardAuth { url: url.into(), target, ..ForwardAuth::default() });

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_gives_the_port_and_https_needs_roots() {
+    fn external_auth_url_sets_port_and_https_requires_root_certificates() {
         let directory = tempfile::tempdir().unwrap();
         let bundle = directory.path().join("roots.pem");
         let plain = resolve("http://127.0.0.1:9091/verify", Some(&bundle)).unwrap();

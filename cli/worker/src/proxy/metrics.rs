@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_escaped_and_counters_cannot_overflow() {
+    fn proxy_metrics_escape_labels_and_counters_do_not_overflow() {
         let route = RouteMetrics {
             route: "a\"\n".to_owned(),
             service: "web".to_owned(),

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stale_socket_does_not_get_another_process_killed() {
+    fn stale_proxy_socket_does_not_get_unrelated_process_killed() {
         let directory = tempfile::tempdir().unwrap();
         let run_root = directory.path();
         fs::create_dir(socket_directory(run_root)).unwrap();

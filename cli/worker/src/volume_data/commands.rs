@@ -73,19 +73,19 @@ pub struct RestoreOptions {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct VerifyOptions {
-    /// As [`RestoreOptions::volume`].
+    /// Same meaning as [`RestoreOptions::volume`].
     pub volume: String,
-    /// As [`RestoreOptions::at`].
+    /// Same meaning as [`RestoreOptions::at`].
     pub at: String,
-    /// As [`RestoreOptions::origin`].
+    /// Same meaning as [`RestoreOptions::origin`].
     pub origin: String,
-    /// As [`RestoreOptions::from_host`].
+    /// Same meaning as [`RestoreOptions::from_host`].
     pub from_host: String,
     /// An image that is on this host.
     pub image: String,
     /// The path in the container, by volume.
     pub mounts: BTreeMap<String, String>,
-    /// It replaces the image's entrypoint.
+    /// The command to run instead of the image's entrypoint.
     pub command: Vec<String>,
     /// How long the command may run.
     pub timeout: Option<Duration>,

@@ -76,7 +76,7 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
     let bytes = progress.bytes.clone();
     let (request_sender, requests) = mpsc::channel();
     let (response_sender, responses) = mpsc::channel();
-    // Not joined: the process must exit even if the worker waits for a server.
+    // The worker thread is not joined: the process must exit even if the worker is waiting for a server.
     thread::Builder::new().stack_size(8 << 20).spawn(move || {
         let mut repository = None;
         for request in requests {

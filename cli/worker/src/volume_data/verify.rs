@@ -26,7 +26,7 @@ pub(crate) struct Verifier<'a> {
     pub(crate) items: &'a [RestoreItem],
     /// A container that mounts the real volumes.
     pub(crate) template: ContainerConfig,
-    /// Its secrets and configs.
+    /// The contents of the template container's secrets and configs.
     pub(crate) contents: &'a [Vec<u8>],
     pub(crate) command: &'a [String],
     pub(crate) timeout: Option<Duration>,
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_container_of_a_verification_reaches_no_live_data() {
+    fn backup_verification_container_cannot_reach_live_data() {
         let bind = serde_json::from_str(r#"{"type": "bind", "source": "/srv", "target": "/srv"}"#).unwrap();
         let template = ContainerConfig {
             mounts: vec![volume_mount("data", "pg", "/data"), volume_mount("cache", "part", "/cache"), bind],

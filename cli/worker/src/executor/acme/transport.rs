@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_response_keeps_its_status_and_retry_after() {
+    fn acme_error_response_keeps_status_and_retry_after() {
         let body = br#"{"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}"#;
         for value in ["120", "Thu, 01 Jan 2026 00:02:00 GMT"] {
             let error = check_response(StatusCode::TOO_MANY_REQUESTS, &headers(value), body).unwrap_err();
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_spaced_and_idle_time_earns_no_burst() {
+    fn acme_requests_are_paced_without_burst_after_idle_time() {
         let (pacer, start) = (Pacer::default(), Instant::now());
         for now in [start, start + Duration::from_secs(10)] {
             assert_eq!([now; 3].map(|now| pacer.reserve(now)), [0, 1, 2].map(|turn| REQUEST_INTERVAL * turn));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_issuer_is_reported_as_untrusted() {
+    fn acme_server_with_unknown_issuer_is_reported_as_untrusted() {
         let tls = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
         assert!(matches!(connection_error(&io::Error::other(io::Error::other(tls))), AcmeError::Untrusted(_)));
         assert!(matches!(connection_error(&io::Error::from(io::ErrorKind::TimedOut)), AcmeError::Unreachable(_)));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn small_rounds_cover_a_thousand_nodes() {
+    fn tunnel_health_probes_cover_1000_nodes_in_small_batches() {
         let mut tracker = TunnelTracker::default();
         for _ in 0..70 {
             round(&mut tracker, 1000, |node| if node % 10 == 9 { Silent } else { Working });

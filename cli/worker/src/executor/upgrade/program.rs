@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_hangs_is_an_error() {
+    fn upgrade_subprocess_that_hangs_times_out() {
         let error = run(Path::new("sh"), &["-c", "sleep 1000; :"], Duration::from_millis(50)).unwrap_err();
         assert!(error.to_string().contains("did not finish"), "{error}");
     }

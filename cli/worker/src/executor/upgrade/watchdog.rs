@@ -1,6 +1,6 @@
 //! `__watchdog MODE ROOT RUN_ROOT`: a process of the old binary that restores it if the new agent fails its trial.
 //!
-//! It may be killed at any point; the next one continues from the trial's record.
+//! The watchdog may be killed at any point; the next watchdog continues from the trial's record.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

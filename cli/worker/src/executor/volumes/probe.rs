@@ -135,7 +135,7 @@ fn find_volume(runtime: &Runtime, name: &str) -> Result<Option<Volume>> {
     }
 }
 
-/// Also keeps [`Mark::HasFiles`] up to date.
+/// Reads the state of a local volume's data, and keeps [`Mark::HasFiles`] up to date.
 fn read_local_data(runtime: &Runtime, name: &str) -> Result<Option<LocalData>> {
     let Some(volume) = find_volume(runtime, name)? else { return Ok(None) };
     let Some(identity) = identity::read(&runtime.volumes(), name)? else { return Ok(None) };

@@ -85,7 +85,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn move_tolerates_early_repeated_and_late_steps() {
+async fn volume_move_tolerates_early_repeated_and_late_steps() {
     let source = Node::with_volume();
     let destination = Node::new(source.clone());
     assert!(destination.run(Receive, Copying).await.unwrap_err().is_retryable());
@@ -119,7 +119,7 @@ async fn move_tolerates_early_repeated_and_late_steps() {
 }
 
 #[tokio::test]
-async fn discard_cancels_a_stalled_transfer() {
+async fn discard_step_cancels_stalled_volume_transfer() {
     let source = Arc::new(SilentSource::default());
     let node = Node::new(source.clone());
     let discard = async {
@@ -132,7 +132,7 @@ async fn discard_cancels_a_stalled_transfer() {
 }
 
 #[tokio::test]
-async fn late_stage_leaves_the_final_copy_alone() {
+async fn late_volume_stage_step_does_not_overwrite_final_copy() {
     let node = Node::with_volume();
     for _ in 0..2 {
         node.run(Stage, Copying).await.unwrap();
@@ -155,7 +155,7 @@ async fn leaving_the_swarm_unlocks_volumes_and_withdraws_offers() {
 }
 
 #[tokio::test]
-async fn a_backup_refuses_other_and_older_data() {
+async fn volume_backup_rejects_data_with_other_identity_or_older_generation() {
     let node = Node::with_volume();
     let found = identity::update(&node.volumes, "data", |identity| identity.generation = 5).unwrap();
     for (id, generation, error) in
