@@ -35,13 +35,13 @@ pub enum Error {
     /// An image operation failed.
     #[error(transparent)]
     Image(#[from] skep_image::StoreError),
-    /// A pull failed.
+    /// An image pull failed.
     #[error(transparent)]
     Pull(#[from] skep_image::PullError),
     /// Loading or importing an image failed.
     #[error(transparent)]
     Load(#[from] skep_image::LoadError),
-    /// A push failed.
+    /// An image push failed.
     #[error(transparent)]
     Push(#[from] skep_image::PushError),
     /// Images could not be saved.
@@ -79,7 +79,7 @@ pub enum Error {
     File {
         /// The attempted action.
         action: &'static str,
-        /// The file.
+        /// The path of the file that the action failed on.
         path: PathBuf,
         /// The underlying I/O error.
         #[source]
@@ -88,7 +88,7 @@ pub enum Error {
     /// An error with added context.
     #[error("{message}")]
     Because {
-        /// What failed.
+        /// A description of the failed operation.
         message: String,
         /// The underlying error.
         #[source]
@@ -105,7 +105,7 @@ pub enum Error {
     /// An error detected by the engine itself.
     #[error("{message}")]
     Failed {
-        /// What kind of failure it is.
+        /// The category of the failure.
         kind: ErrorKind,
         /// The message, in Docker's wording.
         message: String,

@@ -10,7 +10,7 @@ use crate::blocking::run_blocking;
 /// Pulls an image and logs a `pull` event. The future is boxed so that it is compiled only in this crate.
 ///
 /// # Errors
-/// As [`skep_image::pull`].
+/// Same errors as [`skep_image::pull`].
 pub fn pull_and_log_event<'a>(
     runtime: &'a Runtime,
     reference: &'a Reference,

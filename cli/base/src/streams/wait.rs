@@ -92,7 +92,7 @@ async fn await_exit_code(runtime: &Runtime, observed: &WaitState, next_exit: Ahe
         match session.next().await {
             Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
             Ok(Some(_)) => {}
-            // It never ran: it could not be started, or was removed.
+            // The container never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
                 let (runtime, id) = (runtime.clone(), observed.id.clone());
                 let found = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
