@@ -63,7 +63,7 @@ pub struct State {
     pub health: Option<Health>,
 }
 
-/// Its health check status.
+/// A container's health check status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Health {
@@ -83,7 +83,7 @@ pub struct HealthResult {
     pub output: String,
 }
 
-/// A mount.
+/// A mount of an existing container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MountPoint {
@@ -194,7 +194,7 @@ pub struct SummaryNetworks {
     pub networks: Named<EndpointSettings>,
 }
 
-/// Its health check status in a list entry.
+/// A container's health check status in a list entry.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHealth {

@@ -257,7 +257,7 @@ pub struct PortBinding {
     pub host_port: String,
 }
 
-/// A device.
+/// A host device mapped into a container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DeviceMapping {

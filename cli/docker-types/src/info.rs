@@ -162,7 +162,7 @@ pub struct SwarmInfo {
     pub cluster: Option<ClusterInfo>,
 }
 
-/// A manager.
+/// A swarm manager, as listed by `GET /info`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Peer {
@@ -194,7 +194,7 @@ pub struct Version {
     pub build_time: Option<String>,
 }
 
-/// A name.
+/// A JSON object that holds a name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Named {

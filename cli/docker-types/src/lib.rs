@@ -99,12 +99,12 @@ impl<V> Named<V> {
         self.0.is_empty()
     }
 
-    /// Names and values.
+    /// Iterates over the entries as name and value pairs.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &V)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// The names.
+    /// Iterates over the entries' names.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }

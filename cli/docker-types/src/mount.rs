@@ -15,7 +15,7 @@ with_parts! {
     TmpfsOptions: other;
 }
 
-/// A mount.
+/// A mount in a container or service request.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct Mount {

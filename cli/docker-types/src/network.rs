@@ -14,7 +14,7 @@ with_parts! {
     CreateRequest: other;
 }
 
-/// A network.
+/// A network as the Docker API returns it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Network {

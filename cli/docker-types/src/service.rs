@@ -544,7 +544,7 @@ pub struct GenericResource {
     pub discrete_resource_spec: Option<DiscreteResource>,
 }
 
-/// One unit.
+/// One named unit of a generic resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NamedResource {
@@ -581,7 +581,7 @@ pub struct RestartPolicy {
     pub max_delay: Option<i64>,
 }
 
-/// Where tasks run.
+/// The placement rules for a service's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Placement {
@@ -693,7 +693,7 @@ fn invalid_ratio_error(ratio: f32) -> Error {
 }
 
 impl Ratio {
-    /// The number.
+    /// Returns the ratio as a float.
     #[allow(clippy::cast_possible_truncation)] // The swarm keeps no more digits.
     pub fn value(&self) -> f32 {
         self.0.as_f64().unwrap_or_default() as f32
@@ -725,7 +725,7 @@ pub struct EndpointSpec {
     pub ports: Option<Vec<PortConfig>>,
 }
 
-/// A published port.
+/// A published port of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortConfig {

@@ -54,7 +54,7 @@ fn is_nought(number: &u64) -> bool {
     *number == 0
 }
 
-/// Processes and threads.
+/// A container's process and thread count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pids {
@@ -118,7 +118,7 @@ pub struct Throttling {
     pub throttled_time: u64,
 }
 
-/// Memory, in bytes.
+/// A container's memory usage, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Memory {
@@ -134,7 +134,7 @@ pub struct Memory {
     pub limit: u64,
 }
 
-/// A network interface.
+/// The traffic counters of one network interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Interface {

@@ -11,7 +11,7 @@ with_parts! {
     CreateRequest: other;
 }
 
-/// A volume.
+/// A volume as the Docker API returns it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Volume {
