@@ -22,7 +22,7 @@ const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
 const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
 /// The failure response to all other requests.
 const FAILURE_RESPONSE: [u8; 5] = [0, 0, 0, 1, 5];
-/// The same limit as in OpenSSH's agent.
+/// The maximum message size, the same as in OpenSSH's agent.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Agent socket paths, by the ID that build steps use.

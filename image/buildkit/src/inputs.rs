@@ -123,7 +123,7 @@ impl BuildInputs {
         Ok(())
     }
 
-    /// Also accepts buildah's name, `Containerfile`.
+    /// Selects the context's default Dockerfile. Also accepts buildah's name, `Containerfile`.
     fn use_default_dockerfile(&mut self, context: &Path) {
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
         if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {

@@ -62,7 +62,7 @@ use skep_common::ErrorKind;
 #[allow(deprecated)]
 pub use compat::BuildNews;
 
-/// The same limit as in BuildKit's own client.
+/// The maximum message size, the same as in BuildKit's client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// An error includes the Dockerfile it refers to, and a file request includes all its patterns.
 const HEADER_BYTES_MAX: u32 = 4 << 20;

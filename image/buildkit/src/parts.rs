@@ -44,7 +44,7 @@ pub(crate) fn messages_to_byte_reader<T: 'static>(
 /// Passes `source` to `give` in chunks, until EOF or until `give` returns false.
 ///
 /// # Errors
-/// It cannot be read.
+/// Reading from `source` fails.
 pub(crate) fn read_in_chunks(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
     loop {
         let mut part = Vec::with_capacity(CHUNK_BYTES);

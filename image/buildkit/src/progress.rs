@@ -33,9 +33,9 @@ pub struct BuildProgress {
 /// A step of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuildStep {
-    /// Its unique id.
+    /// The step's unique ID.
     pub id: String,
-    /// Its name, as written in the Dockerfile.
+    /// The step's name, as written in the Dockerfile.
     pub name: String,
     /// The steps that it depends on.
     pub inputs: Vec<String>,
@@ -52,7 +52,7 @@ pub struct BuildStep {
 /// A progress counter of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepCount {
-    /// The step.
+    /// The build step that this counter belongs to.
     pub step: String,
     /// The name of the counter.
     pub name: String,
@@ -71,7 +71,7 @@ pub struct StepCount {
 /// Log output of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepOutput {
-    /// The step.
+    /// The build step that wrote this output.
     pub step: String,
     /// When it was written.
     pub at: Option<Timestamp>,

@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// Where BuildKit listens.
+/// The endpoint of a BuildKit daemon.
 #[derive(Debug, Clone, Default)]
 pub struct BuildKit {
     /// `unix://PATH` or `tcp://HOST:PORT`.
