@@ -39,7 +39,7 @@ fn extract(input: &mut dyn Read, target: &Path) -> Result<()> {
     })?;
     let mut archive = Archive::new(BufReader::new(input), Options::VOLUME);
     let mut cursor = Cursor::new(create_empty_root(target)?);
-    // Their attributes are set last, because members may come in any order.
+    // Directory attributes are set last, because archive members may come in any order.
     let mut directories = Spool::new(target).context("write to", target)?;
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Some((path, member)) = next_member(&mut archive).map_err(read_error)? {

@@ -66,7 +66,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_and_times_round_trip(name in "[a%=3D25\n ]{0,12}", value: Vec<u8>, time: i64) {
+        fn pax_xattr_records_and_times_round_trip(name in "[a%=3D25\n ]{0,12}", value: Vec<u8>, time: i64) {
             let (mut records, mut builder) = (Records::default(), tar::Builder::new(Vec::new()));
             records.push(xattr_key(name.as_bytes()), value.clone());
             records.push("mtime", format_time(time.into()));

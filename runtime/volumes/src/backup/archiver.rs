@@ -90,7 +90,7 @@ fn commit(backend: &Backend, snapshot: &SnapshotFile, used: &HashSet<BlobKey>) -
 struct Directory {
     node: Node,
     nodes: Vec<Node>,
-    /// Its entries in the parent snapshot that the walk has not passed, in descending order.
+    /// The directory's entries in the parent snapshot that the walk has not passed, in descending order.
     previous: Vec<Node>,
 }
 
@@ -179,7 +179,7 @@ impl Archiver<'_> {
         Ok(())
     }
 
-    /// Also opens a regular file for reading.
+    /// Builds the tree node for an inode. Also opens a regular file for reading.
     fn describe(&mut self, name: &OsStr, inode: &mut Inode) -> io::Result<Node> {
         let (mut node, is_live) = (to_node(name, inode)?, self.source.pass == Pass::Live);
         if (node.is_file() && is_live) || node.meta.links > 1 {

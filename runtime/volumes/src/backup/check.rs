@@ -20,7 +20,7 @@ const PROBLEMS_MAX: usize = 100;
 pub struct CheckOptions {
     /// Downloads and verifies all data.
     pub reads_data: bool,
-    /// Saves what is readable, and makes the next backup upload the rest again. Otherwise the check writes nothing.
+    /// Whether to save the readable data, and make the next backup upload the rest again. Otherwise the check writes nothing.
     pub repairs: bool,
 }
 

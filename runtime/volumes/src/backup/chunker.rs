@@ -11,7 +11,7 @@ const WINDOW_BYTES: usize = 64;
 const BOUNDARY_MASK: u64 = (1 << 20) - 1;
 const DEGREE: u32 = 53;
 
-/// Its tables are costly, so one serves all files of a backup.
+/// The content chunker. Its tables are costly to build, so one instance serves all files of a backup.
 pub(super) struct Chunker(Rabin64);
 
 impl Chunker {

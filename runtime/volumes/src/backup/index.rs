@@ -52,13 +52,13 @@ pub(super) fn null_as_empty<'de, D: serde::Deserializer<'de>, T: Deserialize<'de
 /// If index files disagree about a pack, the first of these states holds.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
-    /// It is damaged, and a repair has copied what was readable.
+    /// The pack is damaged, and a repair has copied its readable blobs.
     Retired,
     /// Backups may refer to it.
     Live,
     /// A prune has found it unused, and a later one may delete it.
     Marked,
-    /// It belongs to a running or killed backup, or its index file is lost.
+    /// The pack belongs to a running or killed backup, or its index file is lost.
     #[default]
     Unindexed,
 }
@@ -70,7 +70,7 @@ pub(super) struct Pack {
     pub(super) blobs: Vec<Blob>,
     /// `None` if it is missing.
     pub(super) object: Option<Object>,
-    /// It is missing, or its size or content is wrong.
+    /// Whether the pack is missing, or its size or content is wrong.
     pub(super) is_faulty: bool,
     /// The index files that list it.
     pub(super) files: Vec<Id>,

@@ -60,7 +60,7 @@ impl fmt::Debug for Access {
 /// A stored backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// 64 hexadecimal digits.
+    /// The snapshot's ID: 64 hexadecimal digits.
     pub id: String,
     /// When it was taken.
     pub time: jiff::Timestamp,
@@ -84,7 +84,7 @@ impl Snapshot {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Listing {
-    /// As [`Repository::snapshots`] returns them.
+    /// The readable snapshots, as [`Repository::snapshots`] returns them.
     pub snapshots: Vec<Snapshot>,
     /// The IDs of damaged snapshot files. Nothing else is known about them.
     pub unreadable: Vec<String>,
@@ -97,7 +97,7 @@ pub struct NewSnapshot {
     pub name: String,
     /// The host that it is taken on.
     pub hostname: String,
-    /// Its tags.
+    /// The snapshot's tags.
     pub tags: Vec<String>,
     /// When it is taken.
     pub time: jiff::Timestamp,

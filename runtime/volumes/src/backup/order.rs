@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_dates_take_no_slot_from_good_snapshots() {
+    fn repository_retention_keeps_good_snapshots_despite_wrong_dates() {
         assert_eq!(back_up_on(&[90, 91, 50, 51, 52], 2), [90, 91, 51, 52]);
         assert_eq!(back_up_on(&[50, 51, 1, 2, 3, 55], 2), [51, 3, 55]);
         assert_eq!(back_up_on(&[90, 50, 51, 1], 2), [90, 50, 51, 1]);

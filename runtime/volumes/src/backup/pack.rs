@@ -31,7 +31,7 @@ pub(super) struct Blob {
     pub(super) length: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) uncompressed_length: Option<NonZeroU32>,
-    /// Its pack is missing or damaged, and this copy has not been proved readable.
+    /// Whether the blob's pack is missing or damaged, and this copy has not been proved readable.
     #[serde(skip)]
     pub(super) is_lost: bool,
 }
@@ -55,7 +55,7 @@ impl Blob {
         part.get((range.start - start) as usize..(range.end - start) as usize).unwrap_or_default()
     }
 
-    /// Its content, if that matches its ID.
+    /// Returns the blob's content, if the content matches the blob's ID.
     pub(super) fn decode(
         &self,
         stored: &[u8],

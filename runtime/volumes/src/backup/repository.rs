@@ -68,7 +68,7 @@ impl Repository {
         Ok(self.list()?.snapshots)
     }
 
-    /// As [`Self::snapshots`], but also names the damaged snapshot files.
+    /// Like [`Self::snapshots`], but also lists the damaged snapshot files.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -95,7 +95,7 @@ impl Repository {
     /// As [`Self::back_up`], but compares the files with the snapshot that has the full ID `parent`, if that exists with the same name.
     ///
     /// # Errors
-    /// As [`Self::back_up`].
+    /// The same errors as [`Self::back_up`].
     pub fn back_up_after(
         &self,
         parent: Option<&str>,
@@ -158,10 +158,10 @@ impl Repository {
         self.forget_except(tags, keep, "")
     }
 
-    /// As [`Self::forget`], but never removes the snapshot with the full ID `spared`.
+    /// Like [`Self::forget`], but never removes the snapshot with the full ID `spared`.
     ///
     /// # Errors
-    /// As [`Self::forget`].
+    /// The same errors as [`Self::forget`].
     pub fn forget_except(&self, tags: &[String], keep: &Retention, spared: &str) -> Result<u64> {
         if *keep == Retention::default() {
             return Ok(0);

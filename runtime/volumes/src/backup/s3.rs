@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_explained_without_the_signed_url() {
+    fn s3_rejections_are_explained_without_signed_url() {
         for (status, expected) in
             [(403, "access denied"), (507, "is full"), (400, "region eu-west-1"), (418, "HTTP 418 Refused")]
         {
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn provider_errors_name_their_remedy() {
+    fn s3_provider_errors_name_their_remedy() {
         for (status, code, expected) in [
             (403, "SecondLevelDomainForbidden", "AWS_S3_ADDRESSING_STYLE=virtual"),
             (400, "ExpiredToken", "cannot renew"),
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn listing_follows_pages_and_retries_server_errors() {
+    fn s3_listing_follows_pages_and_retries_server_errors() {
         let page = |digit: &str, next: &str| {
             let object = format!("<Contents><Key>keys/{}</Key><Size>1</Size></Contents>", digit.repeat(64));
             (

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_parsed_as_by_restic() {
+    fn s3_repository_urls_are_parsed_like_restic() {
         for (url, expected) in [
             ("s3:host/b", "https://host/b/  us-east-1"),
             ("s3:http://[::1]:9000/b//p/q/", "http://[::1]:9000/b/ p/q/ us-east-1"),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_hosts_are_detected_or_selected() {
+    fn s3_virtual_host_addressing_is_detected_or_selected() {
         for (url, style, expected) in [
             ("s3:oss-eu-west-1.aliyuncs.com/b/p", "", "https://b.oss-eu-west-1.aliyuncs.com/ p/ eu-west-1"),
             ("s3:cos.ap-tokyo.myqcloud.com/b", "auto", "https://b.cos.ap-tokyo.myqcloud.com/  ap-tokyo"),

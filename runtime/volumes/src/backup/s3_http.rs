@@ -24,7 +24,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// No attempt starts later than this after the first.
 const RETRY_PERIOD: Duration = Duration::from_secs(13);
-/// The same for a server that asks for fewer requests.
+/// Replaces `RETRY_PERIOD` when the server throttles requests.
 const THROTTLED_RETRY_PERIOD: Duration = Duration::from_secs(120);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_read_as_by_restic() {
+    fn backup_password_files_are_parsed_like_restic() {
         for file in [&b"a b"[..], b" a b\r\n", b"\xef\xbb\xbfa b\n", b"\xff\xfea\0 \0b\0\n\0", b"\xfe\xff\0a\0 \0b"] {
             assert_eq!(parse_password(file).unwrap(), b"a b");
         }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_from_both_formats() {
+    fn s3_credentials_are_read_from_env_and_ini_formats() {
         for file in [
             "AWS_ACCESS_KEY_ID=k\nAWS_SECRET_ACCESS_KEY=s=#\nAWS_DEFAULT_REGION=r # comment",
             "\u{feff}export AWS_ACCESS_KEY_ID=\"k\"\r\n# comment\r\nexport AWS_SECRET_ACCESS_KEY='s=#'\r\nAWS_REGION=r\r\n",
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_credentials_are_explained_but_not_quoted() {
+    fn invalid_s3_credentials_are_explained_but_not_quoted() {
         for (file, expected) in [
             (&b"\xff\xfeA\0"[..], "UTF-16"),
             (b"\xff\xfe\0\0", "UTF-32"),
@@ -146,7 +146,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn arbitrary_files_do_not_panic(bytes: Vec<u8>, text in "[\\[\\]='\"#é\u{a0} \na]{0,20}") {
+        fn password_and_credentials_parsers_do_not_panic_on_arbitrary_files(bytes: Vec<u8>, text in "[\\[\\]='\"#é\u{a0} \na]{0,20}") {
             for file in [&bytes, text.as_bytes()] {
                 let _ = (parse_password(file), parse_credentials(file));
             }

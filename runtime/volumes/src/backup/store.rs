@@ -21,7 +21,7 @@ pub(super) struct Object {
     pub(super) size: u64,
     /// By the store's clock.
     pub(super) modified: Option<Timestamp>,
-    /// It is in a storage class that cannot be read directly.
+    /// Whether the object is in a storage class that cannot be read directly.
     pub(super) is_archived: bool,
 }
 

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_file_is_exact_after_a_change_that_keeps_its_mtime() {
+    fn clone_of_large_file_is_exact_after_change_that_keeps_mtime() {
         for cache_bytes in [0, u64::MAX] {
             let root = tempfile::tempdir_in("/dev/shm").unwrap();
             let [source, target, state] = ["source", "target", "state"].map(|name| root.path().join(name));

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_blocks_are_skipped_only_after_a_complete_pass_with_the_same_stamp() {
+    fn file_patch_skips_blocks_only_after_complete_pass_with_same_stamp() {
         for (is_interrupted, stamp, is_skipped) in [(false, 1, true), (false, 2, false), (true, 1, false)] {
             let files = files();
             files[0].write_all_at(&vec![7; BLOCK_BYTES], 0).unwrap();

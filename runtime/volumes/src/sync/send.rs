@@ -21,7 +21,7 @@ use crate::{Pass, Progress};
 /// Serves one pass of [`receive_tree`](crate::receive_tree). Only the receiver's result says that the copy is complete.
 ///
 /// # Errors
-/// Fails if the source cannot be read, which the receiver is told too, or if the connection is lost.
+/// Fails if the source cannot be read, which is also reported to the receiver, or if the connection is lost.
 pub fn send_tree(
     source: &Path,
     mut input: impl Read + Send,

@@ -23,7 +23,7 @@ fn gnu_tar(directory: &Path, arguments: &str) -> Vec<u8> {
 }
 
 #[test]
-fn export_is_read_by_import_and_by_gnu_tar() {
+fn volume_export_is_readable_by_import_and_gnu_tar() {
     let fixture = Fixture::with_every_file_type();
     let archive = export(&fixture);
     fixture.set_default_acl_on_target();
@@ -37,7 +37,7 @@ fn export_is_read_by_import_and_by_gnu_tar() {
 }
 
 #[test]
-fn import_reads_the_formats_of_gnu_tar() {
+fn volume_import_reads_gnu_tar_formats() {
     let fixture = Fixture::with_every_file_type();
     for options in ["0.0 -z", "0.1 --acls --xattrs-exclude=system.*", "1.0"] {
         let archive =
@@ -57,7 +57,7 @@ fn import_reads_the_formats_of_gnu_tar() {
 }
 
 #[test]
-fn truncated_archives_are_refused() {
+fn volume_import_rejects_truncated_archives() {
     let fixture = Fixture::new();
     fixture.write("file", 8192, &noise(1, 1000));
     let plain = export(&fixture);
@@ -70,7 +70,7 @@ fn truncated_archives_are_refused() {
 }
 
 #[test]
-fn full_disk_is_named() {
+fn volume_export_reports_full_disk() {
     assert_fails(export_tree(&Fixture::new().source, fs::File::create("/dev/full").unwrap()), "the disk is full");
 }
 
@@ -94,7 +94,7 @@ fn names() -> impl Strategy<Value = &'static str> {
 
 proptest! {
     #[test]
-    fn hostile_import_stays_within_the_target(members in prop::collection::vec((prop::sample::select(&b"012256xLS"[..]), names(), names()), 1..6)) {
+    fn hostile_volume_import_stays_within_target(members in prop::collection::vec((prop::sample::select(&b"012256xLS"[..]), names(), names()), 1..6)) {
         let (fixture, mut archive) = (Fixture::new_in("/dev/shm"), Vec::new());
         fixture.write("secret", 0, b"secret");
         for (kind, name, link) in members {

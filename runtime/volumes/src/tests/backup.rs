@@ -110,7 +110,7 @@ fn missing_repository_wrong_password_and_damage_are_distinguished() {
 }
 
 #[test]
-fn concurrent_and_interrupted_creations_leave_one_key() {
+fn concurrent_or_interrupted_repository_creation_leaves_single_key() {
     for is_interrupted in [false, true] {
         let fixture = Fixture::new();
         if is_interrupted {
@@ -152,7 +152,7 @@ fn forget_applies_the_retention_to_tagged_snapshots() {
 }
 
 #[test]
-fn prune_deletes_only_marked_data_that_is_still_unused() {
+fn backup_prune_deletes_only_marked_data_that_is_still_unused() {
     let fixture = Fixture::new();
     let repository = open(&fixture, "password", true).unwrap();
     fixture.write("file", 0, &noise(1, 100_000));

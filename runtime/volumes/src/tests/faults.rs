@@ -121,7 +121,7 @@ enum Damage {
 const DAMAGES: [Damage; 3] = [Damage::Removed, Damage::Truncated, Damage::Flipped];
 
 #[test]
-fn failed_and_corrupted_uploads_are_repeated_or_reported() {
+fn failed_and_corrupted_s3_uploads_are_retried_or_reported() {
     type Fault = fn(&mut Request) -> Option<Response>;
     let flip: Fault = |request| {
         request.body[0] ^= 1;
@@ -255,7 +255,7 @@ fn backup_repair_keeps_readable_data_and_accepts_a_reappearing_pack() {
 }
 
 #[test]
-fn damaged_index_snapshot_and_key_files_block_nothing() {
+fn backup_repository_tolerates_damaged_index_snapshot_and_key_files() {
     let setup = Setup::new();
     let (first, second) = (setup.back_up(), setup.back_up());
     let intact = setup.server.bucket().clone();
@@ -281,7 +281,7 @@ fn damaged_index_snapshot_and_key_files_block_nothing() {
 }
 
 #[test]
-fn repair_takes_effect_where_deletions_are_denied() {
+fn backup_repair_takes_effect_when_s3_denies_deletions() {
     let setup = Setup::new();
     setup.back_up();
     setup.damage(&setup.packs()[1], Damage::Flipped);
@@ -292,7 +292,7 @@ fn repair_takes_effect_where_deletions_are_denied() {
 }
 
 #[test]
-fn wrong_response_is_not_taken_for_damage() {
+fn backup_check_does_not_mistake_wrong_s3_response_for_damage() {
     let setup = Setup::new();
     setup.back_up();
     let objects = setup.server.bucket().objects.clone();
@@ -311,7 +311,7 @@ fn wrong_response_is_not_taken_for_damage() {
 }
 
 #[test]
-fn prune_goes_by_the_clock_of_the_store() {
+fn backup_prune_uses_s3_server_clock() {
     for years in [-3, 3] {
         let setup = Setup::new();
         setup.server.bucket().clock_offset = SignedDuration::from_hours(years * 365 * 24);
@@ -328,7 +328,7 @@ fn prune_goes_by_the_clock_of_the_store() {
 }
 
 #[test]
-fn prune_keeps_the_original_of_a_damaged_copy() {
+fn backup_prune_keeps_original_pack_when_its_copy_is_damaged() {
     let setup = Setup::new();
     let snapshot = setup.leave_garbage();
     setup.prune_daily(1);
@@ -388,7 +388,7 @@ fn check_finds_no_damage_during_backups_and_prunes() {
 }
 
 #[test]
-fn prune_loses_nothing_if_it_fails_or_others_work_at_any_point() {
+fn backup_prune_loses_no_data_on_failure_or_concurrent_work() {
     let setup = Setup::new();
     setup.leave_garbage();
     setup.fixture.write("b", 0, &noise(2, FILE_BYTES));
@@ -412,7 +412,7 @@ fn prune_loses_nothing_if_it_fails_or_others_work_at_any_point() {
 }
 
 #[test]
-fn prunes_of_both_releases_finish_the_work_of_the_other() {
+fn backup_prunes_of_old_and_new_release_finish_each_others_work() {
     let setup = Setup::new();
     setup.server.bucket().clock_offset = SignedDuration::from_hours(-48);
     let snapshot = setup.leave_garbage();

@@ -43,7 +43,7 @@ fn clone(fixture: &Fixture, pass: Pass) -> Result<u64> {
 }
 
 #[test]
-fn copies_keep_metadata_and_notice_hidden_changes() {
+fn volume_copies_keep_metadata_and_detect_hidden_changes() {
     for copy in METHODS {
         let fixture = Fixture::with_every_file_type();
         fixture.set_default_acl_on_target();
@@ -59,7 +59,7 @@ fn copies_keep_metadata_and_notice_hidden_changes() {
 }
 
 #[test]
-fn transfer_resumes_and_sends_only_changed_blocks() {
+fn volume_transfer_resumes_and_sends_only_changed_blocks() {
     let fixture = Fixture::new();
     fixture.write("file", 0, &noise(1, 8 << 20));
     assert!(transfer_until(&fixture, Pass::Live, 11 << 19).unwrap_err().is_retryable());
@@ -85,7 +85,7 @@ fn huge_sparse_file_is_copied_across_request_batches() {
 }
 
 #[test]
-fn recent_stamps_and_those_on_tmpfs_are_not_trusted() {
+fn file_change_stamps_are_not_trusted_when_recent_or_on_tmpfs() {
     let fixtures = [Fixture::new(), Fixture::new_in("/dev/shm")];
     let is_trusted = |fixture: &Fixture| {
         let file = fixture.open("file");
@@ -97,14 +97,14 @@ fn recent_stamps_and_those_on_tmpfs_are_not_trusted() {
 }
 
 #[test]
-fn deep_tree_is_an_error_that_reaches_the_receiver() {
+fn volume_copy_reports_too_deep_tree_to_receiver() {
     let fixture = Fixture::new();
     fs::create_dir_all(fixture.source.join("d/".repeat(260))).unwrap();
     METHODS.iter().for_each(|copy| assert_fails(copy(&fixture, Pass::Live), "levels deep"));
 }
 
 #[test]
-fn receiver_refuses_entries_outside_the_tree() {
+fn volume_receiver_rejects_entries_outside_tree() {
     let fixture = Fixture::new();
     let path = |text: &str| TreePath::parse(text.as_bytes()).unwrap();
     let file = |name| Reply::File { path: path(name), size: 0, stamp: 0 };
@@ -131,7 +131,7 @@ fn receiver_refuses_entries_outside_the_tree() {
 }
 
 #[test]
-fn sender_opens_only_regular_files_within_the_tree() {
+fn volume_sender_opens_only_regular_files_within_tree() {
     let fixture = Fixture::with_every_file_type();
     fs::write(fixture.outside.join("file"), "secret").unwrap();
     let mut requests = Vec::from(
@@ -145,7 +145,7 @@ fn sender_opens_only_regular_files_within_the_tree() {
 }
 
 #[test]
-fn walk_does_not_follow_a_link_that_replaces_a_directory() {
+fn volume_walk_does_not_follow_symlink_that_replaces_directory() {
     let (fixture, is_done) = (Fixture::new(), AtomicBool::new(false));
     let [first, second] = ["a", "b"].map(|name| fixture.source.join(name));
     fs::create_dir(&first).unwrap();
@@ -194,7 +194,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn copy_is_exact_after_any_edits_and_interruptions(
+    fn volume_copy_is_exact_after_any_edits_and_interruptions(
         is_local: bool,
         rounds in prop::collection::vec((edits(), 0..3_000_000_u64), 1..7),
     ) {

@@ -27,7 +27,7 @@ impl Cursor {
         self.resolve_parent(path, false)
     }
 
-    /// As [`Cursor::open_parent`], but creates missing directories.
+    /// Like [`Cursor::open_parent`], but creates missing directories.
     pub(crate) fn create_parent(&mut self, path: &TreePath) -> io::Result<&File> {
         self.resolve_parent(path, true)
     }
