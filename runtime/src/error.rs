@@ -136,7 +136,7 @@ pub enum Error {
     /// The shim does not respond.
     #[error("cannot reach the shim of container {id}")]
     Shim {
-        /// The container.
+        /// The container's id.
         id: String,
         /// The socket error.
         #[source]
@@ -170,7 +170,7 @@ pub enum Error {
          if AppArmor restricts them, have root run `sysctl -w kernel.apparmor_restrict_unprivileged_userns=0`"
     )]
     ConfinedUserNamespaces(#[source] io::Error),
-    /// Not a signal.
+    /// The text is not a valid signal name or number.
     #[error("invalid signal: {0}")]
     InvalidSignal(String),
     /// The source of a copy, or its destination directory, does not exist.
@@ -202,15 +202,15 @@ pub enum Error {
     /// Containers use the volume.
     #[error("remove {name}: volume is in use - [{users}]")]
     VolumeInUse {
-        /// The volume.
+        /// The volume's name.
         name: String,
-        /// Ids of containers.
+        /// The ids of the containers that use the volume.
         users: String,
     },
     /// A move, backup or restore holds the volume, or has to wait for it.
     #[error("volume {name} is {reason}")]
     VolumeBusy {
-        /// The volume.
+        /// The volume's name.
         name: String,
         /// What holds it, and what to do.
         reason: String,
@@ -241,7 +241,7 @@ pub enum Error {
     File {
         /// The attempted action.
         action: &'static str,
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The OS error.
         #[source]
@@ -250,7 +250,7 @@ pub enum Error {
     /// One of skep's files has invalid content.
     #[error("damaged file {path}: put back a good copy or, if it is a container's file, remove the container with `skep rm -f`", path = path.display())]
     Damaged {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The parse error.
         #[source]

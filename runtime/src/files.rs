@@ -47,7 +47,7 @@ pub(crate) fn store_json_without_sync<T: Serialize>(path: &Path, value: &T) -> R
     Ok(common::store(path, value, Durability::Volatile)?)
 }
 
-/// As [`store_json`], but works on a full disk: for data that cannot be obtained again.
+/// Like [`store_json`], but works on a full disk: for data that cannot be obtained again.
 pub(crate) fn store_json_with_reserve<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
     Ok(common::store_with_reserve(path, value, durability)?)
 }
@@ -57,7 +57,7 @@ pub(crate) fn replace_file(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Durable)?)
 }
 
-/// As [`replace_file`], but not safe from a power cut.
+/// Like [`replace_file`], but not durable across a power failure.
 pub(crate) fn replace_file_without_sync(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Volatile)?)
 }

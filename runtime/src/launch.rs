@@ -88,7 +88,7 @@ impl Launch {
         }
         Ok(files::load_json::<Self>(&paths.legacy_launch_file())?.map(|mut launch| {
             launch.is_legacy = true;
-            // That release applied no profile, and `exec` is confined like the container.
+            // The release that wrote the legacy file applied no AppArmor profile, and `exec` is confined like the container.
             launch.container.apparmor = AppArmor::Unconfined;
             launch
         }))
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::unwrap_used)]
-    fn a_launch_of_the_first_release_is_read_and_written_back_in_its_format() {
+    fn legacy_shim_launch_file_is_read_and_rewritten_in_its_format() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().to_owned();
         let paths = Roots { root: root.clone(), run_root: root, cgroup_parent: "/skep".into() }.container_paths("c");

@@ -68,7 +68,7 @@ pub fn dispatch() -> Option<i32> {
     }
 }
 
-/// As [`dispatch`], for a program that implements the command `api` itself, as `skep` does.
+/// Like [`dispatch`], for a binary that implements the command `api` itself, as `skep` does.
 #[expect(
     clippy::disallowed_methods,
     reason = "hidden commands are arguments of this process, before any other is read"

@@ -108,12 +108,12 @@ impl Runtime {
         &self.roots
     }
 
-    /// Its images.
+    /// The node's image store.
     pub fn images(&self) -> &ImageStore {
         &self.images
     }
 
-    /// Its networks.
+    /// The node's networks.
     pub fn net(&self) -> &Net {
         &self.net
     }
@@ -123,7 +123,7 @@ impl Runtime {
         Devices::load(&self.roots.device_directories())
     }
 
-    /// Its volumes.
+    /// The node's volumes.
     pub fn volumes(&self) -> Volumes {
         Volumes::new(self.clone())
     }

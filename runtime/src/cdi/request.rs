@@ -64,7 +64,7 @@ impl DeviceRequest {
     /// The names of the requested devices.
     ///
     /// # Errors
-    /// As [`Self::validate`], and where there are no graphics cards.
+    /// The same errors as [`Self::validate`], or there are no GPUs.
     pub(super) fn resolve_device_names(&self, devices: &Devices) -> Result<Vec<String>> {
         self.validate()?;
         if self.driver == "cdi" {

@@ -28,7 +28,7 @@ pub(super) struct Spec {
     pub(super) container_edits: Edits,
 }
 
-/// One device.
+/// A device in a CDI spec.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Device {

@@ -41,7 +41,7 @@ pub struct Change<'a> {
     pub kind: ChangeKind,
     /// The path relative to the root.
     pub path: &'a Path,
-    /// Its parent directory in the writable layer.
+    /// The file's parent directory in the writable layer.
     pub(super) parent: BorrowedFd<'a>,
     /// The file's name in `parent`.
     pub(super) entry_name: &'a CStr,

@@ -419,7 +419,7 @@ fn container_changes_are_packed_as_a_reproducible_layer() {
 }
 
 #[test]
-fn an_archive_may_end_without_padding() {
+fn copy_accepts_tar_archive_without_final_padding() {
     let (archive, to) = (hostile(&[("file", tar::EntryType::Regular, "text")]), TestDirectory::new());
     put(&to, "/", &archive[..516]).unwrap();
     assert_eq!(fs::read(to.path("file")).unwrap(), b"text");
@@ -453,7 +453,7 @@ fn fifos_long_names_and_capabilities_with_a_newline_byte_are_copied() {
 }
 
 #[test]
-fn label_or_global_header_does_not_remove_a_file_of_the_same_name() {
+fn tar_label_or_global_header_does_not_remove_file_of_the_same_name() {
     let to = TestDirectory::new();
     fs::write(to.path("file"), "").unwrap();
     put(&to, "/", &hostile(&[("file", tar::EntryType::new(b'V'), ""), ("file", tar::EntryType::XGlobalHeader, "")]))

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_paths_with_the_same_layout_are_translated() {
+    fn docker_data_paths_are_translated_only_where_the_layout_matches() {
         let roots = Roots { root: "/skep".into(), ..Roots::default() };
         let translated = |source: &str, read_only| roots.translate_docker_data_path(Path::new(source), read_only);
         assert_eq!(translated("/var/lib/docker/volumes/a/_data", false), Some("/skep/volumes/a/_data".into()));

@@ -28,7 +28,7 @@ pub struct EventReader {
     journal: Journal,
     since: Option<Timestamp>,
     until: Option<Timestamp>,
-    /// Oldest first.
+    /// The journal files, oldest first.
     parts: Vec<JournalFile>,
     ready: VecDeque<Event>,
     watch: Option<Watch>,

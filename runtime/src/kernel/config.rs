@@ -85,7 +85,7 @@ pub struct KernelConfig {
     /// The container's cgroups are writable, as in a privileged container.
     #[serde(default)]
     pub writable_cgroups: bool,
-    /// Limits.
+    /// The cgroup resource limits.
     #[serde(default)]
     pub resources: Resources,
     /// The container's path in every cgroup hierarchy.
@@ -143,7 +143,7 @@ pub struct Process {
     /// Initial size of the terminal, (rows, columns).
     #[serde(default)]
     pub terminal_size: Option<(u16, u16)>,
-    /// Resource limits.
+    /// Per-process resource limits (rlimits).
     #[serde(default)]
     pub rlimits: Vec<Ulimit>,
     /// Out-of-memory score adjustment, -1000 to 1000.
@@ -193,19 +193,19 @@ pub enum Namespace {
 /// The namespaces of a container. The mount namespace is always its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespaces {
-    /// Network.
+    /// The network namespace.
     #[serde(default)]
     pub network: Namespace,
-    /// Process ids.
+    /// The PID namespace.
     #[serde(default)]
     pub pid: Namespace,
     /// System V IPC and message queues.
     #[serde(default)]
     pub ipc: Namespace,
-    /// Host name.
+    /// The UTS (host name) namespace.
     #[serde(default)]
     pub uts: Namespace,
-    /// Cgroup root.
+    /// The cgroup namespace.
     #[serde(default)]
     pub cgroup: Namespace,
     /// The container's ID mapping, if it does not use the host's IDs. Its network namespace must exist and be owned by
@@ -222,11 +222,11 @@ pub struct Mount {
     /// The container may only read.
     #[serde(default)]
     pub read_only: bool,
-    /// What is mounted.
+    /// The mount's type and source.
     pub kind: MountKind,
 }
 
-/// What is mounted.
+/// The type and source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MountKind {
@@ -292,9 +292,9 @@ pub enum Propagation {
     Slave,
     /// From the host into the container, recursively.
     Rslave,
-    /// Both ways.
+    /// Mounts propagate in both directions.
     Shared,
-    /// Both ways, recursively.
+    /// Mounts propagate in both directions, recursively.
     Rshared,
 }
 
@@ -361,7 +361,7 @@ pub enum Seccomp {
     /// Docker's default profile.
     #[default]
     Default,
-    /// No filter.
+    /// No seccomp filter.
     Unconfined,
     /// A profile in Docker's JSON format.
     Profile(serde_json::Value),
@@ -432,7 +432,7 @@ pub enum HookStage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CgroupLimits {
-    /// Memory, bytes.
+    /// The memory limit, in bytes.
     pub memory: Option<i64>,
     /// Memory under pressure, bytes (soft limit).
     pub memory_reservation: Option<i64>,
@@ -473,7 +473,7 @@ pub struct CgroupLimits {
 pub struct BlockLimit {
     /// The device node on the host.
     pub device: PathBuf,
-    /// What is limited.
+    /// The kind of block I/O limit.
     pub kind: BlockLimitKind,
     /// Bytes or operations per second, or a weight from 10 to 1000; 0 removes the limit.
     pub value: u64,

@@ -36,7 +36,7 @@ use super::userns::CreatedContainer;
 use super::{fence, harden, inherited, propagation, pty, seccomp, spec};
 use crate::kernel::sys;
 
-/// What a container's process gets as its standard streams.
+/// The standard streams of a container's process.
 #[derive(Debug)]
 pub enum Stdio {
     /// These descriptors; a missing one is /dev/null.

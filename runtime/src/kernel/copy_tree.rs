@@ -45,7 +45,7 @@ pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>
 
 /// The state of a copy in progress.
 struct TreeCopier {
-    /// The target.
+    /// The root of the target tree.
     root: Root,
     /// For each hard-linked source file, the path and identity of its first copy.
     first_copies: HashMap<(u64, u64), (String, (u64, u64))>,
@@ -230,12 +230,12 @@ fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
         Err(error) if unknown(&error) => return Ok(Vec::new()),
         names => names?,
     };
-    let is_meant = |name: &OsString| {
+    let should_copy = |name: &OsString| {
         let name = name.as_bytes();
         name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
     };
     let mut xattrs = Vec::new();
-    for name in names.filter(is_meant) {
+    for name in names.filter(should_copy) {
         xattrs.extend(from.get_xattr(&name)?.map(|value| (name, value)));
     }
     Ok(xattrs)
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_in_the_target_is_not_filled() {
+    fn copy_tree_does_not_write_into_mount_inside_target() {
         let (_directory, [image, volume, host]) = fixture();
         fs::create_dir_all(image.join("media/inside")).unwrap();
         fs::create_dir(volume.join("media")).unwrap();

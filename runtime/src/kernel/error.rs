@@ -38,7 +38,7 @@ pub enum KernelError {
     NoController {
         /// Name of the controller.
         controller: String,
-        /// The limit.
+        /// The requested limit.
         wanted: &'static str,
     },
     /// The same, for a rootless user without delegated cgroups or without this controller in them.
@@ -47,7 +47,7 @@ pub enum KernelError {
          as root, or, with systemd and cgroup version 2, log in, so that `systemctl --user status` answers"
     )]
     NotDelegated {
-        /// The limit.
+        /// The requested limit.
         wanted: &'static str,
     },
     /// The systemd cgroup driver was requested, but systemd is unavailable.
@@ -61,7 +61,7 @@ pub enum KernelError {
     Systemd {
         /// The requested action.
         action: &'static str,
-        /// The unit.
+        /// The systemd unit's name.
         unit: String,
         /// The error message from systemd.
         message: String,
@@ -198,7 +198,7 @@ pub struct ProcessError {
     pub message: String,
 }
 
-/// What kind of failure kept a process from starting.
+/// The kind of failure that kept a process from starting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProcessErrorKind {
@@ -228,7 +228,7 @@ impl KernelError {
         }
     }
 
-    /// What kind of failure this is.
+    /// Classifies this error.
     pub(crate) fn kind(&self) -> ErrorKind {
         match self {
             Self::NotRoot => ErrorKind::Forbidden,

@@ -29,16 +29,16 @@ use super::status::{self, Message, Report, read_messages, send_message};
 use super::{harden, inherited, pty, seccomp, start_time, user};
 use crate::kernel::sys::{self, Fork, schedule};
 
-/// What to run, and in which container.
+/// The process to run, and the container to run it in.
 #[derive(Debug)]
 pub struct ExecConfig<'a> {
-    /// The container.
+    /// The container's configuration.
     pub container: &'a KernelConfig,
     /// The PID of the container's init process.
     pub init_pid: i32,
     /// Start time of the init process, to detect PID reuse.
     pub init_start_time: u64,
-    /// What to run.
+    /// The process to run.
     pub process: Process,
     /// Give it every capability (`exec --privileged`). The container's seccomp profile still applies.
     pub privileged: bool,

@@ -56,7 +56,7 @@ pub(super) fn original_mount_namespace() -> Option<String> {
 /// the file at that path is not the running executable.
 ///
 /// # Errors
-/// Not root, or /proc cannot be read.
+/// The caller is not root, or `/proc` cannot be read.
 pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
@@ -75,7 +75,7 @@ pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
 /// returns only after the re-exec. Descriptors that must survive must not be close-on-exec.
 ///
 /// # Errors
-/// Not root, or a system call failed.
+/// The caller is not root, or a system call failed.
 pub fn prepare_process() -> Result<()> {
     let needs_exec = selinux::drop_categories().map_err(syscall_error("setcon (to the SELinux level s0)"))?;
     if is_process_hardened() {
@@ -96,7 +96,7 @@ pub fn prepare_process() -> Result<()> {
 /// programs that must see those mounts.
 ///
 /// # Errors
-/// Not root, or a system call failed.
+/// The caller is not root, or a system call failed.
 pub(crate) fn reexec_in_same_namespace() -> Result<()> {
     if is_executable_read_only() {
         return Ok(());

@@ -44,7 +44,7 @@ impl Helper {
     /// disk is still the running one. It calls [`harden::prepare_process`] in either case.
     ///
     /// # Errors
-    /// Not root, or /proc cannot be read.
+    /// The caller is not root, or `/proc` cannot be read.
     pub(crate) fn new_hardened(name: &str) -> super::error::Result<Self> {
         let (path, mark) = harden::hardened_exec_params()?.unzip();
         Ok(Self {
@@ -64,7 +64,7 @@ impl Helper {
     /// Spawns the helper with this stdin and stdout. Missing streams and stderr are `/dev/null`.
     ///
     /// # Errors
-    /// It cannot be executed.
+    /// The helper cannot be executed.
     pub(crate) fn spawn_detached(
         self,
         input: Option<BorrowedFd<'_>>,

@@ -10,7 +10,7 @@ use super::error::{KernelError, Result};
 /// Reports early what prevents this host from running containers in `cgroup`.
 ///
 /// # Errors
-/// Not root, no cgroup hierarchy (writable), or no overlayfs.
+/// The caller is not root, or the host lacks a writable cgroup hierarchy or overlayfs.
 pub fn check_host(cgroup: &CgroupPath) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);

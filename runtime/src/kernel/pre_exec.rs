@@ -66,7 +66,7 @@ pub(crate) struct Plan {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ProcessAttributes {
     pub(crate) scheduling: Option<Scheduling>,
-    /// Class and priority.
+    /// The I/O scheduling class and priority.
     pub(crate) io_priority: Option<(u32, u32)>,
     pub(crate) personality: Option<u64>,
     pub(crate) memory: Option<MemoryPolicy>,
@@ -253,7 +253,7 @@ pub(crate) fn set_up_and_exec(
     }
 }
 
-/// As [`set_up_and_exec`], but makes this process an init, which starts the program.
+/// Like [`set_up_and_exec`], but makes this process an init, which starts the program.
 pub(crate) fn set_up_and_exec_init(
     plan: &Plan,
     identity: &Identity,

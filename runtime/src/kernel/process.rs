@@ -51,7 +51,7 @@ pub(crate) fn signal_unless_reaped(process: ProcessId, number: i32) -> io::Resul
     }
 }
 
-/// This process.
+/// Returns the identity of the current process.
 pub(crate) fn current_process_id() -> ProcessId {
     let pid = std::process::id() as i32;
     ProcessId { pid, start_time: ProcessStat::of(pid).map_or(0, |stat| stat.start_ticks) }

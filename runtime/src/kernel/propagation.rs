@@ -45,7 +45,7 @@ struct MountInfoEntry {
 
 /// The host's mounts, as seen by a process in the host's mount namespace.
 struct HostMounts {
-    /// /proc/PID/root
+    /// The path `/proc/PID/root`.
     root: PathBuf,
     table: Vec<MountInfoEntry>,
 }

@@ -50,7 +50,7 @@ impl ContentsMemfd {
     /// Returns a copy in which each entry that has a size is replaced from `updates`, a memfd sent by another process.
     ///
     /// # Errors
-    /// As of [`ContentsMemfd::new`] and [`ContentsMemfd::read`].
+    /// As [`ContentsMemfd::new`] and [`ContentsMemfd::read`].
     pub(crate) fn with_updates(&self, updates: File, sizes: &[Option<u64>]) -> io::Result<Self> {
         let mut contents = self.read()?;
         let updates = Self::from_received(updates, sizes.iter().flatten().copied().collect()).read()?;

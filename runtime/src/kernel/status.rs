@@ -18,7 +18,7 @@ use super::sys;
 /// Longest message; a longer one would be cut off by the kernel.
 const MESSAGE_LEN_MAX: usize = 16 << 10;
 
-/// One message.
+/// A message on the status channel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// The PID of the process that will exec the command, as the parent sees it.
@@ -40,7 +40,7 @@ pub(crate) enum Step {
     Users,
     /// The mounts are set up, but the root has not been changed yet.
     Mounted,
-    /// Its seccomp filter is loaded. The value is the notification descriptor in that process.
+    /// The process has loaded its seccomp filter. The value is the notification descriptor in that process.
     Filtered(RawFd),
     /// Only the exec remains.
     Ready,

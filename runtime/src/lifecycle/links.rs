@@ -124,7 +124,7 @@ impl Runtime {
 
     fn endpoint_has_dns(&self, endpoint: &EndpointConfig) -> Result<bool> {
         match self.net().networks().get(&endpoint.network) {
-            // It may be created before the container starts.
+            // The network may still be created before the container starts.
             Err(skep_net::Error::NetworkNotFound { .. }) => Ok(true),
             network => Ok(endpoint.overlay || network?.resolves_container_names()),
         }

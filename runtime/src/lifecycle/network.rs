@@ -40,7 +40,7 @@ pub(crate) struct JoinedNetworks {
 #[derive(Debug)]
 pub(crate) struct SharedNetwork {
     pub(crate) hostname: Option<String>,
-    /// Its host name and resolver files.
+    /// The container's host name and resolver files.
     pub(crate) files: Vec<FileBind>,
 }
 
@@ -210,7 +210,7 @@ impl Runtime {
     /// connections are kept.
     ///
     /// # Errors
-    /// There is no such container, or the kernel refuses.
+    /// The container does not exist, or the kernel rejects the change.
     pub fn set_ingress_ports(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
@@ -230,7 +230,7 @@ impl Runtime {
     /// connections are kept.
     ///
     /// # Errors
-    /// There is no such container, or the kernel refuses.
+    /// The container does not exist, or the kernel rejects the change.
     pub fn set_route_ports(&self, name_or_id: &str, network: &str, ports: &[(u16, u16)]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {

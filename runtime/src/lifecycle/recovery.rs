@@ -84,10 +84,10 @@ impl Runtime {
         Ok(found)
     }
 
-    /// As [`Self::record`], but cached for repeated calls: only changed files are read.
+    /// Like [`Self::record`], but cached for repeated calls: only changed files are read.
     ///
     /// # Errors
-    /// As of [`Self::record`].
+    /// As [`Self::record`].
     pub fn cached_container_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
         let id = self.resolve(name_or_id)?;
         let cached = self

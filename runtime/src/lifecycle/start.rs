@@ -70,7 +70,7 @@ impl Runtime {
         self.start_with(name_or_id, StartOptions::default())
     }
 
-    /// The same, with parameters that only the caller has.
+    /// Starts a container like `start`, with parameters that only the caller has.
     ///
     /// # Errors
     /// As [`Runtime::start`].

@@ -385,7 +385,7 @@ impl Runtime {
         self.query_shim(id, request).map(drop)
     }
 
-    /// The same, for a request whose response has a payload.
+    /// Like `call_shim`, but returns the response's payload.
     pub(crate) fn query_shim(&self, id: &str, request: &Request) -> Result<Vec<u8>> {
         self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }

@@ -70,7 +70,7 @@ pub fn log_attributes(
     take_attribute_options(&mut Options::new("", options), labels, env)
 }
 
-/// As [`log_attributes`], but consumes the options.
+/// Like [`log_attributes`], but consumes the options.
 pub(super) fn take_attribute_options(
     options: &mut Options<'_>,
     labels: &BTreeMap<String, String>,

@@ -29,7 +29,7 @@ impl LogStream {
     }
 }
 
-/// One entry.
+/// An entry of a container's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     /// When it was printed.

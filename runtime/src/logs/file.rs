@@ -238,7 +238,7 @@ pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
         io::copy(&mut source, &mut writer)?;
         // Sync the compressed file before deleting the original, or a power cut could lose both.
         writer.finish()?.sync_all()?;
-        // It may be another file by now, if the rotating process was killed and restarted.
+        // `path` may name another file by now, if the rotating process was killed and restarted.
         match fs::metadata(path)?.ino() == status.ino() {
             true => fs::rename(&half, with_suffix(path, ".gz")),
             false => Err(io::ErrorKind::NotFound.into()),

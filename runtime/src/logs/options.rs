@@ -74,7 +74,7 @@ impl<'a> Options<'a> {
     /// Consumes a boolean option, in Go's syntax.
     ///
     /// # Errors
-    /// As of [`Self::take_parsed`].
+    /// As [`Self::take_parsed`].
     pub(super) fn take_bool(&mut self, name: &str) -> Result<Option<bool>> {
         self.take_parsed(name, |value| match value {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -86,7 +86,7 @@ impl<'a> Options<'a> {
     /// Consumes a positive size in bytes.
     ///
     /// # Errors
-    /// As of [`Self::take_parsed`].
+    /// As [`Self::take_parsed`].
     pub(super) fn take_byte_size(&mut self, name: &str) -> Result<Option<u64>> {
         self.take_parsed(name, |value| {
             u64::try_from(human::parse_binary_size(value).ok()?).ok().filter(|size| *size > 0)
@@ -96,7 +96,7 @@ impl<'a> Options<'a> {
     /// Consumes a duration option, in milliseconds.
     ///
     /// # Errors
-    /// As of [`Self::take_parsed`].
+    /// As [`Self::take_parsed`].
     pub(super) fn take_duration_ms(&mut self, name: &str) -> Result<Option<u64>> {
         self.take_parsed(name, |value| {
             u64::try_from(duration::parse_positive_nanoseconds(value).ok()? / 1_000_000).ok()
@@ -106,7 +106,7 @@ impl<'a> Options<'a> {
     /// Consumes an integer option.
     ///
     /// # Errors
-    /// As of [`Self::take_parsed`].
+    /// As [`Self::take_parsed`].
     pub(super) fn take_integer(&mut self, name: &str) -> Result<Option<u32>> {
         self.take_parsed(name, |value| value.parse().ok())
     }

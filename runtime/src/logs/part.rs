@@ -40,7 +40,7 @@ impl LogSegment {
     /// Opens the file at one of these paths, if it exists.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The log file cannot be read.
     pub(super) fn open(plain: &Path, compressed: Option<&Path>) -> io::Result<Option<Self>> {
         if let Some(file) = open_if_exists(plain)? {
             return Self::new(file, None).map(Some);
@@ -236,7 +236,7 @@ pub(super) enum SegmentReader {
 }
 
 impl SegmentReader {
-    /// As [`Read::read`].
+    /// Reads from the file like [`Read::read`].
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(text) => text.read(buffer),

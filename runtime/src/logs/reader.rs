@@ -66,13 +66,13 @@ pub struct LogReader {
 }
 
 impl Runtime {
-    /// The container's output.
+    /// Opens a reader of the container's log.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], [`Error::LogNotReadable`].
     pub fn logs(&self, name_or_id: &str, options: LogOptions) -> Result<LogReader> {
         let (record, _) = match self.record(name_or_id) {
-            // Its exit cannot be recorded, and that is when its last output is needed most.
+            // On a read-only file system the container's exit cannot be recorded, and that is when its last output is needed most.
             Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => self
                 .load_record_and_state(&self.resolve(name_or_id)?)?
                 .ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?,

@@ -132,7 +132,7 @@ impl Host {
 }
 
 #[test]
-fn a_removal_that_is_killed_at_any_step_leaves_each_line_once() {
+fn log_archiving_killed_at_any_step_keeps_each_line_exactly_once() {
     let host = Host::new();
     let task = host.task(Format::Json, 1, &["a", "b", "c"]);
     let (paths, entry) = (host.runtime.container_paths(&task.id), host.in_archive(&task.id));
@@ -159,7 +159,7 @@ fn a_removal_that_is_killed_at_any_step_leaves_each_line_once() {
 }
 
 #[test]
-fn a_log_that_moves_during_a_search_is_found() {
+fn log_search_finds_log_that_is_archived_during_the_search() {
     let host = Host::new();
     host.task(Format::Json, 1, &["a"]);
     let later = host.task(Format::Json, 100, &["b", "c"]);
@@ -170,7 +170,7 @@ fn a_log_that_moves_during_a_search_is_found() {
 }
 
 #[test]
-fn logs_expire_by_uptime_and_not_by_date() {
+fn archived_logs_expire_by_uptime_not_by_date() {
     let host = Host::new();
     // Every date says that this was decades ago.
     let task = host.task(Format::Json, 1, &["a"]);
@@ -187,7 +187,7 @@ fn logs_expire_by_uptime_and_not_by_date() {
 }
 
 #[test]
-fn damage_is_reported_and_spares_the_rest() {
+fn log_archive_corruption_is_reported_and_other_logs_stay_readable() {
     let host = Host::new();
     let tasks = [host.task(Format::Json, 1, &["a"]), host.task(Format::Json, 2, &["b"])];
     let log = host.runtime.container_paths(&tasks[1].id).log();
@@ -207,7 +207,7 @@ fn damage_is_reported_and_spares_the_rest() {
 }
 
 #[test]
-fn tasks_are_merged_by_time_and_removed_ones_share_a_tail() {
+fn log_search_merges_tasks_by_time_and_removed_tasks_share_a_tail() {
     let host = Host::new();
     host.remove(&host.task(Format::Json, 1, &["1", "11"]));
     host.remove(&host.task(Format::Plain, 22, &["22"]));
@@ -222,7 +222,7 @@ fn tasks_are_merged_by_time_and_removed_ones_share_a_tail() {
 }
 
 #[test]
-fn matches_and_tails_span_parts_blocks_and_files() {
+fn log_search_pattern_and_tail_span_split_lines_blocks_and_files() {
     let long = |parts: usize| format!("{}needle", "x".repeat(parts * LINE_MAX - 3));
     let many = (0..6000).map(|it| if it % 1500 == 1499 { long(it / 1000) } else { format!("line {it}") }).collect();
     for lines in [many, vec![long(2)]] {
@@ -241,7 +241,7 @@ fn matches_and_tails_span_parts_blocks_and_files() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn a_search_finds_exactly_the_lines_that_match(
+    fn log_search_finds_exactly_the_matching_lines(
         lines in prop::collection::vec("[abnÉé\"\\\\\t\r\u{8}\u{c}\u{1b}\u{7f} ]{0,5}", 200),
         patterns in prop::collection::vec(prop::collection::vec(select(vec![
             "a", "n", "é", "(?i)", "\"", r"\\", r"\t", r"\x1b", r"\n", r"\s", ".", ".{2}", "[^a]", "(?:b+)?", "^", "$", r"\b", r"\B",

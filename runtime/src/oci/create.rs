@@ -162,7 +162,7 @@ pub(super) fn prepare_for_fork(callers: &[RawFd], listening: u32, more_files: u3
     let end = i64::from(listening) + i64::from(more_files) + 3;
     let found: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < end).collect();
     for number in &found {
-        // Also for this process, if it re-executes itself.
+        // The descriptor must also stay open in this process if it re-executes itself.
         sys::dup_onto(sys::borrow_fd(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }

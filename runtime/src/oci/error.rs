@@ -12,7 +12,7 @@ use crate::oci::Status;
 /// Result of everything in [`crate::oci`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A failed operation.
+/// An error of an OCI runtime command.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// There is no container with this id.
@@ -30,9 +30,9 @@ pub enum Error {
     /// The container must be stopped first.
     #[error("cannot delete container {id} that is not stopped: {status}")]
     NotStopped {
-        /// The container.
+        /// The container's ID.
         id: String,
-        /// Its current status.
+        /// The container's current status.
         status: Status,
     },
     /// The bundle has no config.json.

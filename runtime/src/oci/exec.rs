@@ -63,9 +63,9 @@ pub struct ExecOptions {
 /// A running exec process. It is a child of this process.
 #[derive(Debug)]
 pub struct Executed {
-    /// Its PID.
+    /// The process's PID.
     pub pid: i32,
-    /// Its terminal, unless it was sent to a console socket.
+    /// The process's terminal, unless it was sent to a console socket.
     pub terminal: Option<OwnedFd>,
     /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,

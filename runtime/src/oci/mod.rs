@@ -71,24 +71,24 @@ pub struct Containers {
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
-    /// Its bundle's OCI specification version.
+    /// The OCI specification version of the container's bundle.
     pub oci_version: String,
     /// The container's ID.
     pub id: String,
     /// The init process's PID; 0 if there is none.
     pub pid: i32,
-    /// Its lifecycle status.
+    /// The container's lifecycle status.
     pub status: Status,
     /// The bundle directory.
     pub bundle: PathBuf,
-    /// Its root file system.
+    /// The container's root file system.
     pub rootfs: PathBuf,
     /// The creation time.
     pub created: Timestamp,
     /// The annotations from its bundle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub annotations: Option<std::collections::HashMap<String, String>>,
-    /// Its owner.
+    /// The container's owner.
     pub owner: String,
 }
 

@@ -29,7 +29,7 @@ use crate::kernel::process::ProcessId;
 const STATE: &str = "state.json";
 const FORMAT: u32 = 1;
 
-/// state.json.
+/// The contents of an OCI container's `state.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Record {
     /// Version of this format.

@@ -50,7 +50,7 @@ struct RequestedLimits {
     settings: Vec<CgroupSetting>,
 }
 
-/// Sets the limits.
+/// Applies `resources` as cgroup limits.
 pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
     let requested = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.

@@ -85,7 +85,7 @@ pub struct ContainerConfig {
     pub restart: RestartPolicy,
     /// Remove the container when it exits.
     pub auto_remove: bool,
-    /// Limits.
+    /// The container's resource limits.
     pub limits: Limits,
     /// Capabilities added; `ALL` is all.
     pub cap_add: Vec<String>,
@@ -163,7 +163,7 @@ pub struct MountSpec {
     pub kind: MountType,
     /// Absolute path inside the container.
     pub target: String,
-    /// Read only.
+    /// Whether the mount is read-only.
     #[serde(default)]
     pub read_only: bool,
 }
@@ -212,7 +212,7 @@ pub enum MountType {
     },
     /// The files of an image, read-only.
     Image {
-        /// Its name, as the user gave it.
+        /// The image's name, as the user specified it.
         source: String,
         /// The image ID, set when the container is created.
         #[serde(default)]
@@ -294,9 +294,9 @@ pub struct EndpointConfig {
 /// A link: another container under an alias.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Its name or id.
+    /// The linked container's name or ID.
     pub container: String,
-    /// Its alias in this container.
+    /// The linked container's alias in this container.
     pub alias: String,
 }
 
@@ -304,14 +304,14 @@ pub struct Link {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// Never.
+    /// Never restart the container.
     #[default]
     No,
     /// After a non-zero exit, at most this many times; 0 is unlimited.
     OnFailure(u32),
     /// Always, unless stopped by the user; also at boot.
     Always,
-    /// As `Always`, but not at boot when the user had stopped it.
+    /// Like `Always`, but does not restart at boot if the user had stopped the container.
     UnlessStopped,
 }
 
@@ -347,7 +347,7 @@ impl Default for LogConfig {
 pub struct ContainerRecord {
     /// Version of this format.
     pub version: u32,
-    /// 64 hexadecimal digits.
+    /// The container's ID: 64 hexadecimal digits.
     pub id: String,
     /// The name, without docker's slash.
     pub name: String,
@@ -359,7 +359,7 @@ pub struct ContainerRecord {
     pub config: ContainerConfig,
     /// The configuration after applying the image's settings and the defaults.
     pub resolved: ResolvedConfig,
-    /// Its mounts, with names assigned to all volumes.
+    /// The container's mounts, with names assigned to all volumes.
     pub mounts: Vec<MountPoint>,
 }
 
@@ -406,7 +406,7 @@ pub struct ResolvedConfig {
     pub labels: BTreeMap<String, String>,
     /// `80/tcp`…
     pub exposed_ports: Vec<String>,
-    /// Its ID mapping, if it does not use the host's IDs.
+    /// The container's ID mapping, if it does not use the host's IDs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_ids: Option<OwnIds>,
     /// Name of the signal.
@@ -427,7 +427,7 @@ pub struct MountPoint {
     pub kind: MountType,
     /// Path inside the container.
     pub target: String,
-    /// Read only.
+    /// Whether the mount is read-only.
     #[serde(default)]
     pub read_only: bool,
     /// Created for this container alone, and removed with it (`rm -v`, `--rm`).

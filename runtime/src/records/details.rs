@@ -9,18 +9,18 @@ use crate::records::config::ContainerRecord;
 use crate::records::state::ContainerState;
 use crate::runtime::Runtime;
 
-/// A container.
+/// The details of a container, for `inspect`.
 #[derive(Debug, Clone)]
 pub struct ContainerDetails {
     /// The requested and the resolved configuration.
     pub record: ContainerRecord,
-    /// Its state.
+    /// The container's state.
     pub state: ContainerState,
-    /// Its networks, while it runs.
+    /// The container's networks, while it runs.
     pub sandbox: Option<Sandbox>,
     /// Where its files are.
     pub files: ContainerFiles,
-    /// Its parent cgroup.
+    /// The container's parent cgroup.
     pub cgroup_parent: String,
     /// The SELinux labels of its processes and of its files; `None` if it has no labels of its own.
     pub labels: Option<(String, String)>,
@@ -29,15 +29,15 @@ pub struct ContainerDetails {
 /// The paths of a container's files, which need not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerFiles {
-    /// Its /etc/resolv.conf.
+    /// The container's `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// Its /etc/hostname.
+    /// The container's `/etc/hostname`.
     pub hostname: PathBuf,
-    /// Its /etc/hosts.
+    /// The container's `/etc/hosts`.
     pub hosts: PathBuf,
-    /// Its log, if the driver is `json-file`.
+    /// The container's log, if the driver is `json-file`.
     pub log: PathBuf,
-    /// Its writable layer.
+    /// The container's writable layer.
     pub upper: PathBuf,
     /// The overlayfs work directory.
     pub work: PathBuf,

@@ -18,23 +18,23 @@ use crate::runtime::Runtime;
 /// A summary of one container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerSummary {
-    /// 64 hexadecimal digits.
+    /// The container's ID: 64 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The container's name.
     pub name: String,
     /// The image as the user specified it.
     pub image: String,
     /// `sha256:…`.
     pub image_id: String,
-    /// Its command line, formatted as in Docker.
+    /// The container's command line, formatted as in Docker.
     pub command: String,
     /// When it was created.
     pub created: Timestamp,
-    /// Its state.
+    /// The container's state.
     pub state: ContainerState,
     /// Exposed ports (`80/tcp`).
     pub exposed: Vec<String>,
-    /// Its labels.
+    /// The container's labels.
     pub labels: BTreeMap<String, String>,
     /// Its network mode.
     pub network: NetworkMode,
@@ -42,13 +42,13 @@ pub struct ContainerSummary {
     pub networks: Vec<String>,
     /// Whether it is configured to publish ports on this host.
     pub publishes: bool,
-    /// Its networks, while it runs. [`Runtime::list`] sets this only if it publishes ports.
+    /// The container's networks, while it runs. [`Runtime::list`] sets this only if the container publishes ports.
     pub sandbox: Option<Arc<Sandbox>>,
-    /// Its mounts.
+    /// The container's mounts.
     pub mounts: Vec<MountPoint>,
-    /// Its annotations.
+    /// The container's annotations.
     pub annotations: BTreeMap<String, String>,
-    /// Its legacy links (`--link` on the default bridge), by the IDs of their targets.
+    /// The container's legacy links (`--link` on the default bridge), by the IDs of their targets.
     pub links: Vec<crate::records::config::Link>,
 }
 
@@ -139,7 +139,7 @@ impl Runtime {
         Ok(summaries)
     }
 
-    /// As [`Self::list`], with each container's networks, which doubles the time.
+    /// Lists containers like [`Self::list`], with each container's networks, which doubles the time.
     ///
     /// # Errors
     /// The state cannot be read.

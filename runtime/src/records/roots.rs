@@ -217,7 +217,7 @@ impl ContainerPaths {
         self.directory.join("hosts")
     }
 
-    /// Its links on the default bridge at the time when it last left that network.
+    /// The file with the container's links on the default bridge, as of when it last left that network.
     pub(crate) fn saved_links_file(&self) -> PathBuf {
         self.directory.join("links.json")
     }

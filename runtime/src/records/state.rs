@@ -25,20 +25,20 @@ use crate::records::roots::ContainerPaths;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// Never started.
+    /// The container was never started.
     #[default]
     Created,
-    /// Its process runs.
+    /// The container's process is running.
     Running,
-    /// Its processes are frozen.
+    /// The container's processes are frozen.
     Paused,
-    /// It ended, and will be started again soon.
+    /// The container exited, and will be restarted soon.
     Restarting,
-    /// It is being removed.
+    /// The container is being removed.
     Removing,
-    /// It ended.
+    /// The container exited.
     Exited,
-    /// It could not be removed.
+    /// The container could not be removed.
     Dead,
 }
 
@@ -122,23 +122,23 @@ fn is_pidfd_alive(process: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
 }
 
-/// state.json.
+/// The contents of a container's `state.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerState {
     /// Version of this format.
     pub version: u32,
-    /// Its lifecycle status.
+    /// The container's lifecycle status.
     pub status: Status,
-    /// Its first process, while there is one.
+    /// The container's init process, while there is one.
     pub init: Option<ProcessId>,
-    /// Its shim, while there is one.
+    /// The container's shim, while there is one.
     pub shim: Option<ProcessId>,
     /// Boot during which it was started last.
     pub boot_id: String,
-    /// Its last exit code.
+    /// The container's last exit code.
     pub exit_code: i32,
-    /// Memory ran out.
+    /// Whether the container ran out of memory.
     pub oom_killed: bool,
     /// Why it could not be started.
     pub error: String,
@@ -152,7 +152,7 @@ pub struct ContainerState {
     pub stopped_by_user: bool,
     /// The health check results; `None` without a health check.
     pub health: Option<Health>,
-    /// It stops by itself unless its lease is renewed.
+    /// Whether the container stops by itself unless its lease is renewed.
     pub leased: bool,
 }
 
@@ -199,16 +199,16 @@ impl HealthStatus {
     }
 }
 
-/// One probe.
+/// The result of one health check probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthResult {
     /// When the probe started.
     pub start: Timestamp,
-    /// When it ended.
+    /// When the probe ended.
     pub end: Timestamp,
     /// 0 is healthy; -1 is a probe that ran out of time.
     pub exit_code: i32,
-    /// What it printed, at most 4096 bytes.
+    /// The probe's output, at most 4096 bytes.
     pub output: String,
 }
 

@@ -14,7 +14,7 @@ pub(crate) struct VolumeMountSource {
     pub(crate) kind: String,
     /// The mount source, in the syntax of its file system type.
     pub(crate) device: String,
-    /// Comma-separated.
+    /// Comma-separated mount options.
     pub(crate) options: String,
 }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_values_make_a_plain_volume() {
+    fn empty_volume_driver_options_create_plain_volume() {
         assert_eq!(source(&[("type", ""), ("o", ""), ("device", "")]), Ok(None));
         assert!(source(&[("type", "nfs"), ("device", "")]).is_err());
         assert!(source(&[("o", "")]).is_err());

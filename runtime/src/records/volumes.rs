@@ -51,15 +51,15 @@ const REMOVING_PREFIX: &str = ".gone-";
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
     /// When it was created.
     pub created: Timestamp,
-    /// Its labels.
+    /// The volume's labels.
     pub labels: BTreeMap<String, String>,
     /// Driver options: `type`, `device` and `o` for a backing mount, as in mount(8), or `size` for a size limit.
     pub options: BTreeMap<String, String>,
-    /// Its directory on the host.
+    /// The volume's directory on the host.
     pub mountpoint: PathBuf,
     /// Whether its name was generated.
     pub anonymous: bool,
@@ -189,7 +189,7 @@ impl Volumes {
         Ok(volumes)
     }
 
-    /// One volume.
+    /// Looks up one volume.
     ///
     /// # Errors
     /// [`Error::NoSuchVolume`].

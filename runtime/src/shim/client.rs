@@ -17,11 +17,11 @@ const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 /// Bytes of pending output above which any other client is disconnected.
 const DISCONNECT_THRESHOLD: usize = 1 << 20;
 
-/// A client.
+/// A client connected to the shim's control socket.
 #[derive(Debug)]
 pub(super) struct Client {
     socket: FramedSocket,
-    /// Its request, once received.
+    /// The client's request, once received.
     pub(super) request: Option<Request>,
     /// The write that its reply waits for, and the reply's kind and payload.
     pub(super) pending_reply: Option<(Ticket, u8, Vec<u8>)>,
@@ -29,7 +29,7 @@ pub(super) struct Client {
     pub(super) keepalive: Option<Alarm>,
     /// Whether this client started the container.
     first: bool,
-    /// It has detached.
+    /// Whether the client has detached.
     detached: bool,
 }
 

@@ -74,7 +74,7 @@ impl Shim {
         }
         if self.context.paths.config_file().exists() {
             let shim = self.state.shim.take();
-            // Not synced: after a power cut, a stale shim entry means the same.
+            // The state file is not synced: after a power cut, a stale shim entry means the same as no entry.
             let written = self.write_state_file(Durability::Whole);
             if written.is_err() {
                 self.log_write_error(self.write_fallback_exit_state(shim));

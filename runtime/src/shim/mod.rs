@@ -109,7 +109,7 @@ struct Shim {
     output: Output,
     /// The container's DNS server.
     dns: Option<Server>,
-    /// Its published ports, reserved so that no other program can bind them.
+    /// The container's published ports, reserved so that no other process can bind them.
     ports: Ports,
     /// Keeps the rootless namespaces alive while the shim runs.
     _presence: Option<Presence>,

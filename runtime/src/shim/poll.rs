@@ -33,7 +33,7 @@ pub(super) enum EventSource {
     Client(usize),
 }
 
-/// What one poll(2) waits for.
+/// The event sources that one poll(2) call waits for.
 #[derive(Default)]
 pub(super) struct PollSet<'a> {
     sources: Vec<EventSource>,

@@ -13,9 +13,9 @@ use crate::streams::stdio::HostStdio;
 
 /// The container's current phase.
 pub(super) enum Phase {
-    /// Its first run is starting.
+    /// The container's first run is starting.
     Beginning,
-    /// Its program is running or paused.
+    /// The container's process is running or paused.
     Running(Box<ContainerRun>),
     /// A run has ended; the next starts at this time.
     Between(Instant),
@@ -31,9 +31,9 @@ pub(super) struct ContainerRun {
     pub(super) fence_pid: Option<i32>,
     pub(super) external_fence: Option<ExternalFence>,
     pub(super) started_at: Instant,
-    /// Its standard streams.
+    /// The host ends of the container's standard streams.
     pub(super) ends: HostStdio,
-    /// Its files in memory, if it has any.
+    /// The container's in-memory files, if it has any.
     pub(super) memory_files: Option<MemoryFiles>,
     /// `None` without health checks.
     pub(super) prober: Option<Prober>,

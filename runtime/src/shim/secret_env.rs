@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_separated_from_files() {
+    fn secret_env_values_are_separated_from_secret_file_contents() {
         let mut contents = ContentsMemfd::new(&[b"file".to_vec(), b"one".to_vec(), b"a=b".to_vec()]).unwrap();
         let env = SecretEnv::take_from(&mut contents, &["AB".to_owned(), "A".to_owned()]).unwrap();
         assert_eq!((env.value("AB").unwrap(), env.value("A").unwrap()), ("one", "a=b"));

@@ -11,11 +11,11 @@ use crate::streams::session::Session;
 /// Which streams a client wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attach {
-    /// Standard input.
+    /// Whether to attach to standard input.
     pub stdin: bool,
-    /// Standard output.
+    /// Whether to attach to standard output.
     pub stdout: bool,
-    /// Standard error.
+    /// Whether to attach to standard error.
     pub stderr: bool,
 }
 

@@ -14,7 +14,7 @@ pub enum Input<'a> {
     EndOfStdin,
     /// The size of the client's terminal.
     Window {
-        /// Lines.
+        /// The terminal's height, in lines.
         rows: u16,
         /// Characters in a line.
         columns: u16,

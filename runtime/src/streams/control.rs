@@ -40,7 +40,7 @@ const HEADER_LEN: usize = 5;
 /// keepalives have stopped, otherwise `DONE`.
 pub(crate) const HOLD_TRACKED: &[u8] = b"tracked";
 
-/// Kinds of frames.
+/// The frame types of the control protocol.
 pub(crate) mod kind {
     pub(crate) const REQUEST: u8 = b'R';
     pub(crate) const EXEC_REQUEST: u8 = b'X';
@@ -142,7 +142,7 @@ pub(crate) struct Ended {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StartReport {
-    /// The program runs.
+    /// The process has started.
     Started { warnings: Vec<String> },
     /// The program failed to start.
     Failed { message: String, exit_code: i32 },

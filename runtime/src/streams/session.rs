@@ -46,13 +46,13 @@ enum PeerKind {
 
 /// The control operations of a session with a process on another host.
 pub trait FarEnd: std::fmt::Debug + Send + Sync {
-    /// As [`Peer::signal`]. May block.
+    /// Behaves like [`Peer::signal`]. May block.
     ///
     /// # Errors
     /// The program cannot be reached.
     fn signal(&self, number: i32) -> Result<()>;
 
-    /// As [`Peer::after_hang_up`]. May block until the session's socket is shut down.
+    /// Behaves like [`Peer::after_hang_up`]. May block until the session's socket is shut down.
     ///
     /// # Errors
     /// Why the session broke.

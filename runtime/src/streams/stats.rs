@@ -22,9 +22,9 @@ const TX_BYTES_INDEX: usize = 8;
 /// A sample of a container's resource usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StatsSample {
-    /// The container.
+    /// The container's ID.
     pub id: String,
-    /// Its name.
+    /// The container's name.
     pub name: String,
     /// When this was read.
     pub read: Timestamp,
@@ -77,7 +77,7 @@ impl StatsSample {
 /// A container's main resource usage metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsageSample {
-    /// Its cgroup's counters.
+    /// The counters of the container's cgroup.
     pub counted: Usage,
     /// Bytes received on the container's interfaces.
     pub received_bytes: u64,
@@ -92,13 +92,13 @@ pub struct TopRow {
     pub uid: u32,
     /// Process id.
     pub pid: i32,
-    /// Its parent.
+    /// The parent's process ID.
     pub ppid: i32,
-    /// When it started.
+    /// When the process started.
     pub start: Timestamp,
     /// CPU time used, seconds.
     pub cpu_seconds: u64,
-    /// Its terminal: `?` or a device number.
+    /// The process's terminal: `?` or a device number.
     pub terminal: String,
     /// Program and arguments.
     pub command: String,

@@ -12,7 +12,7 @@ use skep_runtime::kernel::{self, CgroupPath, KernelConfig, Rootfs, Shm, Stdio};
 
 use crate::lab::process;
 
-/// Prints the times.
+/// Runs the benchmark and prints the timings.
 pub(crate) fn run(arguments: &[String]) {
     kernel::prepare_process().unwrap();
     let layer = PathBuf::from(&arguments[0]);

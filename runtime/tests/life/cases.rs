@@ -484,7 +484,7 @@ fn is_held(reader: &mut PipeReader) -> bool {
 fn background_processes_do_not_inherit_caller_fds(node: &Node) {
     let leaking = || {
         let (reader, writer) = std::io::pipe().unwrap();
-        // Not close-on-exec, unlike everything that the library opens.
+        // Clear close-on-exec, which the library sets on every descriptor that it opens.
         fcntl(&writer, FcntlArg::F_SETFD(FdFlag::empty())).unwrap();
         (reader, writer)
     };

@@ -77,7 +77,7 @@ mod lease {
     use std::os::fd::AsRawFd;
     use std::path::Path;
 
-    /// From fcntl.h.
+    /// The value of `F_SETSIG` in fcntl.h.
     const F_SETSIG: libc::c_int = 10;
 
     /// Takes a lease: opening the file blocks until the result is dropped, for at most 45 seconds.

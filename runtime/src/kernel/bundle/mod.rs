@@ -47,7 +47,7 @@ pub(crate) struct Bundle {
     pub(crate) annotations: Option<HashMap<String, String>>,
     /// The bundle directory.
     pub(crate) directory: PathBuf,
-    /// Its root file system, by a path without symbolic links.
+    /// The path of the container's root file system, without symbolic links.
     pub(crate) rootfs: PathBuf,
     /// The container may not write to its root file system.
     pub(crate) read_only: bool,
@@ -88,7 +88,7 @@ pub(crate) struct Bundle {
 /// A namespace that a container does not share with its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Namespace {
-    /// Its name below /proc/PID/ns.
+    /// The namespace's name below `/proc/PID/ns`.
     pub(crate) name: String,
     pub(crate) kind: CloneFlags,
     /// The path of the namespace to join; `None` creates a new one.
@@ -104,7 +104,7 @@ pub(crate) struct Mount {
     pub(crate) options: options::Options,
 }
 
-/// What is mounted.
+/// The kind of a mount's source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountSourceKind {
     /// A bind mount of a host file or directory; idmapped if `ids` is set.

@@ -217,7 +217,7 @@ const ACCESS: u8 = 3;
 const MAJOR: u8 = 4;
 const MINOR: u8 = 5;
 
-// linux/bpf.h.
+// Opcodes from `linux/bpf.h`.
 const LOAD_WORD: u8 = 0x61;
 const AND: u8 = 0x57;
 const SHIFT_RIGHT: u8 = 0x77;

@@ -32,10 +32,10 @@ const V1_CONTROLLERS: [&str; 14] = [
     "misc",
 ];
 
-/// One mounted hierarchy.
+/// A mounted cgroup hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hierarchy {
-    /// Its root directory, as this process reaches it.
+    /// The hierarchy's root directory, as this process reaches it.
     pub(crate) base: PathBuf,
     /// Whether this is the cgroup v2 hierarchy.
     pub(crate) unified: bool,
@@ -59,7 +59,7 @@ pub(crate) struct LegacyHierarchy {
     pub(crate) options: String,
 }
 
-/// What is mounted on /sys/fs/cgroup inside a container.
+/// The layout of `/sys/fs/cgroup` inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Layout {
     /// Cgroup v2.

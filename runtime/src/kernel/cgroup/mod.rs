@@ -126,7 +126,7 @@ impl Paths {
         Ok(found)
     }
 
-    /// As [`Self::find`], with the hierarchies already known.
+    /// Like [`Self::find`], with the hierarchies already known.
     pub(crate) fn find_in_hierarchies(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
         let parent: Vec<String> = path.parent.split('/').filter(|part| !part.is_empty()).map(str::to_owned).collect();
         let bad = |part: &str| part.is_empty() || part == "." || part == ".." || part.contains('/');
@@ -204,7 +204,7 @@ impl Paths {
         self.recreate_using_remover(Self::kill_and_remove_cgroups)
     }
 
-    /// The same, but never kills a process.
+    /// Recreates the cgroups like `recreate`, but never kills a process.
     ///
     /// # Errors
     /// An existing cgroup has processes.

@@ -37,7 +37,7 @@ pub struct Stats {
     pub memory_failures: u64,
     /// All entries of `memory.stat`, with the kernel's keys, which differ between v1 and v2.
     pub memory_details: BTreeMap<String, u64>,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub pids: u64,
     /// Limit of processes and threads; [`u64::MAX`] is unlimited.
     pub pids_limit: u64,
@@ -87,7 +87,7 @@ impl Stats {
 const LEGACY_UNLIMITED: u64 = 1 << 62;
 
 impl Paths {
-    /// Reads the counters.
+    /// Reads the cgroups' usage counters.
     ///
     /// # Errors
     /// The container has no cgroup (any more).

@@ -33,9 +33,9 @@ pub(crate) struct Confinement {
 /// A security module and its profile or label.
 #[derive(Debug, Clone)]
 pub(crate) enum SecurityLabel {
-    /// A profile's name.
+    /// An AppArmor profile's name.
     AppArmor(String),
-    /// A label.
+    /// An SELinux label.
     Selinux(String),
 }
 
@@ -53,7 +53,7 @@ impl Confinement {
         Self::with_label(security_label).map(Some)
     }
 
-    /// As `for_container`, with a known label.
+    /// Like `for_container`, with a known label.
     ///
     /// # Errors
     /// There is no /proc.

@@ -241,7 +241,7 @@ pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     set_file_label(&path, label)
 }
 
-/// As [`relabel_recursively`], for a directory that needs labelling only once.
+/// Like [`relabel_recursively`], for a directory that needs labelling only once.
 ///
 /// # Errors
 /// As [`relabel_recursively`].
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn relabelling_stops_at_a_bind_mount_of_the_same_file_system() {
+    fn selinux_relabel_stops_at_bind_mount_of_same_file_system() {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
         let [tree, mount_point, outside] = ["tree", "tree/mounted", "outside"].map(|name| directory.path().join(name));
         fs::create_dir_all(&mount_point).unwrap();
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_runtime_drops_its_categories_and_only_once() {
+    fn selinux_categories_are_dropped_only_from_runtime_context_and_only_once() {
         let lowered = "u:r:container_runtime_t:s0";
         for range in ["s0-s0:c0.c1023\0", "s0:c1,c2", "s0:c1-s0:c1.c5\n"] {
             assert_eq!(context_without_categories(&format!("u:r:container_runtime_t:{range}")).unwrap(), lowered);

@@ -19,7 +19,7 @@ const SYSCALL_TABLE: &str = include_str!("syscalls.txt");
 /// The kernel's own limit (BPF_MAXINSNS).
 const INSTRUCTIONS_MAX: usize = 4096;
 
-// linux/filter.h, linux/bpf_common.h.
+// Opcodes from `linux/filter.h` and `linux/bpf_common.h`.
 const LOAD: u16 = 0x20;
 const AND: u16 = 0x54;
 const JUMP: u16 = 0x05;
@@ -28,7 +28,7 @@ const JUMP_GREATER: u16 = 0x25;
 const JUMP_GREATER_OR_EQUAL: u16 = 0x35;
 const RETURN: u16 = 0x06;
 
-// struct seccomp_data.
+// Field offsets in `struct seccomp_data`.
 const NUMBER_OFFSET: u32 = 0;
 const ARCHITECTURE_OFFSET: u32 = 4;
 const ARGUMENTS_OFFSET: u32 = 16;
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_for_32_bit_arm_are_filtered_like_native_ones() {
+    fn seccomp_filters_32_bit_arm_syscalls_like_native_syscalls() {
         let allow = r#"{"names": ["read", "set_tls"], "action": "SCMP_ACT_ALLOW"}"#;
         let profile = parse(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{allow}]}}"#)).unwrap();
         let program = compile_architecture(

@@ -59,7 +59,7 @@ pub(crate) fn load_or_compile_filter(
     Ok(program)
 }
 
-/// The same, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
+/// Like `load_or_compile_filter`, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
 pub(crate) fn build_filter_allowing_notify(
     seccomp: &Seccomp,
     capability_names: &[String],

@@ -114,7 +114,7 @@ impl Architecture {
         if cfg!(target_arch = "aarch64") { Self::Aarch64 } else { Self::X86_64 }
     }
 
-    /// As in linux/audit.h.
+    /// The architecture's `AUDIT_ARCH_*` value from `linux/audit.h`.
     pub(super) fn audit_arch(self) -> u32 {
         match self {
             Self::X86_64 => 0xc000_003e,

@@ -13,7 +13,7 @@ use crate::records::roots::Roots;
 const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/gshadow /etc/passwd /etc/pki /etc/pki/tls /etc/pki/tls/private \
                             /etc/shadow /etc/ssh /etc/sudoers /home /lib /lib64 /media /mnt /opt /root /run /sbin /srv /tmp /usr \
                             /var /var/lib /var/log";
-/// The same, including everything below them.
+/// Like `SYSTEM_PATHS`, but everything below these paths is protected too.
 const SYSTEM_TREES: &str = "/boot /etc/pam.d /etc/selinux /etc/ssh /etc/sudoers.d /proc /sys /usr";
 /// The types of directories that the policy has not assigned to a service of the host.
 const GENERIC_TYPES: &str = "admin_home_t container_file_t container_runtime_tmpfs_t container_var_lib_t default_t mnt_t tmp_t \
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_for_logins_keep_their_labels() {
+    fn ssh_login_files_are_protected_from_selinux_relabel() {
         let home = tempfile::tempdir_in("/var/tmp").unwrap();
         let [ssh, keys, project] = [".ssh", ".ssh/authorized_keys", "project"].map(|name| home.path().join(name));
         fs::create_dir(&ssh).unwrap();
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_its_services_and_the_data_root_keep_their_labels() {
+    fn system_service_and_data_root_paths_are_protected_from_selinux_relabel() {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
         let [root, data, link] = ["root", "data", "link"].map(|name| directory.path().join(name));
         fs::create_dir(&data).unwrap();

@@ -3,7 +3,7 @@
 use crate::kernel::sys::schedule::set_io_priority;
 
 const NICE: i32 = 10;
-/// Not the idle class, which a busy database would starve.
+/// The best-effort I/O class; a busy database would starve the idle class.
 const IO_CLASS_BEST_EFFORT: u32 = 2;
 const IO_LEVEL_LOWEST: u32 = 7;
 

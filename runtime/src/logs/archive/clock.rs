@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uptime_adds_up_over_boots() {
+    fn log_archive_clock_sums_uptime_across_boots() {
         let saved = Reading { boot_id: "first".into(), uptime: 100, seconds: 5000 };
         assert_eq!(saved.advanced_to("first".into(), 130).seconds, 5030);
         assert_eq!(saved.advanced_to("second".into(), 130).seconds, 5130);

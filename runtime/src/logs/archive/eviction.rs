@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_noisy_service_does_not_evict_a_quiet_one() {
+    fn log_archive_evicts_noisy_service_before_quiet_service() {
         let entry = |service: &str, archived, sizes: &[u64]| Entry {
             id: format!("{service}{archived}"),
             manifest: Manifest { owner: LogOwner { service_name: service.into(), ..LogOwner::default() }, archived },

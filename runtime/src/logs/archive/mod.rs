@@ -44,9 +44,9 @@ const ID_PREFIX_MIN: usize = 12;
 pub struct LogOwner {
     /// The task's ID.
     pub task_id: String,
-    /// Its service's ID.
+    /// The ID of the task's service.
     pub service_id: String,
-    /// Its service's name.
+    /// The name of the task's service.
     pub service_name: String,
     /// Empty outside a stack.
     pub stack: String,
@@ -154,7 +154,7 @@ impl LogArchive {
     /// The limits in force.
     ///
     /// # Errors
-    /// Their file cannot be read.
+    /// The limits file cannot be read.
     pub fn limits(&self) -> Result<LogArchiveLimits> {
         Ok(files::load_json(&self.directory.join(LIMITS))?.unwrap_or_default())
     }
@@ -176,7 +176,7 @@ impl LogArchive {
     /// What the archive holds, by service name.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The archive cannot be read.
     pub fn list(&self) -> Result<Vec<ArchivedService>> {
         Ok(summarize(self.load_entries()?.0))
     }

@@ -78,7 +78,7 @@ impl Connection {
                 let to = host.resolve_socket_addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
                 let any: IpAddr =
                     if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-                // Not connected, so that a collector that is briefly down causes no error.
+                // The socket stays unconnected, so that a collector that is briefly down causes no error.
                 Ok(Self::Udp(UdpSocket::bind((any, 0))?, to))
             }
             Address::Tcp(host) => host.connect_tcp().map(Self::Tcp),
@@ -142,7 +142,7 @@ impl Connection {
     /// Reads the collector's response; datagram connections return nothing.
     ///
     /// # Errors
-    /// As of [`Self::send`].
+    /// As [`Self::send`].
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Udp(..) | Self::Datagrams(_) => Ok(0),

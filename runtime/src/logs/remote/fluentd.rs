@@ -17,7 +17,7 @@ const PORT: u16 = 24224;
 /// The maximum length of an acknowledgement, in bytes.
 const ACK_LEN_MAX: usize = 1024;
 
-/// The driver.
+/// The `fluentd` log driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fluentd {
     address: Address,

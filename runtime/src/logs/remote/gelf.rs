@@ -30,7 +30,7 @@ enum CompressionType {
     None,
 }
 
-/// The driver.
+/// The `gelf` log driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gelf {
     address: Address,

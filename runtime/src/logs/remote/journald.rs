@@ -19,7 +19,7 @@ use crate::logs::attributes::ContainerInfo;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// The driver.
+/// The `journald` log driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Journald {
     /// The fields common to all of a container's messages, by name.

@@ -31,11 +31,11 @@ enum SyslogFormat {
     Local,
     Rfc3164,
     Rfc5424,
-    /// With microseconds.
+    /// RFC 5424 with microsecond timestamps.
     Rfc5424Micro,
 }
 
-/// The driver.
+/// The `syslog` log driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Syslog {
     /// `None` means the local syslog.
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_lines_are_not_sent() {
+    fn syslog_driver_skips_empty_lines() {
         let Ok(Remote::Syslog(syslog)) = remote("syslog", &[]) else { unreachable!() };
         let (sender, receiver) = std::os::unix::net::UnixDatagram::pair().unwrap();
         let mut connection = Connection::Datagrams(sender);

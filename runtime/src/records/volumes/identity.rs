@@ -43,7 +43,7 @@ impl Volumes {
     /// Replaces the identity durably, while no volume can be created, removed or replaced.
     ///
     /// # Errors
-    /// As [`Self::identity`], or it cannot be written.
+    /// As [`Self::identity`], or the identity cannot be written.
     pub fn update_identity<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
@@ -58,7 +58,7 @@ impl Volumes {
     /// A random ID of this store of volumes, which is created on first use.
     ///
     /// # Errors
-    /// It cannot be read or created.
+    /// The host ID cannot be read or created.
     pub fn host_id(&self) -> Result<String> {
         loop {
             if let Some(id) = read_marker(&self.directory().join(HOST_ID))? {
@@ -74,10 +74,10 @@ impl Volumes {
 }
 
 impl StagingVolume<'_> {
-    /// As [`Volumes::update_identity`], for the volume that this will become.
+    /// Like [`Volumes::update_identity`], for the volume that this staging volume will become.
     ///
     /// # Errors
-    /// It has not been opened, or a file cannot be read or written.
+    /// The staging volume has not been opened, or a file cannot be read or written.
     pub fn update_identity<T: Serialize + DeserializeOwned>(
         &self,
         change: impl FnOnce(StoredIdentity<T>) -> T,

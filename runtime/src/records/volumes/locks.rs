@@ -174,7 +174,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
     pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
         self.check_no_own_mount(name)?;
-        // It is part of a set that is only half installed.
+        // The volume is part of a set that is only half installed.
         if let Some(operation) = read_marker(&self.directory().join(name).join(LOCKED))?
             && read_marker(&self.directory().join(name).join(INSTALLED))?.is_some()
         {

@@ -71,7 +71,7 @@ impl VolumeOperation {
         for user in self.volumes.read_users(name)?.iter().filter(|user| user.state.started_at.is_none()) {
             let paths = self.volumes.runtime.container_paths(&user.record.id);
             let written = self.volumes.write_marker(&paths.directory, VOLUME_MOVED, name);
-            // It may have been removed meanwhile.
+            // The container may have been removed meanwhile.
             if paths.config_file().exists() {
                 written?;
             }

@@ -35,11 +35,11 @@ const STAGING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// What happens to an operation's volumes when it ends. Staging volumes and locks are always removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationEnd {
-    /// They stay.
+    /// The volumes stay.
     Release,
-    /// Those that it has locked are deleted.
+    /// The volumes that the operation has locked are deleted.
     DeleteSource,
-    /// Those that it has locked are renamed to `NAME.moved-ID`.
+    /// The volumes that the operation has locked are renamed to `NAME.moved-ID`.
     KeepSource,
     /// Those that it has installed and no container has used are deleted, and the volumes that they replaced come back.
     Discard,
@@ -102,7 +102,7 @@ impl Volumes {
     /// Starts an operation that is released when it is dropped or, after a kill, by the next one or by a prune.
     ///
     /// # Errors
-    /// Its run directory cannot be created.
+    /// The operation's run directory cannot be created.
     pub fn start_local_operation(&self) -> Result<VolumeOperation> {
         self.remove_operation_leftovers();
         loop {
@@ -172,7 +172,7 @@ impl Volumes {
         self.remove_operation_leftovers();
         let Some(id) = self.holder(name)? else { return Ok(()) };
         let operation = self.operation(&id)?;
-        // Not `end`, which would resume an interrupted deletion.
+        // Avoid calling `end`, which would resume an interrupted deletion.
         let recorded = operation.write_tombstone(OperationEnd::Release);
         operation.clean_up(OperationEnd::Release).and(recorded)
     }

@@ -110,7 +110,7 @@ fn stage_as(operation: &VolumeOperation, name: &str) {
 }
 
 #[test]
-fn invalid_ids_and_names_are_refused() {
+fn volume_operation_rejects_invalid_ids_and_names() {
     let node = Node::new();
     for id in ["", "..", "a/b", "a.local", "a.ended", &"a".repeat(65)] {
         node.volumes.operation(id).unwrap_err();
@@ -122,7 +122,7 @@ fn invalid_ids_and_names_are_refused() {
 }
 
 #[test]
-fn lock_waits_for_a_starting_task_and_then_refuses_starts() {
+fn volume_lock_waits_for_starting_task_then_blocks_starts() {
     let node = Node::new().with_old_volume();
     let task = node.create_container(true);
     node.while_starting(&task, || {
@@ -138,7 +138,7 @@ fn lock_waits_for_a_starting_task_and_then_refuses_starts() {
 }
 
 #[test]
-fn mounts_and_volumes_of_other_containers_cannot_move() {
+fn volume_with_backing_mount_or_standalone_container_cannot_move() {
     let node = Node::new().with_old_volume();
     node.create_container(false);
     let options: BTreeMap<_, _> = ["type", "device"].map(|key| (key.to_owned(), "tmpfs".to_owned())).into();
@@ -172,7 +172,7 @@ fn locked_installed_and_pinned_volumes_cannot_be_removed_or_replaced() {
 }
 
 #[test]
-fn late_steps_change_nothing_after_an_unlock() {
+fn late_volume_operation_steps_change_nothing_after_unlock() {
     let node = Node::new().with_old_volume().with_complete_copy();
     node.operation.lock("data").unwrap();
     node.volumes.unlock("data").unwrap();
@@ -199,7 +199,7 @@ fn containers_of_a_moved_volume_never_start_on_a_new_one() {
 }
 
 #[test]
-fn interrupted_keep_source_renames_only_once() {
+fn interrupted_volume_move_with_keep_source_renames_only_once() {
     let node = Node::new().with_old_volume();
     node.operation.lock("data").unwrap();
     node.operation.keep_source("data").unwrap();
@@ -223,7 +223,7 @@ fn staging_volume_is_hidden_and_installed_only_when_complete() {
 }
 
 #[test]
-fn install_needs_replace_and_stopped_containers() {
+fn staging_volume_overwrite_needs_replace_and_stopped_containers() {
     let node = Node::new().with_old_volume().with_complete_copy();
     assert!(matches!(node.install(false), Err(Error::VolumeConflict(_))));
     for is_task in [true, false] {
@@ -238,7 +238,7 @@ fn install_needs_replace_and_stopped_containers() {
 }
 
 #[test]
-fn install_killed_after_the_exchange_loses_nothing() {
+fn volume_install_killed_after_rename_exchange_loses_no_data() {
     let [repeated, released, discarded] = [(); 3].map(|()| {
         let node = Node::new().with_old_volume().with_complete_copy();
         let (staged, target) = (node.operation.directory().join("data/volume"), node.volumes.directory().join("data"));
@@ -254,7 +254,7 @@ fn install_killed_after_the_exchange_loses_nothing() {
 }
 
 #[test]
-fn discard_restores_the_previous_state() {
+fn discarding_volume_operation_restores_previous_state() {
     let empty = Node::new();
     empty.create_empty_volume();
     for (node, left) in
@@ -268,7 +268,7 @@ fn discard_restores_the_previous_state() {
 }
 
 #[test]
-fn discard_keeps_a_volume_that_a_container_has_used() {
+fn discarding_volume_operation_keeps_volume_used_by_container() {
     let node = Node::new().with_complete_copy();
     node.install(false).unwrap();
     node.volumes.admit_container(&node.create_container(true)).unwrap();
@@ -278,7 +278,7 @@ fn discard_keeps_a_volume_that_a_container_has_used() {
 }
 
 #[test]
-fn prune_removes_killed_local_operations_and_old_tombstones_only() {
+fn volume_prune_removes_only_killed_local_operations_and_old_tombstones() {
     let node = Node::new();
     let directory = node.volumes.operations_directory();
     let running = node.volumes.start_local_operation().unwrap();
@@ -297,7 +297,7 @@ fn prune_removes_killed_local_operations_and_old_tombstones_only() {
 }
 
 #[test]
-fn source_is_locked_and_deleted_without_free_blocks_or_inodes() {
+fn volume_move_source_is_locked_and_deleted_without_free_blocks_or_inodes() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_owned();
     let test = std::thread::spawn(move || {
@@ -317,7 +317,7 @@ fn source_is_locked_and_deleted_without_free_blocks_or_inodes() {
 }
 
 #[test]
-fn a_half_installed_set_admits_no_container_and_is_finished_or_undone() {
+fn half_installed_volume_set_blocks_containers_and_is_finished_or_undone() {
     for is_repeated in [true, false] {
         let node = Node::new().with_old_volume().with_complete_copy();
         let (container, set) = (node.create_container(false), ["data", "wal"].map(String::from));
@@ -347,7 +347,7 @@ fn a_half_installed_set_admits_no_container_and_is_finished_or_undone() {
 }
 
 #[test]
-fn the_identity_stays_with_the_files_also_for_a_volume_without_an_id() {
+fn volume_identity_follows_the_data_even_for_volume_without_id() {
     let node = Node::new().with_old_volume().with_complete_copy();
     let record = node.volumes.directory().join("data/volume.json");
     fs::write(record, r#"{"version": 1, "created": "2026-01-01T00:00:00.123456789Z"}"#).unwrap();

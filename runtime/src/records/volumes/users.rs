@@ -12,13 +12,13 @@ use crate::records::state::{ContainerState, ProcessId};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct VolumeUser {
-    /// Its configuration.
+    /// The container's configuration.
     pub record: ContainerRecord,
-    /// Its state.
+    /// The container's state.
     pub state: ContainerState,
-    /// It has a read-write mount of the volume.
+    /// Whether the container has a read-write mount of the volume.
     pub can_write: bool,
-    /// It may have processes: it is running, starting, or not yet torn down.
+    /// Whether the container may have processes: it is running, starting, or not yet torn down.
     pub is_active: bool,
 }
 
@@ -42,7 +42,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// As [`Self::users`], without recovery.
+    /// Like [`Self::users`], without crash recovery.
     pub(crate) fn read_users(&self, name: &str) -> Result<Vec<VolumeUser>> {
         let is_volume =
             |point: &MountPoint| matches!(&point.kind, MountType::Volume { name: other, .. } if other == name);
@@ -50,7 +50,7 @@ impl Volumes {
         for id in self.runtime.all_container_ids()?.iter() {
             let paths = self.runtime.container_paths(id);
             let record = match files::load_json::<ContainerRecord>(&paths.config_file()) {
-                // It does not run, and cannot start.
+                // This damaged container is not running, and cannot start.
                 Err(Error::Damaged { .. }) if !paths.run.exists() => None,
                 record => record?,
             };

@@ -22,7 +22,7 @@ use crate::runtime::Runtime;
 use crate::streams::control::{self, ExecRequest, ExecStartError, ExecStarted, kind};
 use crate::streams::session::Session;
 
-/// What to run.
+/// The command that `exec` runs, and its settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecOptions {
     /// Program and arguments.
@@ -33,7 +33,7 @@ pub struct ExecOptions {
     pub user: Option<String>,
     /// Working directory; `None` for the container's.
     pub working_dir: Option<String>,
-    /// A pseudo-terminal.
+    /// Whether to allocate a pseudo-terminal.
     pub tty: bool,
     /// Rows and columns of the pseudo-terminal, as far as they are known.
     pub terminal_size: Option<(u16, u16)>,
@@ -64,7 +64,7 @@ impl Runtime {
     /// Runs a detached program in a container, with no input and its output discarded.
     ///
     /// # Errors
-    /// As [`Runtime::exec`].
+    /// The same errors as [`Runtime::exec`].
     pub fn exec_detached(&self, name_or_id: &str, options: &ExecOptions) -> Result<()> {
         let options = ExecOptions { stdin: false, ..options.clone() };
         self.start_exec_process(name_or_id, options, true).map(drop)
