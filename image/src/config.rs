@@ -49,7 +49,7 @@ impl ConfigError {
     }
 }
 
-/// What a container runs by default, and how.
+/// An image's default command and runtime settings for containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ImageConfig {
     /// `USER`: name or number, with an optional group after a colon.
@@ -83,7 +83,7 @@ pub struct HistoryEntry {
     /// The creation time, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
-    /// The instruction.
+    /// The build instruction of this history entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
     /// A free-form comment.
@@ -94,7 +94,7 @@ pub struct HistoryEntry {
     pub empty_layer: bool,
 }
 
-/// The whole document.
+/// An image's complete configuration document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConfigDocument {
     pub(crate) architecture: String,

@@ -13,7 +13,7 @@ use thiserror::Error;
 /// Why a text is not a digest.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DigestError {
-    /// There is no `algorithm:` in front.
+    /// The digest lacks the `algorithm:` prefix.
     #[error("invalid checksum digest format: {text:?} (expected sha256:<64 hexadecimal digits>)")]
     Format {
         /// The input text.

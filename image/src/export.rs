@@ -51,7 +51,7 @@ pub(crate) struct ExportManifest {
     pub(crate) media_type: String,
     pub(crate) bytes: Vec<u8>,
     pub(crate) config: Descriptor,
-    /// Bottom first.
+    /// The image's layers, bottom first.
     pub(crate) layers: Vec<Descriptor>,
 }
 

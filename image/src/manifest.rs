@@ -64,7 +64,7 @@ pub enum ManifestError {
     Unsupported {
         /// The document's digest.
         digest: Digest,
-        /// What it is instead.
+        /// Why the document is neither an image nor an index.
         reason: String,
     },
     /// The manifest lists more layers than can be mounted.
@@ -80,7 +80,7 @@ pub enum ManifestError {
     SizeConflict {
         /// The document's digest.
         digest: Digest,
-        /// The blob.
+        /// The blob's digest.
         blob: Digest,
         /// The first size listed.
         first: u64,
@@ -109,7 +109,7 @@ impl ManifestError {
 pub(crate) struct Descriptor {
     pub(crate) media_type: String,
     pub(crate) digest: Digest,
-    /// In bytes.
+    /// The blob's size, in bytes.
     pub(crate) size: u64,
     /// The platform, for index entries.
     pub(crate) platform: Option<Platform>,

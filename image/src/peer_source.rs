@@ -107,10 +107,10 @@ pub fn pin_tag_to_digest(store: &ImageStore, name: &Reference) -> Result<Option<
     store.lookup_image_id(&name.without_digest())?.map(|id| pin_image_to_digest(store, &id, name)).transpose()
 }
 
-/// As [`pin_tag_to_digest`], for the image with this ID, whichever image has the tag by now.
+/// Like [`pin_tag_to_digest`], but pins the image with this ID, even if the tag has moved to another image.
 ///
 /// # Errors
-/// As [`pin_tag_to_digest`], or there is no such image.
+/// The same errors as [`pin_tag_to_digest`], or there is no such image.
 pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -> Result<Reference, StoreError> {
     let (id, tag) = (*id, name.without_digest());
     let image = store.image(&id)?;

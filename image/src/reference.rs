@@ -49,15 +49,15 @@ pub enum ReferenceError {
         "invalid reference format: repository name must not be more than {NAME_BYTES_MAX} characters, it has {length}"
     )]
     TooLong {
-        /// Its length in bytes.
+        /// The length of the repository name, in bytes.
         length: usize,
     },
-    /// What follows the `@` is not a digest.
+    /// The text after the `@` is not a digest.
     #[error("invalid reference format: {text:?}")]
     Digest {
         /// The input text.
         text: String,
-        /// What is wrong with the digest.
+        /// Why the digest is invalid.
         #[source]
         source: DigestError,
     },
@@ -136,7 +136,7 @@ impl Reference {
         self.name() + &self.tag_and_digest_suffix()
     }
 
-    /// What follows the name: `:latest`, `@sha256:…`.
+    /// The suffix after the repository name: `:latest`, `@sha256:…`.
     pub(crate) fn tag_and_digest_suffix(&self) -> String {
         let mut suffix = String::new();
         if let Some(tag) = &self.tag {

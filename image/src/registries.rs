@@ -38,7 +38,7 @@ pub enum RegistriesError {
     /// A file is not TOML of the expected shape.
     #[error("the registries configuration {path} is malformed")]
     Malformed {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
         /// The parse error.
         #[source]
@@ -50,13 +50,13 @@ pub enum RegistriesError {
          write [[registry]] entries instead, see containers-registries.conf(5)"
     )]
     Version1 {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
     },
     /// An entry is invalid.
     #[error("the registries configuration {path} has a bad entry: {reason}")]
     BadEntry {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
         /// Why the entry is invalid.
         reason: String,
@@ -78,7 +78,7 @@ pub enum RegistriesError {
 pub enum Scheme {
     /// TLS with certificate verification.
     Https,
-    /// No TLS.
+    /// Plain HTTP, without TLS.
     Http,
     /// TLS without certificate verification.
     HttpsUnverified,
@@ -171,7 +171,7 @@ struct WireMirror {
 }
 
 impl RegistriesError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_lists_insecure_and_blocked_registries() {
+    fn registries_conf_v1_lists_insecure_and_blocked_registries() {
         let text = "[registries.search]\nregistries=['a.io']\n[registries.insecure]\nregistries=['b.io']\n\
                     [registries.block]\nregistries=['c.io']";
         check(text, "nginx", &["https://registry-1.docker.io/library/nginx"]);

@@ -46,7 +46,7 @@ impl SaveError {
 /// An image to save, with a lease that prevents its removal.
 #[derive(Debug)]
 pub struct SavedImage {
-    /// The image.
+    /// The image to save.
     pub image: Image,
     /// The image's references in the archive.
     pub names: Vec<Reference>,
@@ -58,7 +58,7 @@ impl SavedImage {
     /// without a name).
     ///
     /// # Errors
-    /// As [`ImageStore::resolve`].
+    /// The same errors as [`ImageStore::resolve`].
     pub fn find(store: &ImageStore, name_or_id: &str) -> Result<Vec<SavedImage>, StoreError> {
         let tags = match Reference::repository(name_or_id) {
             Some(repository) => store.repository_tags(&repository)?,
@@ -88,7 +88,7 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
 /// As [`save`], but leaves out the blobs of the layers with these diff IDs, for a receiver that has them.
 ///
 /// # Errors
-/// As [`save`].
+/// The same errors as [`save`].
 pub fn save_without_layers(
     store: &ImageStore,
     images: &[SavedImage],

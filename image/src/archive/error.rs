@@ -18,9 +18,9 @@ pub enum ArchiveError {
     /// An entry cannot be extracted.
     #[error("entry {entry:?} is refused: {reason}")]
     Refused {
-        /// Its name in the archive.
+        /// The entry's name in the archive.
         entry: String,
-        /// What is wrong with it.
+        /// Why the entry is invalid.
         reason: String,
     },
     /// The input failed.

@@ -113,7 +113,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn hostile_records_do_not_panic(text in "[0-9 =a\n.-]{0,30}") {
+        fn hostile_pax_records_do_not_panic(text in "[0-9 =a\n.-]{0,30}") {
             let _ = (parse_pax(Pax::default(), text.as_bytes()), parse_pax_time(text.as_bytes()));
         }
     }

@@ -15,7 +15,7 @@ pub(super) struct Sparse {
     version: [Option<u64>; 2],
     /// The name of the file; the entry may have another one.
     pub(super) name: Option<Vec<u8>>,
-    /// Its size with holes, in bytes.
+    /// The file's size including holes, in bytes.
     size: Option<u64>,
     parts: Option<u64>,
     /// Alternating offsets and lengths.

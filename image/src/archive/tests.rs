@@ -117,7 +117,7 @@ fn append(builder: Builder, flag: u8, data: &[u8]) -> Builder {
 }
 
 #[test]
-fn end_marker_rules_depend_on_the_options() {
+fn tar_end_marker_rules_depend_on_reader_options() {
     let file = Builder::default().file("a", "x").0;
     let ending = |zeros: usize, rest: &[u8]| accepted(&[&file[..], &vec![0; zeros][..], rest].concat());
     assert_eq!(ending(0, b""), [true, false, true]);
@@ -128,7 +128,7 @@ fn end_marker_rules_depend_on_the_options() {
 }
 
 #[test]
-fn global_headers_apply_only_to_volumes() {
+fn pax_global_headers_apply_only_to_volume_archives() {
     let bytes = append(Builder::default(), b'g', b"9 uid=12\n")
         .file("a", "")
         .pax(&[("uid", b"")])
@@ -140,7 +140,7 @@ fn global_headers_apply_only_to_volumes() {
 }
 
 #[test]
-fn labels_and_directory_listings_are_understood_only_for_volumes() {
+fn tar_labels_and_directory_listings_are_supported_only_for_volumes() {
     let bytes = append(append(Builder::default(), b'V', b""), b'D', b"Ya\0\0").file("a", "").end();
     let kinds = |options| read_all(&bytes, options).unwrap().iter().map(|entry| entry.kind).collect::<Vec<_>>();
     assert_eq!(kinds(Options::VOLUME), [Kind::Directory, Kind::File]);
@@ -148,7 +148,7 @@ fn labels_and_directory_listings_are_understood_only_for_volumes() {
 }
 
 #[test]
-fn limits_depend_on_the_options() {
+fn tar_pax_and_sparse_limits_depend_on_reader_options() {
     let with_records = |records: &[(&str, &[u8])]| accepted(&Builder::default().pax(records).file("a", "").end());
     assert_eq!(with_records(&[("comment", &vec![b'x'; 1 << 20])]), [false, true, true]);
     assert_eq!(with_records(&[("comment", &vec![b'x'; 16 << 20])]), [false; 3]);
@@ -160,7 +160,7 @@ fn limits_depend_on_the_options() {
 }
 
 #[test]
-fn ambiguous_sizes_are_rejected() {
+fn tar_header_with_ambiguous_size_is_rejected() {
     for size in [*b"\x80\0\0\x01\0\0\0\0\0\0\0\0", [0xff; 12], *b"\x0000000001000"] {
         let mut header = Builder::header(EntryType::Regular, "a", 0);
         header.as_old_mut().size = size;
@@ -198,7 +198,7 @@ fn damaged_entries() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn hostile_headers_give_consistent_entries_or_an_error(entries in prop::collection::vec(damaged_entries(), 1..3)) {
+    fn hostile_tar_headers_give_consistent_entries_or_an_error(entries in prop::collection::vec(damaged_entries(), 1..3)) {
         let bytes = Builder(entries.concat()).end();
         let [image, _, files] = ALL_OPTIONS.map(|options| read_all(&bytes, options).ok());
         prop_assert!(image.is_none() || image == files);

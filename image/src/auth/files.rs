@@ -123,7 +123,7 @@ impl CredentialFiles {
     /// names a helper for any of the registries.
     ///
     /// # Errors
-    /// As [`CredentialFiles::find`].
+    /// Same errors as [`CredentialFiles::find`].
     pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
         let files: Vec<AuthFile> =
             self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_with_a_path_serves_its_whole_registry() {
+    fn credential_entry_url_with_path_applies_to_whole_registry() {
         let text = r#"{"auths":{"https://a.io/team":{"username":"team"},"b.io/team":{"username":"scoped"},
             "https://c.io/team":{"username":"team"},"c.io":{"username":"host"}}}"#;
         check(&[text], "a.io", "app", Some("team"));

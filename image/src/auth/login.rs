@@ -236,7 +236,7 @@ mod tests {
     fn stored_login_is_found_under_every_registry_alias() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
-        // base64 of hub:x
+        // `aHViOng=` is the base64 encoding of `hub:x`.
         let entries = r#"{"https://index.docker.io/v1/":{"auth":"aHViOng="},"r.example":{"identitytoken":"t"}}"#;
         fs::write(&path, format!(r#"{{"auths":{entries}}}"#)).unwrap();
         let files = CredentialFiles::new(vec![path]);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn login_and_logout_drop_a_path() {
+    fn registry_login_and_logout_strip_path_from_server_name() {
         assert_eq!(parse_registry_name(Some("public.ecr.aws/alias")).unwrap(), "public.ecr.aws");
         assert_eq!(parse_registry_name(Some("https://index.docker.io/team/app")).unwrap(), "docker.io");
         let directory = tempfile::tempdir().unwrap();

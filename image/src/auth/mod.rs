@@ -29,7 +29,7 @@ pub enum AuthError {
     /// A file cannot be read.
     #[error("cannot read the credentials in {path}")]
     Read {
-        /// The file.
+        /// The path of the credentials file.
         path: PathBuf,
         /// The underlying I/O error.
         #[source]
@@ -38,7 +38,7 @@ pub enum AuthError {
     /// A file cannot be written.
     #[error("cannot write the credentials to {path}")]
     Write {
-        /// The file.
+        /// The path of the credentials file.
         path: PathBuf,
         /// The underlying I/O error.
         #[source]
@@ -47,7 +47,7 @@ pub enum AuthError {
     /// A file is not JSON of the expected shape.
     #[error("the credentials in {path} are malformed")]
     Malformed {
-        /// The file.
+        /// The path of the credentials file.
         path: PathBuf,
         /// The parse error.
         #[source]
@@ -56,7 +56,7 @@ pub enum AuthError {
     /// The credentials of one registry are not a user and a password.
     #[error("the credentials for {registry} are malformed: log in again")]
     MalformedEntry {
-        /// The registry.
+        /// The registry that the credentials are for.
         registry: String,
     },
     /// The credentials in a request are malformed.
@@ -76,7 +76,7 @@ pub enum AuthError {
     /// Credentials may exist, but the credential helper did not return them.
     #[error("no credentials for {registry}: {reason}")]
     Withheld {
-        /// The registry.
+        /// The registry that the credentials are for.
         registry: String,
         /// The helper's error message.
         reason: String,
@@ -93,7 +93,7 @@ pub enum AuthError {
     /// The registry rejected the credentials or was unreachable.
     #[error("login to {server} failed")]
     Refused {
-        /// The registry.
+        /// The name of the registry server.
         server: String,
         /// The registry error.
         #[source]
@@ -102,7 +102,7 @@ pub enum AuthError {
 }
 
 impl AuthError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

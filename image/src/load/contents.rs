@@ -46,7 +46,7 @@ enum ArchiveEntry {
     Document(Vec<u8>),
     Layer(Layer),
     Link(String),
-    /// It is damaged or cannot be unpacked, which is an error only if an image needs it.
+    /// The file is damaged or cannot be unpacked, which is an error only if an image needs it.
     Refused(LoadError),
 }
 

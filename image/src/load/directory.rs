@@ -19,7 +19,7 @@ impl LayoutDirectory {
     /// Lists the files of the layout in a directory.
     ///
     /// # Errors
-    /// It cannot be listed.
+    /// The directory cannot be listed.
     pub fn open(root: &Path) -> io::Result<LayoutDirectory> {
         let mut files = vec![(INDEX.to_owned(), root.join(INDEX))];
         for algorithm in ["sha256", "sha512"] {

@@ -27,7 +27,7 @@ pub enum LoadError {
     /// The input is not an image archive.
     #[error("the archive holds no image: {reason}")]
     NoImage {
-        /// What it is instead.
+        /// Why the input is not an image archive.
         reason: &'static str,
     },
     /// A JSON document in the archive is malformed.
@@ -100,13 +100,13 @@ pub enum LoadError {
     /// A thread ended unexpectedly.
     #[error("unpacking layer {name} was interrupted")]
     Interrupted {
-        /// Its digest or its name in the archive.
+        /// The layer's digest, or its name in the archive.
         name: String,
     },
 }
 
 impl LoadError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_missing_layers_are_needed_also_during_a_prune() {
+    fn incoming_image_needs_only_missing_layers_even_during_prune() {
         let (_directory, store) = store();
         let prune = || store.prune(true, &|_| Vec::new()).unwrap();
         receive(&store, &["base"]);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_or_incomplete_transfer_leaves_nothing() {
+    fn wrong_or_incomplete_image_transfer_leaves_no_files() {
         let (directory, store) = store();
         let ((a, archive), (b, _)) = (layer("a"), layer("b"));
         let mut incoming = IncomingImage::begin(&store, &[a, b]).unwrap();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_archive_lacks_only_the_omitted_layers() {
+    fn partial_image_archive_lacks_only_omitted_layers() {
         let (_directory, store) = store();
         let images = SavedImage::find(&store, &receive(&store, &["a", "b"]).to_string()).unwrap();
         let mut output = Vec::new();

@@ -48,7 +48,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// An image that was loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loaded {
-    /// The image.
+    /// The ID of the loaded image.
     pub id: ImageId,
     /// The names assigned to the image.
     pub names: Vec<Reference>,

@@ -21,7 +21,7 @@ pub enum PolicyError {
     /// The policy file is malformed.
     #[error("the signature policy {path} is malformed, so that nothing can be pulled: see containers-policy.json(5)")]
     Malformed {
-        /// The file.
+        /// The path of the invalid file.
         path: PathBuf,
         /// The parse error.
         #[source]
@@ -30,7 +30,7 @@ pub enum PolicyError {
     /// A `registries.d` file is malformed.
     #[error("{path} is malformed, see containers-registries.d(5): {reason}")]
     Attachments {
-        /// The file.
+        /// The path of the invalid file.
         path: PathBuf,
         /// The parse error.
         reason: String,
@@ -69,7 +69,7 @@ pub enum PolicyError {
         /// The unsupported requirement.
         demand: String,
     },
-    /// It has to be signed, but signature lookup is not enabled for its registry.
+    /// The image must be signed, but signature lookup is not enabled for its registry.
     #[error(
         "{reference} must be signed, but signature lookup is disabled: write 'use-sigstore-attachments: true' for \
          {place} into a file of /etc/containers/registries.d"
@@ -95,7 +95,7 @@ pub enum PolicyError {
 }
 
 impl PolicyError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -22,7 +22,7 @@ pub(super) enum SignedIdentity {
     },
     /// Any reference in the given repository.
     ExactRepository { docker_repository: Reference },
-    /// As `MatchRepoDigestOrExact`, after replacing a prefix of the name.
+    /// Like `MatchRepoDigestOrExact`, after replacing a prefix of the image name.
     RemapIdentity {
         #[serde(deserialize_with = "deserialize_name_prefix")]
         prefix: String,

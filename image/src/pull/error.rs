@@ -70,7 +70,7 @@ pub enum PullError {
     /// A layer's archive was rejected or could not be written.
     #[error("layer {digest}")]
     Layer {
-        /// The compressed blob.
+        /// The digest of the compressed blob.
         digest: Digest,
         /// The unpack error.
         #[source]
@@ -79,7 +79,7 @@ pub enum PullError {
     /// A layer's diff ID does not match the image config.
     #[error("layer {digest} is not what the image's configuration says: expected diff id {expected}, got {actual}")]
     WrongDiffId {
-        /// The compressed blob.
+        /// The digest of the compressed blob.
         digest: Digest,
         /// The diff ID in the config.
         expected: Digest,
@@ -89,13 +89,13 @@ pub enum PullError {
     /// A thread of the pull ended unexpectedly.
     #[error("unpacking layer {digest} was interrupted")]
     Interrupted {
-        /// The compressed blob.
+        /// The digest of the compressed blob.
         digest: Digest,
     },
 }
 
 impl PullError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

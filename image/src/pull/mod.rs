@@ -50,7 +50,7 @@ use layer::LayerTask;
 /// The result of a pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    /// The image.
+    /// The ID of the pulled image.
     pub id: ImageId,
     /// The digest of the manifest or index that the reference stands for.
     pub digest: Digest,
@@ -65,7 +65,7 @@ pub struct Resolved {
     pub digest: Digest,
     /// The media type of the manifest or index.
     pub media_type: String,
-    /// Its size, in bytes.
+    /// The size of the manifest or index, in bytes.
     pub size: u64,
     /// The image's platforms; empty if it specifies none.
     pub platforms: Vec<Platform>,
@@ -184,7 +184,7 @@ async fn store_manifests_and_config(
 /// The tags that a repository has at its registry.
 ///
 /// # Errors
-/// As [`pull`].
+/// The same errors as [`pull`].
 pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Result<Vec<String>, PullError> {
     options.repository_client(repository).await?.list_tags().await.map_err(PullError::Registry)
 }
@@ -192,7 +192,7 @@ pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Resul
 /// Queries the registry for the digest and platforms of a reference, without pulling it.
 ///
 /// # Errors
-/// As [`pull`].
+/// The same errors as [`pull`].
 pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Result<Resolved, PullError> {
     let sources = Sources::new(PeerSources::default(), options.repository_client(reference).await?);
     let (digest, bytes) =
@@ -369,7 +369,7 @@ fn is_image_fully_stored(
     Ok(outline.listed_for.as_ref().is_none_or(is_listed))
 }
 
-/// Fetches and unpacks what is missing, several layers at once.
+/// Fetches and unpacks the missing layers, several at once.
 async fn layers(
     store: &ImageStore,
     work: &Arc<WorkDir>,

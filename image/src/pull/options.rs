@@ -74,7 +74,7 @@ impl PullOptions {
         self.repository_client_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
     }
 
-    /// As [`PullOptions::repository_client`], but with these endpoints.
+    /// Like [`PullOptions::repository_client`], but with the specified endpoints.
     pub(crate) async fn repository_client_at(
         &self,
         reference: &Reference,

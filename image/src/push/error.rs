@@ -39,7 +39,7 @@ pub enum PushError {
 }
 
 impl PushError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

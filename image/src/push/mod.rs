@@ -33,7 +33,7 @@ const SOURCES_MAX: usize = 2;
 /// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushed {
-    /// The image.
+    /// The ID of the pushed image.
     pub id: ImageId,
     /// The digest of the manifest, by which the registry knows it.
     pub digest: Digest,
@@ -41,7 +41,7 @@ pub struct Pushed {
     pub size: u64,
 }
 
-/// One push.
+/// The state of one image push.
 struct Push<'a> {
     store: &'a ImageStore,
     receiver: PushTarget<'a>,

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_values_are_named() {
+    fn daemon_json_errors_describe_invalid_registry_values() {
         assert!(parse(r#"{"registry-mirrors": ["m.io"]}"#).unwrap_err().contains("\"m.io\""));
         assert!(parse(r#"{"registry-mirrors": "https://m.io"}"#).unwrap_err().contains("lists of strings"));
         assert!(parse(r#"{"insecure-registries": ["a.io/b"]}"#).unwrap_err().contains("a.io/b"));

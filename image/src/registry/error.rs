@@ -150,7 +150,7 @@ pub enum RegistryError {
     TooLarge {
         /// Host name and port.
         host: String,
-        /// What kind of document.
+        /// The kind of document.
         what: &'static str,
         /// The limit, in bytes.
         bytes_max: u64,
@@ -160,7 +160,7 @@ pub enum RegistryError {
     WrongDigest {
         /// Host name and port.
         host: String,
-        /// What kind of document.
+        /// The kind of document.
         what: &'static str,
         /// The requested digest.
         expected: Digest,
@@ -172,9 +172,9 @@ pub enum RegistryError {
     WrongSize {
         /// Host name and port.
         host: String,
-        /// The blob.
+        /// The blob's digest.
         digest: Digest,
-        /// Its size in the manifest, in bytes.
+        /// The blob's size according to the manifest, in bytes.
         expected: u64,
         /// The received or announced size, in bytes.
         received: u64,
@@ -184,9 +184,9 @@ pub enum RegistryError {
     Truncated {
         /// Host name and port.
         host: String,
-        /// The blob.
+        /// The blob's digest.
         digest: Digest,
-        /// Its size in the manifest, in bytes.
+        /// The blob's size according to the manifest, in bytes.
         expected: u64,
         /// Bytes received.
         received: u64,
@@ -202,7 +202,7 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    /// What kind of failure this is.
+    /// Returns the category of this error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

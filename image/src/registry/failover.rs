@@ -10,7 +10,7 @@ use super::{RegistryError, Repository, Transport};
 pub(super) enum Health {
     Working,
     Untried,
-    /// It responded with an error.
+    /// The endpoint responded with an error.
     Refusing,
     Unreachable,
 }

@@ -178,7 +178,7 @@ impl Transport {
         }
     }
 
-    /// As [`Transport::request_api_path`], with a body and a full URL of this endpoint.
+    /// Like [`Transport::request_api_path`], but takes a body and a full URL of this endpoint.
     pub(super) async fn request_with_retries(
         &self,
         method: Method,

@@ -28,7 +28,7 @@ pub enum StoreError {
     /// The image index cannot be parsed.
     #[error("the list of images {path} is malformed: move it away and pull the images again")]
     MalformedIndex {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The parse error.
         #[source]
@@ -37,7 +37,7 @@ pub enum StoreError {
     /// The image index was written by a later release.
     #[error("the list of images {path} has format version {version}, which this skep does not know: use a newer one")]
     NewerFormat {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The file's format version.
         version: u32,
@@ -62,15 +62,15 @@ pub enum StoreError {
     /// A file of an image is missing or altered.
     #[error("image {id} is damaged: {reason}: pull it again")]
     Damaged {
-        /// The image.
+        /// The image's ID.
         id: ImageId,
-        /// What is missing or altered.
+        /// A description of the missing or altered content.
         reason: String,
     },
     /// An image's config cannot be parsed.
     #[error("image {id} has an unusable configuration")]
     Config {
-        /// The image.
+        /// The image's ID.
         id: ImageId,
         /// The parse error.
         #[source]
@@ -90,7 +90,7 @@ pub enum StoreError {
          container {container} is using its referenced image {image}"
     )]
     ReferenceInUse {
-        /// The name.
+        /// The image's name.
         reference: String,
         /// The container's 12-digit ID.
         container: String,

@@ -39,7 +39,7 @@ pub struct Image {
     pub history: Vec<HistoryEntry>,
     /// The unpacked size of all its layers, in bytes.
     pub size: u64,
-    /// Its layers, bottom first.
+    /// The image's layers, bottom first.
     pub layers: Vec<Layer>,
     pub(crate) links: PathBuf,
 }

@@ -23,7 +23,7 @@ impl ImageStore {
     /// Records that an image is about to be used.
     ///
     /// # Errors
-    /// As [`ImageStore::resolve`].
+    /// The same errors as [`ImageStore::resolve`].
     pub fn mark_used(&self, name_or_id: &str) -> Result<(), StoreError> {
         let _lock = self.lock_shared()?;
         self.record_use(&self.resolve_image_under_lock(name_or_id)?.id);

@@ -104,7 +104,7 @@ impl ImageStore {
         Ok(FileLock::try_exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }
 
-    /// As [`ImageStore::try_lock_layer`], but waits for the lock.
+    /// Like [`ImageStore::try_lock_layer`], but waits for the lock.
     pub(crate) fn lock_layer(&self, diff_id: &Digest) -> Result<FileLock, StoreError> {
         Ok(FileLock::exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }

@@ -99,7 +99,7 @@ impl ImageStore {
     /// Hold the lease until the container created from the image is visible to `in_use` of [`ImageStore::remove`].
     ///
     /// # Errors
-    /// As [`ImageStore::resolve`].
+    /// The same errors as [`ImageStore::resolve`].
     pub fn resolve_pinned(&self, name_or_id: &str) -> Result<(Image, Lease), StoreError> {
         let _lock = self.lock_shared()?;
         let image = self.resolve_image_under_lock(name_or_id)?;
@@ -120,7 +120,7 @@ impl ImageStore {
     /// The complete config document of an image, including fields that skep does not know.
     ///
     /// # Errors
-    /// As [`ImageStore::image`].
+    /// The same errors as [`ImageStore::image`].
     pub fn configuration(&self, id: &ImageId) -> Result<serde_json::Map<String, serde_json::Value>, StoreError> {
         let _lock = self.lock_shared()?;
         if !self.read_index()?.images.contains_key(id) {

@@ -69,7 +69,7 @@ impl ImageStore {
     /// Like [`ImageStore::prune`], but only for the images that `is_selected` accepts.
     ///
     /// # Errors
-    /// As [`ImageStore::prune`].
+    /// The same errors as [`ImageStore::prune`].
     pub fn prune_matching_images(
         &self,
         all: bool,
@@ -107,7 +107,7 @@ impl ImageStore {
     /// On return, the file system reports the space as free.
     ///
     /// # Errors
-    /// As [`ImageStore::prune`].
+    /// The same errors as [`ImageStore::prune`].
     pub fn remove_if_unchanged(
         &self,
         image: &Image,

@@ -73,7 +73,7 @@ impl ImageStore {
     /// As [`ImageStore::make_durable`], but only if this image is unsynced. For callers that need it to survive power loss.
     ///
     /// # Errors
-    /// As [`ImageStore::make_durable`].
+    /// The same errors as [`ImageStore::make_durable`].
     pub fn make_image_durable(&self, id: &ImageId) -> Result<(), StoreError> {
         let is_fresh = {
             let _lock = self.lock_shared()?;

@@ -168,7 +168,7 @@ fn layer_unpack_keeps_capabilities_and_drops_overlay_and_selinux_xattrs() {
 }
 
 #[test]
-fn long_names_are_read_from_gnu_and_pax_headers() {
+fn layer_unpack_reads_long_names_from_gnu_and_pax_headers() {
     let long = format!("{}/{}", "d".repeat(120), "f".repeat(150));
     let target = "t".repeat(300);
     let archive = Builder::default()
@@ -208,7 +208,7 @@ fn layer_unpack_preserves_holes_of_gnu_sparse_files() {
 
 /// A file of which two parts are stored, `abc` and `def`, as GNU tar describes it in each version.
 #[test]
-fn sparse_files_are_read_from_pax_records() {
+fn layer_unpack_reads_sparse_files_from_pax_records() {
     const MEGA: u64 = 1 << 20;
     let size = (1_u64 << 30).to_string();
     let offset = MEGA.to_string();
@@ -242,7 +242,7 @@ fn sparse_files_are_read_from_pax_records() {
 }
 
 #[test]
-fn hostile_sparse_files_are_refused() {
+fn layer_unpack_rejects_hostile_sparse_files() {
     let mapped = |size: &str, map: &str, data: &str| {
         let records = [("GNU.sparse.size", size.as_bytes()), ("GNU.sparse.map", map.as_bytes())];
         Builder::default().pax(&records).file("a", data)
@@ -531,13 +531,13 @@ fn a_layer_may_end_without_padding() {
 }
 
 #[test]
-fn a_pre_posix_entry_with_a_trailing_slash_is_a_directory() {
+fn pre_posix_tar_entry_with_trailing_slash_unpacks_as_directory() {
     let mut header = Builder::header(EntryType::Regular, "old/", 0);
     header.as_old_mut().linkflag = [0];
     assert!(unpack_bytes(&Builder::default().raw(header, b"").end()).ok().path("old").is_dir());
 }
 
 #[test]
-fn times_are_clamped_to_what_file_systems_store() {
+fn layer_unpack_clamps_mtime_to_file_system_range() {
     assert_eq!(write::time_changes((99_999_999_999_999_999, 0)).mtime, Some((1 << 40, 0)));
 }

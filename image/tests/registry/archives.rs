@@ -372,7 +372,7 @@ fn duplicate_archive_entry_cannot_substitute_layer_content() {
 const STORE: &str = "SKEP_TEST_LOAD_STORE";
 
 #[test]
-fn a_killed_load_leaves_nothing_that_is_seen_and_the_next_one_succeeds() {
+fn killed_image_load_leaves_no_visible_image_and_next_load_succeeds() {
     if let Ok(directory) = std::env::var(STORE) {
         let store = ImageStore::open(directory.as_ref()).unwrap();
         load(&store, std::io::stdin(), None, None, &NoProgress).unwrap();
@@ -382,11 +382,7 @@ fn a_killed_load_leaves_nothing_that_is_seen_and_the_next_one_succeeds() {
     let archive = old_archive("amd64");
     for part in [1, 3000, archive.len() - 2048] {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "archives::a_killed_load_leaves_nothing_that_is_seen_and_the_next_one_succeeds",
-                "--quiet",
-            ])
+            .args(["--exact", "archives::killed_image_load_leaves_no_visible_image_and_next_load_succeeds", "--quiet"])
             .env(STORE, store.directory.path())
             .stdin(Stdio::piped())
             .spawn()

@@ -70,7 +70,7 @@ async fn a_failed_pull_lists_every_endpoint_with_its_reason() {
 }
 
 #[tokio::test]
-async fn only_content_with_a_digest_is_redirected_from_https_to_http() {
+async fn pull_follows_https_to_http_redirect_only_for_content_with_digest() {
     let (registry, storage) = (with_image(with_tls().await), with_image(Registry::start().await));
     let address = storage.address;
     let redirecting = |part: &'static str| {
@@ -88,7 +88,7 @@ async fn only_content_with_a_digest_is_redirected_from_https_to_http() {
 }
 
 #[tokio::test]
-async fn a_cache_may_take_longer_than_the_stall_timeout_for_its_headers() {
+async fn pull_waits_beyond_stall_timeout_for_registry_cache_headers() {
     let upstream = with_image(Registry::start().await);
     let cache = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut options = behind(&[cache.local_addr().unwrap()]);
@@ -128,7 +128,7 @@ async fn pull_fetches_auth_challenge_when_registry_hides_private_repository() {
 }
 
 #[tokio::test]
-async fn token_servers_may_redirect_rename_the_scope_and_lack_oauth() {
+async fn registry_token_servers_may_redirect_rename_scope_and_lack_oauth() {
     let registry = with_image(Registry::start().await);
     let realm = format!("Bearer realm=\"http://{}/old\",scope=\"repository:hub/app:pull\"", registry.address);
     let user = Credentials { identity_token: Some("refresh".into()), ..Credentials::basic("u", "p") };

@@ -16,7 +16,7 @@ fn client(registry: &Registry) -> (Client, Reference) {
 
 /// Compare `faults::pull_limits_manifest_and_config_size`.
 #[tokio::test]
-async fn it_reads_a_manifest_of_any_size_into_memory() {
+async fn oci_client_reads_manifest_of_any_size_into_memory() {
     let registry = Registry::start().await;
     registry.manifest_bytes(OCI_MANIFEST, vec![b' '; 16 << 20], &["latest"]);
     let (client, image) = client(&registry);
@@ -25,7 +25,7 @@ async fn it_reads_a_manifest_of_any_size_into_memory() {
 
 /// Compare `faults::pull_handles_rate_limit_with_retry_after`. The errors lack the header, so no caller can honour it either.
 #[tokio::test]
-async fn no_operation_honours_retry_after() {
+async fn oci_client_ignores_retry_after() {
     let registry = Registry::start().await;
     let blob = registry.blob(b"blob".to_vec()).to_string();
     registry.fault(|seen, _| {
@@ -49,7 +49,7 @@ async fn no_operation_honours_retry_after() {
 
 /// Compare `faults::pull_rejects_redirect_loops_and_non_http_redirects` and the redirect rules: the crate has no setting for them.
 #[tokio::test]
-async fn it_follows_redirects_that_skep_refuses() {
+async fn oci_client_follows_redirects_that_skep_rejects() {
     let (registry, other) = (Registry::start().await, Registry::start().await);
     let (blob, address) = (other.blob(b"blob".to_vec()).to_string(), other.address);
     registry.fault(move |seen, _| Some(redirect(&format!("http://user:password@{address}{}", seen.path))));
