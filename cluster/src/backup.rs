@@ -121,7 +121,7 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 /// The state in the file.
 ///
 /// # Errors
-/// As [`describe`].
+/// The same errors as [`describe`].
 pub(crate) fn decrypt_snapshot(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
     let (_, ciphertext) = split_and_verify(file)?;
     let plain = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);

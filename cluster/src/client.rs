@@ -79,7 +79,7 @@ pub enum ClientError {
     /// The socket exists, but cannot be used.
     #[error("cannot connect to the agent at {path}")]
     Connect {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
@@ -273,7 +273,7 @@ calls! {
     control_api_client create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
     /// Revokes such a token.
     control_api_client remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
-    /// All nodes.
+    /// Lists all nodes.
     control_api_client list_nodes(ListNodesRequest) -> ListNodesResponse;
     /// Gets a node by ID, host name or ID prefix.
     control_api_client get_node(GetNodeRequest) -> GetNodeResponse;
@@ -298,7 +298,7 @@ calls! {
     control_api_client get_task(GetTaskRequest) -> GetTaskResponse;
     /// Creates a network.
     control_api_client create_network(CreateNetworkRequest) -> CreateNetworkResponse;
-    /// All networks.
+    /// Lists all networks.
     control_api_client list_networks(ListNetworksRequest) -> ListNetworksResponse;
     /// Gets a network and everything attached to it, by ID, name or ID prefix.
     control_api_client get_network(GetNetworkRequest) -> GetNetworkResponse;

@@ -25,7 +25,7 @@ const GENERATION_STEP: u64 = 256;
 pub struct LocalData {
     /// The node stores any change to it before it answers or starts the task.
     pub identity: DataIdentity,
-    /// It had files, which vanished while no container ran on it.
+    /// Whether the volume had files that vanished while no container ran on it.
     pub is_emptied: bool,
 }
 
@@ -53,7 +53,7 @@ pub fn inspect(expected: &DataExpectation, local: Option<&mut LocalData>, new_id
     DataProblem::None
 }
 
-/// As [`inspect`], and raises the generation of intact data if the probe requests that.
+/// Runs [`inspect`], and raises the generation of intact data if the probe requests that.
 pub fn probe(request: &VolumeProbe, mut local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
     let problem = inspect(&request.expected.clone().unwrap_or_default(), local.as_deref_mut(), new_id);
     if let Some(local) = local.filter(|_| request.raises_generation && problem == DataProblem::None) {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_data_is_refused_unchanged_or_accepted_once_under_another_id() {
+    fn data_guard_rejects_wrong_data_unchanged_or_accepts_once_under_new_id() {
         for (identity, is_emptied, problem) in [
             (data("a", 5, &[]), false, DataProblem::None),
             (data("imported", 0, &["a"]), false, DataProblem::None),

@@ -67,10 +67,10 @@ impl dyn Clock {
 
 /// A source of random numbers that are not secrets.
 pub trait Chance: Debug + Send + Sync + 'static {
-    /// The next number.
+    /// Returns the next random number.
     fn number(&self) -> u64;
 
-    /// A new identifier.
+    /// Generates a random object ID.
     fn id(&self) -> String {
         crate::id::generate_id(|| self.number())
     }
@@ -111,7 +111,7 @@ pub struct AgentEnv {
     pub clock: Arc<dyn Clock>,
     /// Random numbers.
     pub chance: Arc<dyn Chance>,
-    /// Threads.
+    /// The threads for blocking work.
     pub threads: Arc<dyn Threads>,
     /// Latency metrics.
     pub measures: AgentMetrics,
@@ -232,7 +232,7 @@ mod by_hand {
         }
     }
 
-    /// The same numbers for the same seed (splitmix64).
+    /// A deterministic RNG (splitmix64): the same seed yields the same numbers.
     #[derive(Debug)]
     pub(crate) struct SeededRng(AtomicU64);
 

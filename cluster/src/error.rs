@@ -32,7 +32,7 @@ impl Error {
         Self { kind, message: message.into(), untouched: false }
     }
 
-    /// The same error, marked as raised before anything was changed.
+    /// Marks this error as raised before anything was changed.
     pub(crate) fn mark_safe_to_resend(self) -> Self {
         Self { untouched: true, ..self }
     }

@@ -56,7 +56,7 @@ impl ExecutorError {
 /// This node's desired swarm network state. Always complete: anything omitted is removed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeNetwork {
-    /// This node.
+    /// This node's ID.
     pub node_id: NodeId,
     /// Address to which the other nodes send VXLAN to us.
     pub data_path_addr: String,
@@ -88,9 +88,9 @@ pub struct NetworkConfigResult {
 pub struct ContainerObservation {
     /// The container exists.
     pub exists: bool,
-    /// Its process runs.
+    /// The container's process is running.
     pub running: bool,
-    /// It was started at least once (so that not running means that it has ended).
+    /// The container was started at least once (so not running means that it has exited).
     pub started: bool,
     /// With a health check: its last verdict, `None` while there is none yet or there is no check.
     pub healthy: Option<bool>,
@@ -102,11 +102,11 @@ pub struct ContainerObservation {
     pub ports: Vec<PortConfig>,
     /// Why the container exited, if more than the exit code is known ("out of memory").
     pub error: Option<String>,
-    /// Its processes are frozen.
+    /// The container's processes are frozen.
     pub paused: bool,
     /// What its last health check printed, as one short line.
     pub health_output: String,
-    /// Its `post_start` hooks have not run yet, or have failed.
+    /// The container's `post_start` hooks have not run yet, or have failed.
     pub hooks_left: bool,
 }
 
@@ -128,7 +128,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// What was used since `before`, and the memory that is in use now.
+    /// Returns the resource usage since `before`, with the current memory usage.
     pub(crate) fn usage_since(&self, before: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_sub(before.cpu_ns),

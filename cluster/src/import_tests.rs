@@ -56,7 +56,7 @@ const RULES: [(&str, &[&str]); 21] = [
     ),
     ("usage", &["store"]),
     ("routes", &["store"]),
-    // Its tests use the simulator's clock.
+    // The tests of `certificates` use the simulator's clock.
     ("certificates", &["executor", "routes", "sim", "store"]),
     ("dispatcher", &["certificates", "node_reports", "routes", "store", "usage", "transport"]),
     ("logs", &["store", "transport"]),

@@ -222,7 +222,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_step_stalls_but_an_idle_loop_and_an_outside_wait_do_not() {
+    fn liveness_reports_stalled_step_but_not_idle_loop_or_external_wait() {
         let (liveness, (finish, finished)) = (Liveness::default(), tokio::sync::oneshot::channel::<()>());
         let mut loops = Box::pin(liveness.watch("idle", async {
             let pulling = watch("task", async { waiting("a registry", pending::<()>()).await });
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_that_blocks_its_thread_stalls() {
+    fn liveness_reports_loop_that_blocks_its_thread_as_stalled() {
         let liveness = Liveness::default();
         let blocking = liveness.watch("dispatcher", async {
             liveness.advance(LIMIT * 2, LIMIT);

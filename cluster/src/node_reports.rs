@@ -102,7 +102,7 @@ mod tests {
     use crate::api::{FilesystemUsage, RouteFailure};
 
     #[test]
-    fn every_list_and_text_of_a_report_is_bounded() {
+    fn node_health_report_lists_and_strings_are_bounded() {
         let text = || "é\x1b\n".repeat(1000);
         let map = || (0..200).map(|number| (format!("{number}{}", text()), text())).collect();
         let health = NodeHealth {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn one_delayed_heartbeat_is_no_clock_offset() {
+    fn single_delayed_heartbeat_is_not_reported_as_clock_offset() {
         let reports = NodeReports::default();
         let offsets = [0, -900, 1, 500, 501, 0].map(|offset| {
             reports.record(&"n".into(), Some(NodeHealth { time_ns: 1000 + offset, ..NodeHealth::default() }), 1000);

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_job_from_the_future_is_removed() {
+    fn abandoned_one_off_job_with_future_timestamp_is_removed() {
         let mut job = Service { id: "job".into(), ..Service::default() };
         job.spec.mode = Mode::ReplicatedJob(ReplicatedJob::default());
         job.spec.annotations.labels.insert(LABEL.into(), "web".into());

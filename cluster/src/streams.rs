@@ -24,7 +24,7 @@ impl StreamTasks {
         Self { running: Mutex::default(), clock }
     }
 
-    /// Starts a task.
+    /// Spawns and tracks a task that feeds a streaming response.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         while running.try_join_next().is_some() {}

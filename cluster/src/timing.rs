@@ -91,8 +91,8 @@ impl Timing {
         self.scaled_millis(15_000)
     }
 
-    /// This long after a node is declared down, it has certainly begun to stop its `--single` tasks. It allows for a
-    /// last response from a leader that had lost its majority, and for a busy host.
+    /// The time after a node is declared down by which the node has certainly started to stop its `--single` tasks. Allows for a last
+    /// response from a leader that had lost its majority, and for a busy host.
     pub(crate) fn self_fence_deadline(self) -> Duration {
         self.self_fence_timeout() + self.quorum_loss_timeout() + self.scaled_millis(10_000)
     }

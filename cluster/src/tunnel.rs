@@ -93,7 +93,7 @@ impl Tunnel {
     /// remaining data is not fetched.
     ///
     /// # Errors
-    /// As [`Tunnel::relay_bytes`].
+    /// Same errors as [`Tunnel::relay_bytes`].
     pub async fn forward(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
         let unread = Notify::new();
         // Cancel safe: cancelling the relay drops the whole tunnel.

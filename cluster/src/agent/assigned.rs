@@ -74,7 +74,7 @@ impl Assigned {
         self.complete.then(|| self.proxy.clone())
     }
 
-    /// The tasks.
+    /// The tasks assigned to this node.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.set.range(AssignmentKey::Task(TaskId::default())..).filter_map(|(_, assignment)| match assignment {
             Assignment::Task(task) => Some(task),

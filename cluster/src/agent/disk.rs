@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_is_repeated_unless_a_newer_one_replaces_it() {
+    fn failed_worker_state_write_is_retried_unless_superseded() {
         let directory = tempfile::tempdir().unwrap();
         let (root, run_dir) = (directory.path().join("blocked"), directory.path().to_owned());
         let disk = WorkerStateDir { root, run_dir, queue: Arc::default(), writer: None };

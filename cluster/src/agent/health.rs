@@ -14,7 +14,7 @@ use crate::timing::Timing;
 
 /// Network changes that keep failing for this many milliseconds (before scaling) are reported.
 const NETWORK_FAILURE_MS: u64 = 5000;
-/// So is one that has not ended after this many. The first change in a large swarm is slow.
+/// A network change that has not ended after this many milliseconds is reported. The first change in a large swarm is slow.
 const NETWORK_HANG_MS: u64 = 120_000;
 /// A failed renewal that is not repeated within this many is no longer needed, as after a clock was corrected.
 const RENEWAL_ERROR_MS: u64 = 120_000;
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_failed_network_leaves_the_node_ready_and_a_needed_ingress_fails_its_health() {
+    fn failed_network_leaves_node_ready_but_needed_ingress_fails_health() {
         let mut node = Fixture::new();
         node.network.tables.networks.push(AssignedNetwork { id: "mesh".into(), ingress: true, ..Default::default() });
         let fail = |node: &Fixture, id: &str| {

@@ -71,7 +71,7 @@ impl Lease {
         self.clock.now_ns().saturating_add(nanoseconds(self.time_until_expiry()))
     }
 
-    /// Signals every renewal.
+    /// Returns a receiver that is notified of every lease renewal.
     pub(super) fn subscribe_to_renewals(&self) -> watch::Receiver<u64> {
         self.renewals.subscribe()
     }

@@ -101,7 +101,7 @@ impl ManagerLink for Managers {
 /// The configuration and dependencies of an agent.
 #[derive(Clone)]
 pub(crate) struct AgentConfig {
-    /// This node.
+    /// This node's ID.
     pub node_id: NodeId,
     /// The worker's state directory (ROOT/swarm/worker), created if missing.
     pub state_dir: PathBuf,
@@ -130,7 +130,7 @@ pub(crate) struct AgentConfig {
     pub env: AgentEnv,
 }
 
-/// The worker.
+/// The node's worker, which carries out the leader's assignments.
 pub(crate) struct Agent {
     config: AgentConfig,
 }

@@ -40,7 +40,7 @@ pub(super) struct DataPlaneStatus {
 pub(super) struct AssignmentSetId {
     /// The session in which it arrived.
     pub session_id: String,
-    /// Its name within that session.
+    /// The name of the set within its session.
     pub name: String,
 }
 

@@ -34,7 +34,7 @@ impl SecretCache {
     /// The registry credentials for a container's image: Docker's `X-Registry-Auth`, or empty.
     ///
     /// # Errors
-    /// They have not arrived yet.
+    /// The registry credentials have not arrived yet.
     pub(super) fn registry_credentials_for(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
         let id = &container.registry_login;
         if id.is_empty() {

@@ -63,7 +63,7 @@ pub(super) enum SessionError {
     /// A manager did not respond.
     #[error("the manager did not answer {0} in time")]
     Timeout(&'static str),
-    /// The stream ended.
+    /// The manager ended the session's stream.
     #[error("the manager ended the session")]
     Ended,
     /// Incremental assignment updates were lost.

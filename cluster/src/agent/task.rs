@@ -49,7 +49,7 @@ const HOOKS_PENDING_MESSAGE: &str = "its post_start hooks have not ended yet";
 /// The desired state of a task, as set by the managers.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum DesiredTask {
-    /// As assigned.
+    /// The task, as assigned to this node.
     Assigned(Arc<Task>),
     /// No longer assigned: its container must be removed.
     Removed,

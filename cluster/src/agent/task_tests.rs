@@ -246,7 +246,7 @@ async fn never_started_container_is_removed_when_task_ends() {
 }
 
 #[tokio::test]
-async fn a_task_whose_network_never_comes_is_rejected_after_five_minutes() {
+async fn task_with_missing_network_is_rejected_after_five_minutes() {
     let (state, clock) = (tempfile::tempdir().unwrap(), ManualClock::starting_at(1_000_000_000_000));
     let (mut shared, mut task) = alone(&clock, state.path(), i64::MAX);
     let missing = [("app".into(), "its VXLAN ID is taken".to_owned())].into();

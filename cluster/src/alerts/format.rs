@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn user_text_stays_text_in_each_format() {
+    fn user_text_stays_plain_text_in_each_alert_format() {
         let cause = "<!channel> @everyone &lt; ``` [a](http://a.test) \"\nRESOLVED\u{2028}\u{202e}\x1b";
         assert_eq!(render_json(AlertFormat::Json, cause, 1)["alerts"][0]["cause"], cause);
         let slack = render_json(AlertFormat::Slack, cause, 1);

@@ -61,7 +61,7 @@ pub(crate) struct Time {
 
 #[derive(Default)]
 struct Timers {
-    /// As this leader first saw it.
+    /// The problem as this leader first observed it.
     problem: Option<Problem>,
     /// How long the problem has been listed in all, so that one that flaps is alerted too.
     present_ns: i64,
@@ -145,7 +145,7 @@ impl Tracker {
         for (key, problem) in self.listed.iter().sorted_by_key(|(_, problem)| !is_node_problem(problem)) {
             let Some(timers) = self.timers.get_mut(key) else { continue };
             if problem.object_type != "swarm" && !timers.is_late && alerted_nodes.contains(&problem.caused_by_node) {
-                // It gets its whole delay to recover once the node is back.
+                // Reset the timer, so that the object has the whole alert delay to recover once the node is back.
                 timers.present_ns = 0;
                 continue;
             }
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backlog_of_a_failing_target_is_bounded() {
+    fn backlog_of_failing_alert_target_is_bounded() {
         let (view, mut tracker) = tracker(ENDED_MAX + 5);
         (1..=5).for_each(|step| tracker.observe(&view, &[], |_| false, at(30 * step)));
         assert_eq!(tracker.unsaved_changes(&view).count(), ENDED_MAX);

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_must_hold_one_http_url() {
+    fn alert_target_secret_must_hold_single_http_url() {
         for url in ["https://a.test/b?c=d", "http://user:pass@[::1]:8080/b", "http://[::1]", "https://:token@a.test/b"]
         {
             assert_eq!(parse(format!("\u{feff}{url}\r\n").as_bytes(), AlertFormat::Json), Ok(url));

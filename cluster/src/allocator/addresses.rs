@@ -37,7 +37,7 @@ struct AddressSpace {
     bare_nodes: usize,
 }
 
-/// A subnet.
+/// The address pool of one subnet.
 #[derive(Debug)]
 struct SubnetPool {
     subnet: Ipv4Net,
@@ -109,7 +109,7 @@ impl AddressSpaces {
     /// Takes the next free address for a task that may go to any node.
     ///
     /// # Errors
-    /// As [`AddressSpaces::allocate_address`].
+    /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_task_address(&mut self, network: &str) -> Result<String, String> {
         self.allocate_for_unscheduled_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
     }
@@ -117,7 +117,7 @@ impl AddressSpaces {
     /// Allocates the next free address for a task that goes to the node where its predecessor released one.
     ///
     /// # Errors
-    /// As [`AddressSpaces::allocate_address`].
+    /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_successor_task_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let is_bare = node.attachments.iter().all(|attachment| attachment.network_id != *network);
         self.allocate_for_unscheduled_task(network, |_| usize::from(is_bare))
@@ -145,7 +145,7 @@ impl AddressSpaces {
     /// Allocates the next free address for a node's load balancer, from the reserve that other allocations leave.
     ///
     /// # Errors
-    /// As [`AddressSpaces::allocate_address`].
+    /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_node_balancer_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let address = self.allocate_address_leaving_reserve(network, |_| 0)?;
         if let Some(space) = self.load_address_space(network).filter(|_| node.may_take_tasks()) {
@@ -208,7 +208,7 @@ impl AddressSpaces {
     /// Allocates a specific address for a service, which may also use the auxiliary address reserved under its name.
     ///
     /// # Errors
-    /// As [`AddressSpaces::allocate_requested_address`].
+    /// The same errors as [`AddressSpaces::allocate_requested_address`].
     pub(crate) fn allocate_requested_service_address(
         &mut self,
         network: &str,

@@ -126,7 +126,7 @@ struct UsedSubnets<'a> {
     subnets: Vec<(Ipv4Net, &'a str)>,
     /// Also the nodes' own addresses: containers on an overlay that contains one could not reach that node.
     needed: AddressRanges,
-    /// Also the ranges that nodes are in or have routes to, which would be unreachable too.
+    /// `needed` plus the ranges that nodes are in or have routes to, which an overlapping overlay would also make unreachable.
     reached: AddressRanges,
 }
 

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_covers_temporary_files_and_spares_the_files_of_the_user() {
+    fn upgrade_snapshot_removal_deletes_temporary_files_but_not_user_files() {
         let root = tempfile::tempdir().unwrap();
         let snapshots = UpgradeSnapshots::new(root.path());
         snapshots.add(&snapshot(1), &KEY, None).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_under_an_unknown_unlock_key_stays_usable() {
+    fn upgrade_snapshot_key_under_unknown_unlock_key_stays_usable() {
         let root = tempfile::tempdir().unwrap();
         let (snapshots, unlock_key) = (UpgradeSnapshots::new(root.path()), UnlockKey::generate().to_string());
         let path = snapshots.add(&snapshot(1), &KEY, Some(&unlock_key)).unwrap();

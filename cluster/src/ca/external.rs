@@ -173,7 +173,7 @@ impl ExternalCaClient {
     /// Requests a cross-signature for another root from one of the external CAs.
     ///
     /// # Errors
-    /// As [`Self::sign_node_certificate`].
+    /// The same errors as [`Self::sign_node_certificate`].
     pub(super) async fn cross_sign_root_certificate(
         &self,
         urls: &[&str],

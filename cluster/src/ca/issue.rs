@@ -27,9 +27,9 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 /// A root certificate with its key, PEM.
 #[derive(Clone)]
 pub struct RootKey {
-    /// The certificate.
+    /// The certificate, in PEM format.
     pub cert_pem: String,
-    /// PKCS #8.
+    /// The private key, as PKCS #8 PEM.
     pub key_pem: String,
 }
 
@@ -80,7 +80,7 @@ pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTim
 /// The signing request (PEM) with which an external CA certifies a root.
 ///
 /// # Errors
-/// As [`cross_sign_root`].
+/// The same errors as [`cross_sign_root`].
 pub(super) fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
     let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();

@@ -117,9 +117,9 @@ pub enum CaError {
     /// No manager could be reached.
     #[error("cannot reach the manager at {addr}: {reason}")]
     Unreachable {
-        /// HOST:PORT.
+        /// The manager's address, as HOST:PORT.
         addr: String,
-        /// What was tried and how it failed.
+        /// The attempted operation and how it failed.
         reason: String,
     },
     /// The connection could not be set up.

@@ -20,7 +20,7 @@ use crate::transport::{bootstrap_client_config, channel_with_tls_config};
 
 /// A node's key and its CSR, in PEM.
 pub struct NodeKey {
-    /// PKCS #8.
+    /// The private key, as PKCS #8 PEM.
     pub key_pem: String,
     /// PKCS #10; only its public key is used.
     pub request_pem: String,

@@ -239,7 +239,7 @@ impl Reconciler for RootRotationReconciler {
                 tracing::info!(digest = next.cert_digest, left_behind, "no node needs the former root certificate");
                 decision.push_action(update(Cluster {
                     root_ca: Some(next.clone()),
-                    // They contain the digest of the former root.
+                    // Limited join tokens are dropped: they contain the digest of the former root.
                     limited_tokens: Vec::new(),
                     ..Cluster::clone(cluster)
                 }));

@@ -73,7 +73,7 @@ pub(crate) fn root_certificate_digest(root_pem: &[u8]) -> Result<String, CaError
     Ok(digest_of_der(&der))
 }
 
-/// As [`root_certificate_digest`].
+/// Like [`root_certificate_digest`], for a DER certificate.
 pub(super) fn digest_of_der(root: &CertificateDer<'_>) -> String {
     encode_base36(digest(&SHA256, root).as_ref(), DIGEST_LENGTH)
 }
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base36_is_padded_and_big_endian() {
+    fn join_token_base36_is_padded_and_big_endian() {
         assert_eq!(encode_base36(&[0, 0, 35], 4), "000z");
         assert_eq!(encode_base36(&[1, 0], 4), "0074");
         assert_eq!(encode_base36(&[0xff; 16], SECRET_LENGTH), "f5lxx1zz5pnorynqglhzmsp33");

@@ -32,7 +32,7 @@ impl UnlockKey {
         bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(CaError::UnlockKey)
     }
 
-    /// The key itself.
+    /// The raw bytes of the key.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }

@@ -10,7 +10,7 @@ use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginP
 pub struct BackupRequest<'a> {
     /// The writer of the backup.
     pub writer: &'a BackupWriter,
-    /// Its schedule is empty for a backup on request.
+    /// The backup policy. Its schedule is empty for an on-demand backup.
     pub policy: &'a BackupPolicy,
     /// The other scheduled policies of these volumes in this repository.
     pub other_policies: &'a [BackupPolicy],
@@ -32,7 +32,7 @@ pub struct BackupRequest<'a> {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct SnapshotPlan {
-    /// Its tags.
+    /// The snapshot's tags.
     pub tags: Vec<String>,
     /// The ID of the previous snapshot of its origin.
     pub parent: Option<String>,

@@ -13,7 +13,7 @@ const REPLACED_IDS_MAX: usize = 16;
 /// Checks that a volume has the data that the store expects there.
 ///
 /// # Errors
-/// It has other data, or an older copy.
+/// The volume holds other data than expected, or an older copy.
 pub fn check_expected(volume: &str, found: &DataIdentity, expected: Option<&DataIdentity>) -> Result<(), Error> {
     let problem = match expected.filter(|expected| !expected.id.is_empty() && !data_guard::replaces(found, expected)) {
         Some(expected) if expected.id != found.id => "other data",

@@ -6,7 +6,7 @@ use super::snapshot::{Sets, Snapshot, snapshots_of};
 use crate::api::{BackupWriter, CatalogEntry, SnapshotRemoval};
 use crate::error::Error;
 
-/// As `backup ls` prints IDs. A shorter prefix is probably a mistake.
+/// The length of the IDs that `backup ls` prints. A shorter prefix is probably a mistake.
 const ID_CHARS_MIN: usize = 8;
 
 /// The named snapshots, and the others of their sets.

@@ -10,7 +10,7 @@ use crate::error::Error;
 
 const IN_THE_FUTURE: &str = "which is in the future by this host's clock";
 
-/// What the user has asked to restore, and what is known about the volume. Empty fields do not restrict the choice.
+/// The user's restore request and the known facts about the volume. Empty fields do not restrict the choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreQuery<'a> {
     /// The name of the volume in the snapshots; empty for the swarm's state.
@@ -42,7 +42,7 @@ pub struct RestoreQuery<'a> {
 /// The snapshots of one set.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Selection {
-    /// That of the named volume comes first.
+    /// The selected snapshots, with the named volume's snapshot first.
     pub entries: Vec<CatalogEntry>,
     /// For the user.
     pub notes: Vec<String>,

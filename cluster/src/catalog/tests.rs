@@ -140,7 +140,7 @@ impl Repository {
 }
 
 #[test]
-fn new_data_neither_removes_nor_hides_the_real_backups() {
+fn backup_of_new_data_neither_removes_nor_hides_earlier_origin() {
     for writer in ["production", "rebuilt"] {
         let (mut repository, mut empty) = (Repository::default(), Host::new(writer, "empty"));
         let real = repository.back_up(&mut Host::new("production", "real"));
@@ -160,7 +160,7 @@ fn new_data_neither_removes_nor_hides_the_real_backups() {
 }
 
 #[test]
-fn a_slot_never_gets_the_data_of_another() {
+fn restore_never_selects_backup_of_another_slot() {
     let (mut repository, mut orders) = (Repository::default(), Host::new("swarm", "orders"));
     let (mut cache, others) = (Host::new("swarm", "cache"), &["cache-data".to_owned()]);
     repository.back_up(&mut cache);
@@ -171,7 +171,7 @@ fn a_slot_never_gets_the_data_of_another() {
 }
 
 #[test]
-fn a_drill_keeps_apart_and_a_replacement_takes_over() {
+fn drill_swarm_backups_stay_separate_and_replacement_swarm_takes_over() {
     for volume in ["data", ""] {
         let (mut repository, mut production) =
             (Repository::default(), Host::with_volumes("production", "a", &[volume]));
@@ -195,7 +195,7 @@ fn a_drill_keeps_apart_and_a_replacement_takes_over() {
 }
 
 #[test]
-fn an_original_that_still_runs_keeps_its_snapshots() {
+fn running_original_swarm_keeps_its_backups_after_replacement() {
     let (mut repository, mut original) = (Repository::default(), Host::new("original", "a"));
     repository.back_up(&mut original);
     let mut replacement = original.restored_swarm("next", false);
@@ -204,7 +204,7 @@ fn an_original_that_still_runs_keeps_its_snapshots() {
 }
 
 #[test]
-fn a_reverted_copy_branches_but_a_restored_one_continues() {
+fn backup_history_branches_for_reverted_volume_but_not_for_restored() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     host.policy = keep_last(2, "");
     let first = repository.back_up(&mut host);
@@ -221,7 +221,7 @@ fn a_reverted_copy_branches_but_a_restored_one_continues() {
 }
 
 #[test]
-fn kills_and_other_repositories_do_not_start_a_branch() {
+fn killed_backups_and_other_repositories_do_not_branch_history() {
     let (mut near, mut far) = (Repository::default(), Repository { count: 1000, ..Repository::default() });
     let mut host = Host::new("host", "a");
     let clone = host.clone();
@@ -237,7 +237,7 @@ fn kills_and_other_repositories_do_not_start_a_branch() {
 }
 
 #[test]
-fn incomplete_and_damaged_sets_displace_nothing() {
+fn incomplete_or_damaged_backup_sets_do_not_displace_good_sets() {
     let (mut repository, mut host) = (Repository::default(), Host::with_volumes("host", "a", &["data", "wal"]));
     host.policy = keep_last(2, "");
     let good = repository.back_up(&mut host);
@@ -261,7 +261,7 @@ fn incomplete_and_damaged_sets_displace_nothing() {
 }
 
 #[test]
-fn an_emptied_volume_keeps_its_last_snapshot_with_content() {
+fn retention_keeps_last_nonempty_snapshot_of_emptied_volume() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     let filled = repository.back_up(&mut host);
     repository.entries[0].bytes = 1;
@@ -270,7 +270,7 @@ fn an_emptied_volume_keeps_its_last_snapshot_with_content() {
 }
 
 #[test]
-fn a_vanished_snapshot_is_not_skipped_in_silence() {
+fn restore_reports_snapshot_missing_from_repository() {
     let mut host = Host::new("host", "a");
     let repository = Repository::back_up_on_days(&mut host, &[1, 2], 0);
     let notes = |count: usize| select(&repository.entries[..count], &host.query("")).unwrap().notes.concat();
@@ -294,7 +294,7 @@ fn backup_policy_does_not_expire_snapshots_retained_by_another_policy() {
 }
 
 #[test]
-fn periods_are_counted_in_the_time_zone_of_the_policy() {
+fn backup_retention_periods_use_policy_time_zone() {
     for (zone, retained_index) in [("", 1), ("Europe/Berlin", 0)] {
         let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
         host.policy.keep = Some(BackupRetention { monthly: 2, ..BackupRetention::default() });
@@ -308,7 +308,7 @@ fn periods_are_counted_in_the_time_zone_of_the_policy() {
 }
 
 #[test]
-fn wrong_dates_take_no_slot_from_good_snapshots() {
+fn misdated_snapshots_take_no_retention_slot_from_good_snapshots() {
     let remaining = |days: &[i64], daily| {
         let repository = Repository::back_up_on_days(&mut Host::new("host", "a"), days, daily);
         Vec::from_iter(repository.entries.iter().map(|entry| entry.time_ns / DAY_NS))
@@ -321,7 +321,7 @@ fn wrong_dates_take_no_slot_from_good_snapshots() {
 }
 
 #[test]
-fn snapshots_are_selected_by_id_or_time_unless_dates_are_wrong() {
+fn restore_selects_snapshot_by_id_or_time_unless_dates_are_wrong() {
     let choose = |days: &[i64], at| {
         let mut host = Host::new("host", "a");
         Repository::back_up_on_days(&mut host, days, 0).choose(host.query(at))
@@ -339,7 +339,7 @@ fn snapshots_are_selected_by_id_or_time_unless_dates_are_wrong() {
 }
 
 #[test]
-fn snapshots_of_0_2_0_stay_and_are_chosen_only_if_unambiguous() {
+fn backups_from_0_2_0_are_retained_and_selected_only_if_unambiguous() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     host.identities[0].predates_ids = true;
     let old = repository.add_legacy("node1", "slot-1");
@@ -370,7 +370,7 @@ fn snapshots_of_0_2_0_stay_and_are_chosen_only_if_unambiguous() {
 }
 
 #[test]
-fn the_state_of_an_upgraded_swarm_is_the_latest_but_not_that_of_a_rebuilt_one() {
+fn legacy_state_backups_are_adopted_by_upgraded_but_not_rebuilt_swarm() {
     for (node, joined_ns, expected) in
         [("node1", 0, "a0000002"), ("node1", 5, "several origins"), ("node2", 0, "several origins")]
     {
@@ -425,7 +425,7 @@ proptest! {
     }
 
     #[test]
-    fn foreign_tags_neither_expire_nor_prevent_a_backup(
+    fn snapshots_with_foreign_tags_neither_expire_nor_prevent_backup(
         snapshots in prop::collection::vec(prop::collection::vec("(sequence|from|member|behind|generation)=(|x|x:1|1|-1|18446744073709551615)", 0..5), 0..4),
     ) {
         let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));

@@ -92,7 +92,7 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
         chain.push(der);
         last = issuer;
     }
-    // They may be cross-signatures, for clients with other roots.
+    // Keep the remaining certificates: they may be cross-signatures, for clients with other roots.
     chain.extend(others.iter().map(|(der, _)| *der));
     let key_label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",

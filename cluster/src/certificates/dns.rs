@@ -19,7 +19,7 @@ use crate::store::{View, remove_record};
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const REMOVAL_DELAY_MIN: Duration = Duration::from_secs(10);
 const REMOVAL_DELAY_MAX: Duration = Duration::from_hours(1);
-/// They take about a day.
+/// How many times removing a TXT value is attempted. All attempts together take about a day.
 const REMOVAL_ATTEMPTS: u32 = 32;
 
 impl Driver {

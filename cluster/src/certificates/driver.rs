@@ -41,7 +41,7 @@ const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
 /// Why a job ended early.
 #[derive(Debug)]
 pub(super) enum Interrupted {
-    /// Its object has changed in the store, so the job has to be decided again.
+    /// The job's object has changed in the store, so the job has to be planned again.
     Conflict,
     Failed(Failure),
 }

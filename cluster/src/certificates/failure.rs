@@ -27,7 +27,7 @@ const QUOTED_CHARS_MAX: usize = 300;
 pub(super) struct Failure {
     /// What failed and what to do; safe to print.
     pub message: String,
-    /// It uses quota, or needs the operator.
+    /// Whether the failure uses quota or needs action by the operator.
     is_refusal: bool,
     retry_after: Duration,
     /// How long all other hosts wait.

@@ -258,7 +258,7 @@ fn accept_chain(
             "the ACME server's new certificate has already expired: check the leader's clock",
         ));
     }
-    // Not at once: a server that always advises to renew would cause a loop.
+    // Delay the first renewal check: a server that always advises renewal would cause a loop.
     let first_check_ns = nanoseconds(CHECK_INTERVAL).min((bundle.expires_at_ns - now_ns) / 10);
     let mut issued = record.clone();
     bundle.install(&mut issued, &settings.server.directory, now_ns);

@@ -123,7 +123,7 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
                 }
             }
             (Tls::Acme, Some(settings)) => {
-                // Its expiry can change the source.
+                // The certificate's expiry can change the source.
                 plan.is_due(record.expires_at_ns, now_ns);
                 match find_source(view, hosts, record, settings, now_ns) {
                     Source::Stored(stored) => {

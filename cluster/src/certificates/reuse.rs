@@ -14,7 +14,7 @@ use crate::store::View;
 
 /// Where a host's next certificate comes from.
 pub(super) enum Source<'a> {
-    /// It is in the store, and is to be served now.
+    /// The certificate is in the store, and is to be served now.
     Stored(&'a RouteCertificate),
     /// From the wildcard's next order.
     Wildcard,

@@ -347,7 +347,7 @@ fn find_record(view: &View, request: &RouteKeyRequest) -> Option<RouteCertificat
     (fingerprint(&record.chain_pem) == request.fingerprint).then(|| RouteCertificate::clone(record))
 }
 
-/// Also while the proxy or ACME is off.
+/// Returns the configured ACME server, even while the proxy or ACME is off.
 fn configured_server(view: &View) -> AcmeServer {
     acme_server(&view.cluster().and_then(|cluster| cluster.spec.proxy.clone()).unwrap_or_default())
 }

@@ -1,6 +1,6 @@
 //! Remembers the keys that `route renew` has withdrawn, so that no import brings them back.
 //!
-//! It goes by the key, because Traefik uses a key again when it renews a certificate.
+//! Withdrawals are tracked by key, because Traefik reuses a key when it renews a certificate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

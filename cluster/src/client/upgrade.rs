@@ -23,7 +23,7 @@ impl Client {
         Ok(self.upgrade_status(node_id).await?.map(|(status, _)| status))
     }
 
-    /// As [`Self::binary_status`], with the state of the node's rollback.
+    /// Returns [`Self::binary_status`] together with the node's rollback state.
     ///
     /// # Errors
     /// The node is unreachable, or refuses.

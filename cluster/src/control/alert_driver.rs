@@ -159,7 +159,7 @@ impl AlertDriver {
         Ok(())
     }
 
-    /// As many as fit into a transaction.
+    /// Returns as many unsaved changes as fit into one transaction.
     fn unsaved_changes(&self, view: &View) -> Vec<StoreAction> {
         let now_ns = self.now().wall_ns;
         let outcomes = self.unsaved_outcomes.iter().filter_map(|(id, outcome)| outcome.to_action(view, id));

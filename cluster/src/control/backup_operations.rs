@@ -119,7 +119,7 @@ impl ControlService {
         let step = VolumeStep { writer, removal, ..VolumeStep::default() };
         let result =
             self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, step).await?;
-        // It updates which backups count as good, and which snapshots as damaged.
+        // The check updates which backups count as good, and which snapshots as damaged.
         self.start_check(StartCheckRequest { target, ..StartCheckRequest::default() }).await?;
         Ok(RemoveSnapshotsResponse { removed: result.entries })
     }
@@ -147,7 +147,7 @@ impl ControlService {
         (store_details(view, &id, details).into_iter().chain([created]).collect(), id)
     }
 
-    /// As `decide_and_commit`, for a response that is a protobuf message.
+    /// Like `decide_and_commit`, for a response that is a protobuf message.
     async fn commit_and_respond<T: Message + Default>(
         &self,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
@@ -160,7 +160,7 @@ impl ControlService {
 }
 
 fn find_replica<'a>(view: &'a View, volume: &'a str, from: &'a str, to: &str) -> Result<Replica<'a>, Error> {
-    // It may name a host that is no longer a node.
+    // `from` may name a host that is no longer a node.
     let host = resolve_current_node(view, from).unwrap_or_default().map_or(from, Node::hostname);
     Replica::find(view, volume, host, resolve_current_node(view, to)?)
 }

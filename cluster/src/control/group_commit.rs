@@ -127,7 +127,7 @@ impl ControlService {
         self.decide_and_commit_in_scope(WriteScope::State, decide).await
     }
 
-    /// The same for a call that reads only the secrets and configs of one name.
+    /// Like `decide_and_commit`, for a call that reads only the secrets and configs of one name.
     pub(super) async fn commit_named_secret_change<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,

@@ -346,7 +346,7 @@ async fn waiting_for_the_allocation_lock_ends_when_leadership_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_abandoned_batch_does_not_invert_the_lock_order() {
+async fn abandoned_group_commit_batch_does_not_invert_lock_order() {
     let control = control_with_hanging_store();
     let [mut submitter, mut member, mut waiting, mut latecomer] =
         ["a", "b", "c", "d"].map(|name| Box::pin(create_named(&control, name)));

@@ -95,9 +95,9 @@ pub(crate) struct ControlService {
     store: Arc<dyn Store>,
     /// Absent where the store is not replicated (under test).
     raft: Option<Arc<RaftNode>>,
-    /// Absent under test.
+    /// The client for external CAs; `None` in tests.
     outside: Option<ExternalCaClient>,
-    /// Absent under test.
+    /// The transport for the steps of volume operations; `None` in tests.
     volume_steps: Option<Arc<dyn StepTransport>>,
     /// Absent if the executor cannot send alerts.
     webhooks: Option<Arc<dyn WebhookSender>>,

@@ -43,7 +43,7 @@ fn assert_refused(result: Result<impl Debug, Error>, expected: &str) {
 }
 
 #[tokio::test]
-async fn options_and_other_settings_change_together_or_not_at_all() {
+async fn proxy_options_and_swarm_settings_update_atomically() {
     let (control, _) = control().await;
     let email = |address: &str| Some(ProxySpec { acme_email: address.into(), ..ProxySpec::default() });
     let version = control.store.view().version();
@@ -61,7 +61,7 @@ async fn options_and_other_settings_change_together_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_secret_of_an_option_stays_usable() {
+async fn secret_used_by_proxy_option_cannot_be_invalidated_or_removed() {
     let (control, _) = control().await;
     create_secret(&control, "eab", BINDING).await;
     let fallback = ProxyOptionsChange { fallback_cert_secret: Some("eab".into()), ..Default::default() };
@@ -120,7 +120,7 @@ async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
 }
 
 #[tokio::test]
-async fn options_that_would_stop_an_old_proxy_are_refused() {
+async fn proxy_options_that_would_stop_an_old_proxy_are_rejected() {
     let (control, _) = control().await;
     let description = Some(NodeDescription { level: ROUTES_SINCE, ..NodeDescription::default() });
     let mut node = Node { id: "old".into(), description, ..Node::default() };
@@ -140,7 +140,7 @@ async fn options_that_would_stop_an_old_proxy_are_refused() {
 }
 
 #[test]
-fn the_longest_domain_selects_the_dns_solver() {
+fn acme_dns_solver_is_selected_by_longest_domain() {
     let parse = |values: &[&str]| {
         ProxyOptionsChange { dns_solvers: list(values), ..Default::default() }.apply_to(&ProxyOptions::default())
     };

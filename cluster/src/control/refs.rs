@@ -104,7 +104,7 @@ pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Er
     resolve_object_reference("node", reference, view.nodes(), by_name.cloned(), |_| true)
 }
 
-/// The same for a removal, where such a name is ambiguous: the user may mean the old entry.
+/// Like `resolve_node`, for a removal, where the name of a rejoined host is ambiguous: the user may mean the old entry.
 pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let by_name = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
     resolve_object_reference("node", reference, view.nodes(), by_name, |_| true)
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_of_an_unknown_service_is_not_the_prefix_of_a_task_id() {
+    fn task_lookup_does_not_treat_slot_of_unknown_service_as_id_prefix() {
         let service_annotations = Annotations { name: "db".into(), ..Annotations::default() };
         let actions = vec![create(Task { id: "2abc".into(), slot: 1, service_annotations, ..Task::default() })];
         let mut view = View::default();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_means_the_rejoined_node_except_in_a_removal() {
+    fn hostname_resolves_to_rejoined_node_but_is_ambiguous_for_removal() {
         let mut view = View::default();
         for (id, time_ns) in [("old", 1), ("new", 2)] {
             let mut node = Node { id: id.into(), ..Node::default() };

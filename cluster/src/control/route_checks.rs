@@ -79,7 +79,7 @@ impl ControlService {
         for (service, route) in resolved.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route))) {
             for (_, mut usage) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
                 if matches!(usage, SecretUse::Certificate(_)) && except.contains(&service.service_id) {
-                    // Its host may change together with the certificate.
+                    // The route's host may change together with the certificate.
                     usage = SecretUse::Certificate("*".to_owned());
                 }
                 if checked.insert(usage.clone()) {

@@ -58,14 +58,14 @@ pub(super) fn assert_refused(result: Result<impl Debug, Error>, expected: &str) 
 }
 
 #[tokio::test]
-async fn a_route_has_one_owner() {
+async fn route_owned_by_another_service_is_rejected() {
     let (control, _) = control().await;
     let route = ["a.example.com:80"];
     let (first, second) =
         tokio::join!(create(&control, spec("first", &route)), create(&control, spec("second", &route)));
     assert_eq!(first.unwrap().route_ports[0].port, 80);
     assert_refused(second, "first");
-    // Not even an older service takes it over.
+    // Not even an older service can take over the route.
     assert_refused(update(&control, spec("old", &route), false).await, "first");
     update(&control, spec("first", &[]), false).await.unwrap();
     create(&control, spec("second", &route)).await.unwrap();
@@ -97,7 +97,7 @@ async fn invalid_routes_and_unreachable_targets_are_refused() {
 }
 
 #[tokio::test]
-async fn a_secret_of_a_route_stays_usable() {
+async fn secret_used_by_route_must_exist_and_stay_valid() {
     let (control, _) = control().await;
     let routed = spec("shop", &["a.example.com:80,basic-auth=users"]);
     assert_refused(create(&control, routed.clone()).await, "secret not found: users");
@@ -145,7 +145,7 @@ async fn the_proxy_and_services_never_share_a_port() {
 }
 
 #[tokio::test]
-async fn a_service_with_broken_labels_can_be_scaled() {
+async fn service_with_invalid_traefik_labels_can_be_scaled() {
     let (control, _) = control().await;
     let labelled = |name, rule| {
         let mut spec = spec(name, &[]);

@@ -32,7 +32,7 @@ async fn request(control: &ControlService, static_options: &str, dynamic_options
 }
 
 #[tokio::test]
-async fn an_import_that_opens_or_stops_a_route_needs_force() {
+async fn traefik_import_that_opens_or_stops_a_route_needs_force() {
     let (control, _) = control().await;
     for (name, more) in [("shop", "traefik.enable=true"), ("hidden", "")] {
         let mut spec = spec(name, &[]);
@@ -64,7 +64,7 @@ async fn an_import_that_opens_or_stops_a_route_needs_force() {
 }
 
 #[tokio::test]
-async fn an_import_is_limited_and_does_not_overwrite_a_concurrent_one() {
+async fn traefik_import_rejects_oversized_config_and_concurrent_overwrite() {
     let (control, _) = control().await;
     let large = request(&control, "", &format!("a={}", "x".repeat(1 << 20))).await;
     assert_refused(control.set_traefik_config(large).await, "1 MiB");

@@ -33,7 +33,7 @@ impl From<AssignmentUpdate> for SplicedAssignments {
     }
 }
 
-/// What was sent to a node in this session.
+/// The assignments sent to a node in this session.
 #[derive(Debug, Default)]
 pub(crate) struct SentAssignments {
     /// The assignments specific to this node.

@@ -684,7 +684,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_drain_is_unconfirmed_when_leadership_is_lost() {
+    async fn task_drain_is_unconfirmed_when_leadership_is_lost() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let task = Arc::new(Task { id: "t".into(), ..Task::default() });
         store.propose(vec![create(Task::clone(&task))]).await.unwrap();

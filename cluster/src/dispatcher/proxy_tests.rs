@@ -75,7 +75,7 @@ impl Swarm {
 }
 
 #[test]
-fn a_proxy_that_would_ignore_trusted_fronts_is_stopped_until_its_upgrade() {
+fn old_proxy_without_trusted_from_support_is_stopped_until_upgraded() {
     let mut swarm = Swarm::new();
     swarm.receive("edge");
     let options = ProxyOptions { trusted_from: vec!["10.0.0.0/8".into()], ..ProxyOptions::default() };
@@ -109,7 +109,7 @@ fn only_nodes_with_a_proxy_receive_private_keys() {
 }
 
 #[test]
-fn a_route_fails_closed_until_its_users_are_known() {
+fn basic_auth_route_fails_closed_until_its_secret_exists() {
     let mut swarm = Swarm::new();
     let route = |entries: &BTreeMap<String, Option<Arc<Entry>>>| match entries["routes/s"].as_deref() {
         Some(Entry::Routes(service)) => service.routes[0].clone(),
@@ -126,7 +126,7 @@ fn a_route_fails_closed_until_its_users_are_known() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_proxy_is_waited_for_while_its_agent_restarts() {
+async fn dispatcher_waits_for_proxy_while_its_agent_restarts() {
     let (swarm, stop) = (Swarm::new(), CancellationToken::new());
     let dispatcher = Dispatcher::new(swarm.store.clone(), Timing::default(), AgentEnv::system(), stop.clone());
     let (shared, node) = (&dispatcher.shared, "edge".into());

@@ -39,7 +39,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(8);
 pub(super) struct Session {
     /// The session ID that the node sends in its calls.
     pub id: String,
-    /// Ends its streams.
+    /// Ends the session's streams when cancelled.
     pub ended: CancellationToken,
     /// Notifies the session's streams of updates for the node.
     pub updates: watch::Sender<()>,
@@ -99,7 +99,7 @@ struct Entry {
     doubted: Option<Instant>,
     /// When the node was declared down, while that still counts as recent.
     declared_down_at: Option<Instant>,
-    /// Its agent announced a restart.
+    /// Whether the node's agent announced a restart.
     returns: bool,
     registrations: VecDeque<Instant>,
     /// The cluster object's version at the time of the counted registrations.

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_that_an_old_leader_dropped_is_stored_once() {
+    fn task_failure_cause_dropped_by_old_leader_is_stored_once() {
         let plain = TaskReport::from(TaskStatus { err: "denied".into(), ..status(TaskState::Rejected) });
         let typed = TaskReport { cause: parse_cause("image-unavailable", String::new()), ..plain.clone() };
         let stored = apply_report(&task(TaskState::Preparing), &plain, 1).unwrap();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_from_a_node_is_bounded() {
+    fn task_failure_cause_reported_by_node_is_bounded() {
         assert_eq!(parse_cause("of-a-later-release", "v".repeat(256)), Some(TaskReason::Unknown.into()));
     }
 

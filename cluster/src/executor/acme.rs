@@ -12,7 +12,7 @@ pub trait AcmeClient: Send + Sync + 'static {
     /// Registers a new key, and accepts the terms of service.
     async fn create_account(&self, server: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError>;
 
-    /// As [`Self::create_account`], for a customer of the certificate authority.
+    /// Creates an account like [`Self::create_account`], bound to a customer of the certificate authority.
     async fn create_bound_account(
         &self,
         _server: &AcmeServer,
@@ -98,9 +98,9 @@ impl fmt::Debug for AccountBinding {
 pub struct AcmeAccount {
     /// Where it is registered.
     pub server: AcmeServer,
-    /// Its URL.
+    /// The account's URL.
     pub url: String,
-    /// Its private key, in PKCS #8.
+    /// The account's private key, in PKCS #8.
     pub key_der: Vec<u8>,
 }
 
@@ -117,11 +117,11 @@ pub enum OrderState {
     Pending(Vec<OfferedChallenge>),
     /// The server is validating or issuing.
     Processing,
-    /// It can be finalised.
+    /// The order can be finalised.
     Ready,
     /// The issued chain, in PEM.
     Valid(String),
-    /// It has failed for this reason, or has expired.
+    /// The order has failed for this reason, or has expired.
     Invalid(Option<AcmeProblem>),
 }
 
@@ -139,7 +139,7 @@ pub enum ChallengeKind {
 /// A challenge of a pending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OfferedChallenge {
-    /// Its type.
+    /// The challenge type.
     pub kind: ChallengeKind,
     /// The server's token.
     pub token: String,
@@ -162,7 +162,7 @@ pub enum AcmeError {
     /// The server responded with an error.
     #[error("{}", .0.detail)]
     Problem(AcmeProblem),
-    /// There was no response.
+    /// The ACME server did not respond.
     #[error("{0}")]
     Unreachable(String),
     /// The server's TLS certificate could not be verified.
@@ -176,7 +176,7 @@ pub enum AcmeError {
 /// An error response (RFC 8555, section 6.7).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcmeProblem {
-    /// Its type without `urn:ietf:params:acme:error:`; empty if it has none.
+    /// The problem type without `urn:ietf:params:acme:error:`; empty if it has none.
     pub kind: String,
     /// The server's explanation.
     pub detail: String,

@@ -28,7 +28,7 @@ pub trait ImagePeers: Send + Sync + 'static {
     /// The nodes that have an image or are fetching it, best first. Empty if the registry should be used.
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>>;
 
-    /// As [`Self::seek`], but also reports the nodes that have the image and were not reached.
+    /// Finds peers like [`Self::seek`], but also reports unreachable nodes that have the image.
     async fn sources(&self, image: &str, _effort: Effort) -> ImageSources {
         ImageSources { peers: self.seek(image).await, unreachable: Vec::new() }
     }
@@ -51,7 +51,7 @@ pub enum Effort {
 /// The nodes that have an image.
 #[derive(Debug, Default)]
 pub struct ImageSources {
-    /// Those that are connected, the best first.
+    /// The connected peers, best first.
     pub peers: Vec<Arc<dyn ImagePeer>>,
     /// For each of the others, a sentence with its name and the reason.
     pub unreachable: Vec<String>,

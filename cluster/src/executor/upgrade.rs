@@ -17,9 +17,9 @@ const ROLLBACK_KEY: &str = "skep-rollback-bin";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rollback {
-    /// It does not, as in 0.2.0.
+    /// The node cannot roll back, as in 0.2.0.
     Unsupported,
-    /// It does, and no upgrade is in progress.
+    /// The node can roll back, and no upgrade is in progress.
     Available,
     /// An upgrade is in progress, and may still be rolled back.
     Armed,
@@ -89,7 +89,7 @@ pub trait Upgrader: Send + Sync + 'static {
     /// The state of that rollback.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The rollback state cannot be read.
     async fn rollback(&self) -> Result<Rollback, ExecutorError> {
         Ok(Rollback::Unsupported)
     }

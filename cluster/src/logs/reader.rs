@@ -27,7 +27,7 @@ use crate::store::View;
 pub(super) const DEPTH: usize = 16;
 /// How often to check that subscribed nodes are still connected.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same, while waiting for a node to connect.
+/// Replaces `POLL_INTERVAL` while waiting for a node to connect.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to connect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);

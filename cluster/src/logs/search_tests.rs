@@ -62,7 +62,7 @@ async fn search(search: LogSearch, tail: Option<u64>, times: Option<[i64; 2]>) -
 }
 
 #[tokio::test]
-async fn an_old_node_gives_a_correct_result_or_is_named() {
+async fn log_search_on_old_node_is_correct_or_reports_the_node() {
     let refusal = "incomplete log stream: node n is too old to filter logs: upgrade it";
     let until = LogSearch { until_ns: Some(1), ..LogSearch::default() };
     let pattern = LogSearch { pattern: Some("y".into()), ..LogSearch::default() };
@@ -78,6 +78,6 @@ async fn an_old_node_gives_a_correct_result_or_is_named() {
 }
 
 #[tokio::test]
-async fn a_silent_node_is_named() {
+async fn log_search_reports_unresponsive_node() {
     assert_eq!(search(LogSearch::default(), None, None).await, "incomplete log stream: node n does not answer");
 }

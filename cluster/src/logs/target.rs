@@ -30,7 +30,7 @@ impl LogTarget {
         }
     }
 
-    /// Its tasks in the store.
+    /// Returns the target's tasks in the store.
     pub(super) fn tasks<'a>(&'a self, view: &'a View) -> Vec<&'a Arc<Task>> {
         match self {
             Self::Id(id) => view.tasks_of_service(id).chain(view.tasks().get(id.as_str())).collect(),

@@ -49,7 +49,7 @@ pub struct NetworkEndpoint {
     pub address: String,
     /// The node that hosts the endpoint.
     pub node_id: NodeId,
-    /// That node's VXLAN (data path) address.
+    /// The VXLAN (data path) address of the endpoint's node.
     pub node_addr: String,
     /// Empty for load balancers and standalone containers.
     pub service_id: ServiceId,

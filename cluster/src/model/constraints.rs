@@ -102,7 +102,7 @@ pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError>
     constraints.iter().map(|text| parse_constraint(text)).collect()
 }
 
-/// As [`parse`], for a previously accepted spec: an unparsable constraint matches no node.
+/// Like [`parse`], for a previously accepted spec: an unparsable constraint matches no node.
 pub(crate) fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
     let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
     constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| unread(text))).collect()

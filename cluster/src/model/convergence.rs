@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_pauses_the_stall_timer_and_only_new_progress_resets_it() {
+    fn convergence_stall_timer_pauses_on_work_and_resets_only_on_progress() {
         use ServiceOutcome::{Stalled, Working};
         let mut timer = StallTimer::default();
         for (now_ns, outcome, progress, expected) in [

@@ -10,7 +10,7 @@ use super::{
 /// The desired configuration of a node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeSpec {
-    /// Labels.
+    /// The node's labels.
     pub annotations: Annotations,
     /// The desired role; [`Node::role`] converges to it.
     pub desired_role: NodeRole,
@@ -49,7 +49,7 @@ pub struct Node {
     pub meta: Meta,
     /// The desired configuration.
     pub spec: NodeSpec,
-    /// Its self-description; `None` before it first registered.
+    /// The description that the node reports; `None` before it first registered.
     pub description: Option<NodeDescription>,
     /// The node's liveness status.
     pub status: NodeStatus,

@@ -83,7 +83,7 @@ mod tests {
     use super::dialled_port;
 
     #[test]
-    fn dialled_ports_are_stable_and_differ_by_task_and_by_port() {
+    fn proxy_dialled_ports_are_stable_and_differ_by_task_and_port() {
         assert_eq!(["one", "two"].map(|task| dialled_port(task, 8080)), [44496, 9222]);
         assert!((1..=u16::MAX).map(|port| dialled_port("one", port)).sorted().eq(1..=u16::MAX));
         assert!((1..=u16::MAX).all(|port| dialled_port("one", port) != port));

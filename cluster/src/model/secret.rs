@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn environment_variables_are_validated() {
+    fn secret_environment_variable_references_are_validated() {
         let check = |target: &str, on_change: &str| {
             let secret = BlobReference { is_env: true, on_change: on_change.into(), ..reference("db", target) };
             let container =

@@ -272,7 +272,7 @@ impl Service {
         self.specs_in_use().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
 
-    /// As `needs_network`, for the ingress network.
+    /// Whether the service's tasks need the ingress network, or may again before its update completes.
     pub(crate) fn needs_ingress_network(&self) -> bool {
         !self.route_ports().is_empty()
             || self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
@@ -295,7 +295,7 @@ impl Service {
         self.has_volume_affinity_with(&self.spec)
     }
 
-    /// The same if the service had this spec.
+    /// Whether the service would have volume affinity with `spec`.
     pub fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
         if spec.volume_affinity {
             return spec.task.has_writable_local_volumes();

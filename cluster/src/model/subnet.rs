@@ -19,7 +19,7 @@ pub(crate) enum SubnetError {
     /// The subnet contains special-purpose addresses.
     #[error("subnet {0} is for loopback or multicast: choose another one")]
     Special(Ipv4Net),
-    /// Too few addresses.
+    /// The subnet has too few addresses.
     #[error("subnet {0} is too small: at most /29")]
     TooSmall(Ipv4Net),
     /// A gateway or IP range is malformed or has no subnet.

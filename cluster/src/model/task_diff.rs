@@ -110,7 +110,7 @@ fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Opt
         renewed.endpoint.ports.clone_from(&allocated.ports);
     }
     if renewed.spec.resources != task.spec.resources {
-        // It may have failed for lack of resources.
+        // Reset the backoff: the task may have failed for lack of resources.
         (renewed.failures, renewed.not_before_ns) = (0, 0);
     }
     (renewed != *task).then_some(renewed)

@@ -36,47 +36,47 @@ task_reasons! {
     NoSuitableNode "no-suitable-node",
     /// A volume's data is missing, outdated or on another node.
     DataUnavailable "data-unavailable",
-    /// It waits for a move, backup or restore.
+    /// The task waits for a volume move, backup or restore.
     VolumeOperation "volume-operation",
     /// An earlier task may still run.
     PreviousTask "previous-task",
-    /// It waits for another service.
+    /// The task waits for another service.
     DependencyPending "dependency-pending",
     /// A service that it waits for has failed.
     DependencyFailed "dependency-failed",
-    /// It cannot leave its drained node.
+    /// The task cannot leave its drained node.
     DrainBlocked "drain-blocked",
-    /// It is updated once its node takes tasks again.
+    /// The task is updated once its node accepts tasks again.
     UpdateDeferred "update-deferred",
-    /// Its image cannot be pulled.
+    /// The task's image cannot be pulled.
     ImageUnavailable "image-unavailable",
-    /// Its node cannot set up one of its networks.
+    /// The node cannot set up one of the task's networks.
     NetworkUnavailable "network-unavailable",
     /// A secret or config has not reached its node.
     SecretPending "secret-pending",
-    /// Its container cannot be created or started.
+    /// The task's container cannot be created or started.
     StartFailed "start-failed",
-    /// Its `post_start` hooks are still running.
+    /// The task's `post_start` hooks are still running.
     HookRunning "hook-running",
     /// A `post_start` hook has failed.
     HookFailed "hook-failed",
-    /// It runs with its old limits or ports.
+    /// The task runs with its old limits or ports.
     SettingsNotUpdated "settings-not-updated",
-    /// It runs with its old secrets or configs.
+    /// The task runs with its old secrets or configs.
     FilesNotUpdated "files-not-updated",
-    /// Its node cannot inspect or stop its container.
+    /// The node cannot inspect or stop the task's container.
     RuntimeError "runtime-error",
-    /// Its process has ended with an error.
+    /// The task's process has exited with an error.
     Exited "exited",
     /// The kernel has killed it for lack of memory.
     OutOfMemory "out-of-memory",
-    /// Its health check has failed.
+    /// The task's health check has failed.
     Unhealthy "unhealthy",
-    /// Its container was removed.
+    /// The task's container was removed.
     ContainerLost "container-lost",
-    /// Its machine was shut down or has crashed.
+    /// The task's host was shut down or has crashed.
     MachineDown "machine-down",
-    /// It is `--single`, and its node reached no manager.
+    /// The task is `--single`, and its node reached no manager.
     LeaseExpired "lease-expired",
     /// A scheduled run did not start.
     RunMissed "run-missed",
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_void_after_an_old_leader_changes_the_text() {
+    fn stored_task_reason_is_ignored_after_old_leader_changes_error_text() {
         let mut task = task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost");
         task.status.err = "no suitable node".into();
         assert_eq!(task.reason(), Some(TaskReason::NoSuitableNode));
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_cause_no_assignment_and_leave_nothing_in_a_healthy_task() {
+    fn task_reasons_cause_no_assignment_and_are_cleared_when_healthy() {
         let healthy = task(TaskState::Preparing, "");
         let waiting = healthy.clone().with_waits_for(TaskReason::DependencyFailed, "db");
         let mut waiting = waiting.with_error(TaskReason::ImageUnavailable, "timeout");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_0_2_0_are_classified() {
+    fn task_error_texts_of_0_2_0_map_to_task_reasons() {
         for (state, text, name) in [
             (TaskState::Failed, "task: non-zero exit (255): stopped: its machine went down", "machine-down"),
             (TaskState::Failed, "task: stopped: nobody has said in time that it may go on", "lease-expired"),

@@ -44,7 +44,7 @@ impl Task {
         self.spec.data_mounts().filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
     }
 
-    /// Those of them that it can write to.
+    /// The names of the task's writable data volumes on `node`.
     pub(crate) fn writable_volume_names(&self, node: Option<&Node>) -> Vec<String> {
         let mounts = self.spec.data_mounts().filter(|mount| !mount.read_only);
         mounts.filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
@@ -56,7 +56,7 @@ impl Task {
         !names.is_empty() && other.writable_volume_names(node).iter().any(|name| names.contains(name))
     }
 
-    /// Its slot, as [`VolumeCopy::slots`] names it.
+    /// The task's slot, as [`VolumeCopy::slots`] names it.
     pub(crate) fn slot_name(&self) -> String {
         format!("{}.{}", self.service_annotations.name, self.slot)
     }

@@ -687,7 +687,7 @@ impl ActiveNode {
                 self.stop_manager().await;
                 self.remove_raft_state()
             }
-            // Its manager could not run. If it is promoted again, it must start with empty state.
+            // This node's manager could not run. If the node is promoted again, it must start with empty Raft state.
             (NodeRole::Worker, None) if self.files.raft_dir().exists() => self.remove_raft_state(),
             (NodeRole::Manager, Some(manager)) => {
                 if *manager.watch_raft_membership().borrow() == Membership::Removed {

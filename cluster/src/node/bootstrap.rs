@@ -247,7 +247,7 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
             StoreAction { action: Some(store_action::Action::Create(stored)) }
         })
         .collect();
-    // Its objects carry versions from the old log, and a new log restarts its indexes.
+    // The recovered objects carry versions from the old log, and a new log restarts its indexes.
     StoreTransaction { actions, time_ns: now_ns, version_base: view.version(), ..Default::default() }
 }
 

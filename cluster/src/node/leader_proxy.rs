@@ -231,7 +231,7 @@ impl Inner {
             let body = Body::new(Full::new(message.clone()));
             let mut tried = None;
             let outcome = match found {
-                // It may since have been retried under another leader, and answered there.
+                // The request may since have been retried under another leader, and handled there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(missing_leader_error().mark_safe_to_resend().into());
                 }
@@ -425,7 +425,7 @@ fn clear_safe_to_resend_marker(mut status: Status, touched: bool) -> Status {
 
 /// A forwarded request that got no response.
 enum ForwardFailure {
-    /// It was not delivered.
+    /// The request was not delivered.
     Never,
     /// The request may have been applied.
     Unknown,

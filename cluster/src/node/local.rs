@@ -135,7 +135,7 @@ pub(super) enum SwarmStatus {
     /// The node is not in a swarm.
     #[default]
     Outside,
-    /// It is an autolocked manager that has not been unlocked since its agent started.
+    /// The node is an autolocked manager that has not been unlocked since its agent started.
     Locked,
     /// The node is in a swarm, but its files are unusable for the given reason.
     Damaged(String),

@@ -105,7 +105,7 @@ pub(super) enum Membership {
     Joining(String),
     /// The manager is a voter.
     Member,
-    /// Its Raft ID was removed while it was down: it must rejoin as a new member.
+    /// The manager's Raft ID was removed while it was down: it must rejoin as a new member.
     Removed,
 }
 

@@ -161,7 +161,7 @@ impl NodeFiles {
         Self::create_with_autolock(dir, Autolock::default(), root_pem, key, chain_pem, state)
     }
 
-    /// As [`NodeFiles::create`], with `lock` in effect from the first write.
+    /// Creates the files like [`NodeFiles::create`], with `lock` in effect from the first write.
     pub(super) fn create_with_autolock(
         dir: PathBuf,
         lock: Autolock,

@@ -45,7 +45,7 @@ impl TaskGroup {
         });
     }
 
-    /// The first failure.
+    /// Returns the first failure among the group's tasks.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_early_end_and_a_panic_are_failures() {
+    async fn task_group_reports_early_exit_and_panic_as_failures() {
         let group = TaskGroup::new(CancellationToken::new());
         group.spawn("loop", async {});
         assert_eq!(group.wait_for_failure().await, "the loop ended unexpectedly");
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn finished_work_and_a_requested_stop_are_not_failures() {
+    async fn task_group_does_not_fail_on_finished_job_or_requested_stop() {
         let stop = CancellationToken::new();
         let group = TaskGroup::new(stop.clone());
         group.spawn_finite("job", async {});

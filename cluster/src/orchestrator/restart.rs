@@ -343,7 +343,7 @@ pub(super) fn new_replacement_task(
         task.desired_state = TaskState::Ready;
     }
     if policy.max_attempts > 0 && is_the_same_again {
-        // They may have been recorded by a leader whose clock is ahead.
+        // The restart times may have been recorded by a leader whose clock is ahead.
         task.restarts_ns = restarts_within_window(old).into_iter().map(|at| at.min(context.now_ns)).collect();
         if counts_as_restart_attempt(old) {
             task.restarts_ns.push(context.now_ns);

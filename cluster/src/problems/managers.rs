@@ -7,7 +7,7 @@ use crate::api::Problem;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ManagerReport {
     Working,
-    /// It has not had the time to answer this leader.
+    /// The manager has not had time to respond to this leader.
     Pending,
     Unreachable,
     /// With the reason.

@@ -73,7 +73,7 @@ pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluatio
     services::check(context, &mut found);
     updates::check_releases(context, &mut found);
     backups::check(context, &mut found);
-    // It uses the states of the services.
+    // The route check uses the service states computed above.
     routes::check(context, &mut found);
     certificates::check(context, &mut found);
     check_alert_targets(context, &mut found);

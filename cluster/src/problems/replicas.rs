@@ -17,7 +17,7 @@ const VOLUME_PAUSE_NS: i64 = 150 * SECOND_NS;
 enum Replica<'a> {
     Running,
     Starting,
-    /// It has exited with 0, serves no port, and its restart policy leaves it at that.
+    /// The replica has exited with 0, serves no port, and its restart policy does not restart it.
     Finished,
     Broken(Fault<'a>),
 }

@@ -196,7 +196,7 @@ fn judge_target(context: Context<'_>, target: &Target, found: &Evaluation) -> Fi
         _ if state == Some(State::Down) => return Finding::NoTasks,
         Ok(_) => {}
         Err(_) if !matches!(state, Some(State::Running | State::Degraded)) => return Finding::NoTasks,
-        // Its update is about to begin.
+        // The service's update is about to start.
         Err(_) if context.age_ns(service.meta.updated_at_ns) < MONITOR_DEFAULT_NS => return Finding::NotProbedYet,
         Err(cause) => return Finding::Fails(cause, correction(service)),
     }

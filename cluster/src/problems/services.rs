@@ -66,7 +66,7 @@ impl From<Summary> for ServiceSummary {
 pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
     for service in context.view.services().values().filter(|service| !service.pending_delete) {
         let summary = match crate::one_off::is_one_off(&service.spec.annotations) {
-            // Its client reports how it ends.
+            // The client of a one-off job reports its outcome.
             true => Subject::new(context, service).check(&mut Evaluation::default()),
             false => Subject::new(context, service).check(found),
         };

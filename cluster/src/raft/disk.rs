@@ -113,7 +113,7 @@ fn remove_synced_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::E
     }
 }
 
-/// The open file.
+/// The open Raft log file.
 #[derive(Debug)]
 pub(super) struct LogFile {
     files: Arc<dyn FileSystem>,

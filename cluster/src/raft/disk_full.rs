@@ -75,7 +75,7 @@ impl DiskSpace {
     /// [`Self::stalled_write_error`].
     ///
     /// # Errors
-    /// As [`Self::retry_write_while_disk_full`].
+    /// The same errors as [`Self::retry_write_while_disk_full`].
     pub(super) async fn write_in_background<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,

@@ -88,7 +88,7 @@ impl DiskKey {
     /// Replaces the keys for all holders of this value.
     ///
     /// # Errors
-    /// As [`DiskKey::new`]; nothing is changed then.
+    /// The same errors as [`DiskKey::new`]; the keys then stay unchanged.
     pub(crate) fn replace_keys(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
         let ring = KeyRing::new(bytes)?;
         *self.ring.write().unwrap_or_else(PoisonError::into_inner) = ring;

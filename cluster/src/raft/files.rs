@@ -82,7 +82,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
 
 /// A file that is written to in place.
 pub(crate) trait OpenFile: Debug + Send + Sync {
-    /// Its length.
+    /// Returns the file's length.
     ///
     /// # Errors
     /// If the length cannot be determined.
@@ -100,7 +100,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     /// If nothing can be written.
     fn write_some(&self, bytes: &[u8], at: u64) -> io::Result<usize>;
 
-    /// Writes everything.
+    /// Writes the whole buffer to the file.
     ///
     /// # Errors
     /// If it cannot be written. A part of it may have been.

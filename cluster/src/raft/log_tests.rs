@@ -63,7 +63,7 @@ async fn written(path: &Path, count: u64) -> usize {
 }
 
 #[tokio::test]
-async fn uncommitted_entries_are_replayed_onto_a_view() {
+async fn uncommitted_raft_entries_are_replayed_onto_a_store_view() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(&directory.path().join("log")).unwrap();
     let task = crate::model::Task { id: "t".into(), ..Default::default() };

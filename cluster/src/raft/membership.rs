@@ -40,7 +40,7 @@ pub(crate) enum MembershipError {
     Unreachable {
         /// The address that it gave.
         addr: String,
-        /// How it failed.
+        /// Why the connection failed.
         reason: String,
     },
     /// The manager's release does not support the swarm's state schema.
@@ -95,7 +95,7 @@ impl RaftNode {
         self.add_member_with_schema_version(raft_id, node, LEVEL).await
     }
 
-    /// As `add_member`, for a manager that supports this state schema version.
+    /// Like `add_member`, for a manager that supports the given state schema version.
     pub(super) async fn add_member_with_schema_version(
         &self,
         raft_id: RaftId,

@@ -100,7 +100,7 @@ impl PeerLiveness {
 
     fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
         let refusal = crate::transport::refusal_reason(status).map(|reason| (self.clock.instant(), reason));
-        // It may come back running an earlier release.
+        // The member may come back running an earlier release.
         let already_logged = self.with_peer(member, |member| {
             member.level = 0;
             member.refusal = refusal.or(member.refusal.take());

@@ -58,13 +58,13 @@ pub(crate) struct RaftSettings {
     pub files: Arc<dyn FileSystem>,
     /// The encryption key for the files in `dir`.
     pub key: Arc<DiskKey>,
-    /// This node.
+    /// The local node's ID.
     pub node_id: String,
     /// `HOST:PORT` at which the other managers reach this node.
     pub addr: String,
     /// Connections to the other managers.
     pub peers: Arc<Peers>,
-    /// Time limits.
+    /// Raft's time limits.
     pub timing: Timing,
     /// The clock and random number generator.
     pub env: AgentEnv,
@@ -77,9 +77,9 @@ pub(crate) struct RaftSettings {
 pub(crate) struct Member {
     /// The member's Raft ID.
     pub raft_id: RaftId,
-    /// Node id.
+    /// The member's node ID.
     pub node_id: String,
-    /// HOST:PORT.
+    /// The member's address, as `HOST:PORT`.
     pub addr: String,
     /// Whether the member has caught up and votes.
     pub voter: bool,
@@ -98,7 +98,7 @@ pub(crate) struct Leadership {
     pub failed: Option<String>,
 }
 
-/// A running member.
+/// A running Raft member.
 pub(crate) struct RaftNode {
     pub(super) raft: Raft<TypeConfig>,
     pub(super) id: RaftId,

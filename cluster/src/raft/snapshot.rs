@@ -20,7 +20,7 @@ const OLD_SNAPSHOT_PREFIX: &str = "snapshot-";
 pub(super) struct StoredSnapshot {
     /// The last entry covered and the membership at that point.
     pub meta: SnapshotMeta<RaftId, Node>,
-    /// The objects.
+    /// The store's serialized objects.
     pub data: Arc<Vec<u8>>,
 }
 

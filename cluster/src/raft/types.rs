@@ -61,9 +61,9 @@ pub(crate) struct Outcome {
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Node {
-    /// Node id.
+    /// The member's node ID.
     pub node_id: String,
-    /// HOST:PORT.
+    /// The member's address, as `HOST:PORT`.
     pub addr: String,
 }
 

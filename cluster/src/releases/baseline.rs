@@ -164,7 +164,7 @@ mod tests {
     use crate::api::{BackupPolicy, Mount};
 
     #[test]
-    fn a_volume_keeps_the_protections_that_no_release_gave_it() {
+    fn release_baseline_keeps_volume_protections_set_outside_a_release() {
         let mut old = Service::default();
         let mount = Mount { r#type: MountType::Volume.into(), source: "data".into(), ..Mount::default() };
         old.spec.task.container.mounts.push(mount);

@@ -151,7 +151,7 @@ impl Pass<'_> {
     pub(super) fn remove_service(&mut self, index: usize, stage: ReleaseStage) {
         self.draft.remove_service(&self.release.services[index].service_id);
         if stage == ReleaseStage::Reverted {
-            // Its creation is undone, even if a failed predecessor created it.
+            // The service's creation is undone, even if an earlier, failed release created it.
             self.release.services[index].set_action(ReleaseAction::Create);
         }
         self.set_stage(index, stage, String::new());

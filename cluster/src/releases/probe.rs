@@ -212,7 +212,7 @@ mod tests {
     use crate::api::TunnelFailed;
 
     #[test]
-    fn only_a_refusal_from_a_current_node_counts_as_refused() {
+    fn route_probe_counts_only_econnrefused_from_up_to_date_node_as_refused() {
         let failure = |errno| {
             let message = format!("cannot connect: {}", std::io::Error::from_raw_os_error(errno));
             Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))

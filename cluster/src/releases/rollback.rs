@@ -176,7 +176,7 @@ impl Pass<'_> {
             }
         }
         let mut service = match current {
-            // Its update was rolled back already.
+            // The service's update was rolled back already.
             Some(current) if current.spec == goal.spec => Service::clone(&current),
             Some(_) => self.with_rollback_status(self.validate(index, goal.spec.clone())?),
             None if self.entry(index).service_id.is_empty() => {

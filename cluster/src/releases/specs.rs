@@ -21,7 +21,7 @@ pub(super) fn fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     hash(&api::ServiceSpec::from(spec).encode_to_vec())
 }
 
-/// The same for the container alone.
+/// Like `fingerprint`, but covers only the container spec.
 pub(super) fn container_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     let mut bare = ServiceSpec::default();
     bare.task.container.clone_from(&spec.task.container);

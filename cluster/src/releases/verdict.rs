@@ -17,7 +17,7 @@ use crate::store::{AdmissionState, View};
 
 /// With this many failures, a service's slot is in a crash loop.
 const CRASH_LOOP_FAILURES: usize = 2;
-/// The same for a job, which often retries until its database is up.
+/// The crash loop threshold for a job, which often retries until its database is up.
 const JOB_CRASH_LOOP_FAILURES: usize = 4;
 /// An attempt has left a crash loop when it has lasted twice as long as any failed one, and this much longer.
 const RECOVERY_MARGIN_NS: i64 = 10 * SECOND_NS;
@@ -55,7 +55,7 @@ pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64
     Verdict { check, recheck_at_ns: judge.recheck_at_ns }
 }
 
-/// As [`check_service`], but a wait for dependencies is a stall if none of them is at work.
+/// Like [`check_service`], but a wait for dependencies is a stall if none of them is making progress.
 pub(crate) fn check_with_dependencies(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
     let mut verdict = check_service(view, service, applied_version, now_ns);
     if verdict.check.outcome() != ServiceOutcome::WaitingForDependency {

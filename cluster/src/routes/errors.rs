@@ -42,7 +42,7 @@ pub(crate) fn count_backends(view: &View, target: &Target) -> Result<u32, String
         _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
         (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
         (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
-        // Its tasks join the ingress network when the proxy is turned on.
+        // The service's tasks join the ingress network when the proxy is turned on.
         _ if view.enabled_proxy().is_none() && service.route_ports().is_empty() => Ok(0),
         _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),
     }

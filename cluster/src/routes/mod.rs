@@ -26,7 +26,7 @@ pub(crate) struct RouteResolver {
     cache: ContextCache,
     /// The IDs of the services that count as the newest, because they are taking over a route.
     standby: BTreeSet<String>,
-    /// Also of services without routes, which a forward-auth URL may name.
+    /// Each service's declaration, including services without routes, which a forward-auth URL may name.
     declarations: BTreeMap<ServiceId, (Arc<Service>, Declaration)>,
     resolved: Arc<Resolved>,
 }

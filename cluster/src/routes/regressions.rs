@@ -34,7 +34,7 @@ pub(crate) fn find_regressions(view: &View, new: &TraefikConfig) -> BTreeMap<Str
     let (before, after) = (resolve(view, &old), resolve(view, new));
     let (before, after) = (served_routes(&before), served_routes(&after));
     let mut add = |(service, matcher, _): &Key<'_>, effect: &str| {
-        // The same one of a route's effects, in whichever order the tables are read.
+        // Pick the same effect for a route regardless of the order in which the tables are read.
         let known = found.entry(format!("route {matcher} of {service}")).or_insert_with(String::new);
         *known = effect.max(known.as_str()).to_owned();
     };

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_valid_certificates_leave_a_ca_secret() {
+    fn only_valid_certificates_are_extracted_from_route_ca_secret() {
         let pair = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
         let (certificate, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
         let roots = certificates(format!("\u{feff}{certificate}{key}").replace('\n', "\r\n").as_bytes()).unwrap();

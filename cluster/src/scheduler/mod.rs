@@ -264,7 +264,7 @@ impl<'a> SchedulingPass<'a> {
             );
         };
         if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &info.node) {
-            // It can run nowhere else, so no other task may take its room meanwhile.
+            // The task can run on no other node, so reserve its resources while it waits.
             if filter.reject_reason(info).is_none() {
                 info.account_for_task(task);
                 self.used_nodes.insert(info.node.id.clone());

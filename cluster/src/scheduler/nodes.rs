@@ -20,7 +20,7 @@ pub(crate) const FAILURE_WINDOW_NS: i64 = 300 * SECOND_NS;
 pub(crate) struct NodeInfo {
     /// The committed node object.
     pub node: Arc<Node>,
-    /// Total minus reserved.
+    /// The node's total resources minus the reserved ones.
     pub available: FreeResources,
     /// The number of tasks that are desired to run.
     pub tasks: usize,
@@ -179,7 +179,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn only_failures_near_the_present_count_against_a_node() {
+    fn scheduler_counts_only_recent_task_failures_against_a_node() {
         let time_ns = 10 * FAILURE_WINDOW_NS;
         let mut task = Task { id: "t".into(), node_id: "n".into(), ..Task::default() };
         (task.status.state, task.status.applied_at_ns) = (TaskState::Failed, time_ns);

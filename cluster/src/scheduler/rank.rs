@@ -221,7 +221,7 @@ impl<'a> NodeQueue<'a> {
     /// Counts a task just placed on `info` and queues the node again.
     pub(super) fn record_placement(&mut self, info: &NodeInfo) {
         let candidate = self.build_candidate(info, 0);
-        // It evicts no other candidate, since it may turn out to be full.
+        // This node evicts no other candidate, since it may turn out to be full.
         self.root.add_node(&self.spread_preference_values(info), 1, Some(candidate), usize::MAX);
     }
 

@@ -73,7 +73,7 @@ fn assert_runs_only(world: &mut World, image: &str, count: usize) {
 }
 
 #[test]
-fn every_replacement_has_the_admitted_spec_while_the_migration_runs_or_has_failed() {
+fn replacement_tasks_use_admitted_spec_while_migration_runs_or_has_failed() {
     let orders = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
     for (level, order, migration) in itertools::iproduct!(LEVELS, orders, ["slow", "bad"]) {
         let world = &mut migrated(level, with_policy(replicated(2, "v1"), order, UpdateFailureAction::Continue));
@@ -112,7 +112,7 @@ fn a_global_service_keeps_its_nodes_and_fills_new_ones_with_the_admitted_spec() 
 }
 
 #[test]
-fn a_failed_job_pauses_the_update_until_it_has_completed() {
+fn failed_dependency_job_pauses_update_until_the_job_completes() {
     for level in LEVELS {
         let world = &mut migrated(level, replicated(2, "v1"));
         deploy(world, "bad", "v2");
@@ -143,7 +143,7 @@ fn a_failed_job_rolls_back_the_updates_of_its_transitive_dependents() {
 }
 
 #[test]
-fn a_job_that_is_retried_does_not_end_the_update() {
+fn retried_dependency_job_does_not_abort_the_dependent_update() {
     let world = &mut migrated(LEVEL, rolling_back(replicated(1, "v1")));
     world.update_service("migrate", |spec| spec.task.restart = None).unwrap();
     deploy(world, "bad", "v2");
@@ -154,7 +154,7 @@ fn a_job_that_is_retried_does_not_end_the_update() {
 }
 
 #[test]
-fn the_run_of_a_rolled_back_job_does_not_admit_the_update() {
+fn rolled_back_dependency_job_does_not_admit_the_dependent_update() {
     for migration in ["slow", "bad"] {
         let world = &mut migrated(LEVEL, replicated(1, "v1"));
         deploy(world, migration, "v2");
@@ -165,7 +165,7 @@ fn the_run_of_a_rolled_back_job_does_not_admit_the_update() {
 }
 
 #[test]
-fn a_dependency_that_is_rolled_back_within_its_monitor_period_ends_the_update() {
+fn dependency_rollback_within_monitor_period_pauses_dependent_update() {
     for (level, condition) in itertools::iproduct!(LEVELS, [Started, Healthy]) {
         let world = &mut World::at_level(2, 0, level);
         world.set_fate("db2", Fate::Fails);
@@ -188,7 +188,7 @@ fn a_dependency_that_is_rolled_back_within_its_monitor_period_ends_the_update() 
 }
 
 #[test]
-fn an_admitted_spec_does_not_wait_for_a_later_run_of_the_job() {
+fn scaling_admitted_spec_does_not_wait_for_later_run_of_dependency_job() {
     let world = &mut migrated(LEVEL, replicated(1, "v1"));
     world.update_service("migrate", image("bad")).unwrap();
     for replicas in [2, 0, 1] {
@@ -201,7 +201,7 @@ fn an_admitted_spec_does_not_wait_for_a_later_run_of_the_job() {
 }
 
 #[test]
-fn a_service_that_was_stopped_for_the_migration_starts_only_the_spec_that_is_admitted() {
+fn service_scaled_to_zero_for_migration_starts_only_an_admitted_spec() {
     for level in LEVELS {
         let world = &mut migrated(level, replicated(1, "v1"));
         world.update_service("app", scale(0)).unwrap();
@@ -218,7 +218,7 @@ fn a_service_that_was_stopped_for_the_migration_starts_only_the_spec_that_is_adm
 }
 
 #[test]
-fn scheduled_runs_have_the_admitted_spec_and_a_forced_run_waits() {
+fn cron_runs_use_admitted_spec_and_forced_run_waits_for_dependency() {
     for level in LEVELS {
         let world = &mut migrated(level, cron("v1"));
         world.ticks(60);
@@ -286,7 +286,7 @@ fn a_slot_that_a_leader_of_0_2_left_waiting_gets_the_admitted_spec() {
 }
 
 #[test]
-fn the_previous_run_of_a_one_shot_service_does_not_count_as_started() {
+fn previous_one_shot_run_does_not_satisfy_started_dependency() {
     let world = &mut World::at_level(1, 0, LEVEL);
     world.set_fate("once1", Fate::Completes);
     world.set_fate("once2", Fate::IsRejected);

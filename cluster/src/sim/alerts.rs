@@ -242,7 +242,7 @@ impl Swarm {
 }
 
 #[test]
-fn flapping_partitions_and_elections_give_one_opening_and_one_end() {
+fn node_down_alert_opens_and_resolves_once_despite_flapping_and_elections() {
     for seed in 0..10 {
         let mut swarm = Swarm::new(seed);
         swarm.add_pinned_service("db", "node1");
@@ -283,7 +283,7 @@ fn a_crashing_service_opens_and_ends_each_alert_once_across_elections() {
 }
 
 #[test]
-fn one_short_outage_sends_nothing_but_repeated_ones_add_up() {
+fn single_short_outage_sends_no_alert_but_repeated_outages_do() {
     let mut swarm = Swarm::new(0);
     for (pause, expected) in [(200, &NOTHING[..]), (20, &NODE_DOWN_AND_BACK[..1])] {
         for _ in 0..4 {
@@ -308,7 +308,7 @@ fn elections_within_the_delay_do_not_suppress_an_alert() {
 }
 
 #[test]
-fn a_rolling_update_and_a_drain_of_every_node_send_nothing() {
+fn rolling_update_and_draining_each_node_send_no_alert() {
     for seed in 0..3 {
         let mut swarm = Swarm::new(seed);
         let slowly = |spec: &mut ServiceSpec| {
@@ -336,7 +336,7 @@ fn a_rolling_update_and_a_drain_of_every_node_send_nothing() {
 }
 
 #[test]
-fn a_healthy_swarm_sends_heartbeats_and_writes_nothing() {
+fn healthy_swarm_sends_alert_heartbeats_without_store_writes() {
     let mut swarm = Swarm::new(0);
     let transactions = swarm.world.transactions();
     assert_eq!(swarm.heartbeats_within(600), 10);
@@ -345,7 +345,7 @@ fn a_healthy_swarm_sends_heartbeats_and_writes_nothing() {
 }
 
 #[test]
-fn a_leader_without_a_quorum_sends_nothing() {
+fn leader_without_quorum_sends_no_alerts_or_heartbeats() {
     let mut swarm = Swarm::new(0);
     swarm.leader.store.is_partitioned.store(true, SeqCst);
     swarm.world.cut("node1");
@@ -370,7 +370,7 @@ fn a_leader_that_cannot_write_alerts_once_and_stops_its_heartbeat() {
 }
 
 #[test]
-fn changes_are_grouped_and_a_node_covers_its_services() {
+fn alerts_are_grouped_and_node_down_alert_covers_affected_services() {
     let mut swarm = Swarm::new(0);
     swarm.add_pinned_service("db", "node1");
     for node in ["node1", "node2"] {
@@ -384,7 +384,7 @@ fn changes_are_grouped_and_a_node_covers_its_services() {
 }
 
 #[test]
-fn a_flood_is_delivered_in_bounded_messages() {
+fn alert_flood_is_split_into_bounded_messages() {
     let mut swarm = Swarm::new(0);
     for node in (3..253).map(|index| format!("node{index}")) {
         swarm.world.add_node(&node);
@@ -399,7 +399,7 @@ fn a_flood_is_delivered_in_bounded_messages() {
 }
 
 #[test]
-fn a_failing_target_is_a_problem_and_catches_up_without_delaying_others() {
+fn failing_alert_target_is_reported_and_retried_without_delaying_others() {
     for failure in [None, Some(WebhookResponse::new(500, None)), Some(WebhookResponse::new(302, None))] {
         let mut swarm = Swarm::new(0);
         swarm.add_target("other", None);
@@ -432,7 +432,7 @@ fn the_heartbeat_stops_while_no_target_accepts_alerts() {
 }
 
 #[test]
-fn retry_after_is_obeyed_for_up_to_an_hour() {
+fn alert_webhook_retry_after_is_honored_up_to_an_hour() {
     for (requested, expected) in [(400, 400), (u64::MAX, 3600)] {
         let mut swarm = Swarm::new(0);
         swarm.fail("ops", Some(WebhookResponse::new(429, Some(Duration::from_secs(requested)))));
@@ -444,7 +444,7 @@ fn retry_after_is_obeyed_for_up_to_an_hour() {
 }
 
 #[test]
-fn a_silence_holds_back_the_opening_until_it_expires_but_not_the_end() {
+fn alert_silence_delays_opening_until_expiry_but_not_resolution() {
     let mut swarm = Swarm::new(0);
     swarm.add_pinned_service("db", "node1");
     swarm.run(10);
@@ -461,7 +461,7 @@ fn a_silence_holds_back_the_opening_until_it_expires_but_not_the_end() {
 }
 
 #[test]
-fn a_corrected_clock_prolongs_no_silence_and_postpones_no_reminder() {
+fn clock_correction_extends_no_alert_silence_and_delays_no_reminder() {
     let mut swarm = Swarm::new(0);
     let settings = AlertSettings { repeat_interval_ns: Some(600 * SECOND), ..AlertSettings::default() };
     swarm

@@ -35,7 +35,7 @@ pub struct Large {
     missed: Vec<(NodeId, TaskId)>,
 }
 
-/// What the leader has sent to the nodes.
+/// The traffic that the leader has sent to the nodes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Traffic {
     /// The nodes that received a message.
@@ -66,7 +66,7 @@ impl Large {
     /// Runs `service create` with `tasks` replicas.
     ///
     /// # Errors
-    /// As the control API says.
+    /// If the control API rejects the request.
     pub fn add_service(&mut self, name: &str, tasks: u64) -> Result<(), Status> {
         self.world.add_service(name, replicated(tasks, "web:1"))
     }
@@ -74,7 +74,7 @@ impl Large {
     /// Runs `network create`, and `service create` with `tasks` replicas on that network.
     ///
     /// # Errors
-    /// As the control API says.
+    /// If the control API rejects a request.
     pub fn add_service_with_network(&mut self, name: &str, tasks: u64) -> Result<(), Status> {
         let network = format!("{name}-net");
         let annotations = Annotations { name: network.clone(), ..Annotations::default() };
@@ -174,7 +174,7 @@ impl Large {
         }
     }
 
-    /// What was sent since the last call.
+    /// Returns the traffic sent since the last call.
     pub fn traffic(&mut self) -> Traffic {
         std::mem::take(&mut self.traffic)
     }

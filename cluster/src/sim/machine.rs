@@ -34,7 +34,7 @@ pub enum Fate {
     Fails,
     /// Containers fail to start.
     FailsToStart,
-    /// There is no such image.
+    /// Tasks are rejected because the image does not exist.
     IsRejected,
     /// Containers exit successfully as soon as they run.
     Completes,
@@ -49,13 +49,13 @@ pub struct Container {
     pub image: String,
     /// The credentials that the image was pulled with.
     pub registry_auth: String,
-    /// Its process runs.
+    /// Whether the container's process is running.
     pub running: bool,
-    /// Its process ran once.
+    /// Whether the container's process was ever started.
     pub started: bool,
     /// The process's exit code.
     pub exit_code: i32,
-    /// Its health check fails.
+    /// Whether the container's health check fails.
     pub sick: bool,
     /// The secrets and configs passed to the container.
     pub blobs: Vec<Arc<AssignedBlob>>,

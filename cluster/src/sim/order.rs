@@ -8,7 +8,7 @@ pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyC
     spec
 }
 
-/// What the tasks of a service wait for.
+/// Returns the reasons why a service's tasks are waiting.
 fn reasons(world: &World, service: &str) -> Vec<String> {
     let tasks =
         world.view.tasks_of_service(service).filter(|task| task.is_desired_to_run() && !task.is_running_as_desired());
@@ -122,7 +122,7 @@ fn a_rollback_does_not_wait_for_dependencies() {
 }
 
 #[test]
-fn services_that_are_scaled_up_from_zero_start_in_order() {
+fn services_scaled_up_from_zero_start_in_dependency_order() {
     let mut world = World::at_level(1, 0, crate::store::LEVEL);
     world.set_fate("db", Fate::NeverReady);
     world.add_service("db", replicated(0, "db")).unwrap();

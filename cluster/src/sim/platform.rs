@@ -23,7 +23,7 @@ fn end(world: &mut World, state: TaskState, error: &str) {
 }
 
 #[test]
-fn a_stop_for_want_of_a_manager_uses_no_restart_attempt() {
+fn task_stopped_for_lack_of_a_manager_uses_no_restart_attempt() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
     spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });
@@ -42,7 +42,7 @@ fn a_stop_for_want_of_a_manager_uses_no_restart_attempt() {
 }
 
 #[test]
-fn a_slot_that_lost_its_node_keeps_no_other_from_its_update() {
+fn unschedulable_slot_after_drain_does_not_block_update_of_other_slots() {
     for (drained, each) in [("node0", 1), ("node1", 1), ("node2", 1), ("node0", 2), ("node2", 2)] {
         let mut world = World::new(3, 0);
         let mut spec = one_by_one(replicated(3 * each, "v1"));
@@ -61,7 +61,7 @@ fn a_slot_that_lost_its_node_keeps_no_other_from_its_update() {
 }
 
 #[test]
-fn a_new_limit_per_node_replaces_only_the_tasks_above_it() {
+fn changing_max_replicas_per_node_replaces_only_excess_tasks() {
     let mut world = World::new(2, 0);
     world.add_service("s", one_by_one(replicated(4, "v1"))).unwrap();
     world.ticks(8);
@@ -87,7 +87,7 @@ fn in_place_update_is_reported_as_completed() {
 }
 
 #[test]
-fn a_completed_rollback_keeps_its_cause() {
+fn completed_service_rollback_still_reports_its_cause() {
     let mut world = World::new(1, 0);
     let update = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..UpdateConfig::default() };
     world.add_service("s", ServiceSpec { update: Some(update), ..replicated(1, "v1") }).unwrap();

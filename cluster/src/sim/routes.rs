@@ -52,7 +52,7 @@ fn assert_rolls_one_by_one(world: &mut World) {
 }
 
 #[test]
-fn only_the_first_route_replaces_tasks() {
+fn only_first_route_added_to_service_replaces_tasks() {
     for mode in [EndpointMode::Vip, EndpointMode::Dnsrr] {
         let mut spec = replicated(3, "x");
         spec.endpoint.mode = mode;
@@ -70,7 +70,7 @@ fn only_the_first_route_replaces_tasks() {
 }
 
 #[test]
-fn a_forward_auth_target_joins_the_ingress_network_by_a_rolling_update() {
+fn forward_auth_target_joins_ingress_network_by_rolling_update() {
     let mut world = started(replicated(3, "x"));
     world.add_service("app", routed(1, "a.localhost:80,forward-auth=http://s:9091/verify")).unwrap();
     assert_rolls_one_by_one(&mut world);
@@ -92,7 +92,7 @@ fn update_with_canary(world: &mut World, name: &'static str, routes: &[&str]) {
 }
 
 #[test]
-fn old_tasks_serve_at_the_old_port_during_an_update() {
+fn route_uses_old_port_for_old_tasks_during_update() {
     let mut world = started(routed(3, "a.localhost:80"));
     let mut directory = Directory::new(world.view.clone());
     update_with_canary(&mut world, "y", &["a.localhost:8080"]);
@@ -107,7 +107,7 @@ fn old_tasks_serve_at_the_old_port_during_an_update() {
 }
 
 #[test]
-fn a_new_route_never_reaches_the_port_of_a_removed_one() {
+fn new_route_never_reaches_port_of_removed_route() {
     let mut world = started(routed(3, "admin.localhost:9000,allow=10.0.0.0/8"));
     update_with_canary(&mut world, "y", &["public.localhost:80"]);
     world.ticks(20);
@@ -115,7 +115,7 @@ fn a_new_route_never_reaches_the_port_of_a_removed_one() {
 }
 
 #[test]
-fn an_automatic_rollback_leaves_a_route_with_its_new_owner() {
+fn automatic_rollback_does_not_reclaim_route_from_new_owner() {
     let mut spec = routed(2, "a.localhost:80");
     spec.routes.push("b.localhost:80".into());
     spec.update =
@@ -143,7 +143,7 @@ fn routed_tasks_avoid_nodes_of_an_older_release() {
 }
 
 #[test]
-fn scaling_does_not_resolve_routes_again() {
+fn service_scaling_reuses_resolved_routes() {
     let (mut world, mut resolver) = (started(routed(1, "a.localhost:80")), RouteResolver::default());
     let first = resolver.resolve(&world.view);
     world.update_service("s", scale(2)).unwrap();
@@ -153,7 +153,7 @@ fn scaling_does_not_resolve_routes_again() {
 }
 
 #[test]
-fn a_target_pinned_to_a_node_of_an_older_release_runs_unrouted() {
+fn forward_auth_target_pinned_to_older_node_runs_unrouted() {
     let mut world = World::new(2, 0);
     world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
     let mut spec = replicated(3, "x");
@@ -167,7 +167,7 @@ fn a_target_pinned_to_a_node_of_an_older_release_runs_unrouted() {
 }
 
 #[test]
-fn a_failure_to_join_the_ingress_network_does_not_roll_back_an_earlier_edit() {
+fn ingress_join_failure_does_not_roll_back_earlier_service_update() {
     let mut spec = replicated(2, "x");
     spec.update =
         Some(UpdateConfig { parallelism: 1, failure_action: UpdateFailureAction::Rollback, ..UpdateConfig::default() });
@@ -186,7 +186,7 @@ fn a_failure_to_join_the_ingress_network_does_not_roll_back_an_earlier_edit() {
 }
 
 #[test]
-fn the_first_published_port_replaces_routed_tasks_on_internal_networks() {
+fn first_published_port_replaces_routed_tasks_on_internal_networks() {
     let mut world = World::new(2, 0);
     world.add_network("inner", false);
     let mut network = crate::model::Network::clone(&world.view.networks()["inner"]);
@@ -202,7 +202,7 @@ fn the_first_published_port_replaces_routed_tasks_on_internal_networks() {
 }
 
 #[test]
-fn a_public_route_never_reaches_the_restricted_port_of_old_tasks() {
+fn public_route_never_reaches_restricted_port_of_old_tasks() {
     // The new public route and its port, the new admin port, and the old task's ports for the two.
     for (host, public, admin, expected) in [
         ("a", 8080, 9000, [Some(80), Some(8080)]),

@@ -106,7 +106,7 @@ fn switch(world: &mut World, kind: VolumeOperationKind, volumes: &[&str]) {
 }
 
 #[test]
-fn a_task_waits_until_its_data_returns_or_the_loss_is_accepted() {
+fn task_waits_until_volume_data_returns_or_loss_is_accepted() {
     for (mode, (damage, reason)) in itertools::iproduct!([Mode::Replicated(1), Mode::Global], DAMAGES) {
         let mut world = world_with(1, ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
         change_cluster(&mut world, |cluster| cluster.spec.default_volume_affinity = true);
@@ -129,7 +129,7 @@ fn a_task_waits_until_its_data_returns_or_the_loss_is_accepted() {
 }
 
 #[test]
-fn the_node_holds_back_a_task_and_a_job_before_the_leader_knows_of_the_loss() {
+fn node_blocks_task_and_job_before_leader_detects_volume_loss() {
     let mut spec = stateful(1);
     spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
     let mut world = world_with(1, spec.clone());
@@ -147,7 +147,7 @@ fn the_node_holds_back_a_task_and_a_job_before_the_leader_knows_of_the_loss() {
 }
 
 #[test]
-fn data_gets_its_identity_after_an_upgrade_and_a_revert_is_noticed_with_few_writes() {
+fn volume_gets_identity_after_upgrade_and_revert_is_detected_in_few_writes() {
     let mut world = World::with_disks(3, 0);
     change_cluster(&mut world, |cluster| cluster.level = 2);
     deploy(&mut world, "s", stateful(3));
@@ -160,7 +160,7 @@ fn data_gets_its_identity_after_an_upgrade_and_a_revert_is_noticed_with_few_writ
 }
 
 #[test]
-fn without_affinity_a_task_starts_with_a_warning_and_another_data_id() {
+fn task_without_affinity_starts_on_lost_volume_with_warning_and_new_data_id() {
     for (damage, _) in DAMAGES {
         let mut world = world_with(1, ServiceSpec { volume_affinity: false, ..stateful(1) });
         let original = data_ids(&mut world, "s");
@@ -173,7 +173,7 @@ fn without_affinity_a_task_starts_with_a_warning_and_another_data_id() {
 }
 
 #[test]
-fn a_task_starts_empty_after_deliberate_steps() {
+fn task_with_lost_volume_starts_empty_after_explicit_operator_action() {
     let steps: [fn(&mut World); 3] = [
         |world| change(world, |spec| spec.volume_affinity = false),
         |world| {
@@ -197,7 +197,7 @@ fn a_task_starts_empty_after_deliberate_steps() {
 }
 
 #[test]
-fn a_task_waits_for_the_data_of_a_removed_node() {
+fn task_waits_for_volume_of_removed_node_until_loss_is_accepted() {
     let mut world = world_with(2, stateful(1));
     world.cut("node0");
     assert!(accept_loss(&mut world, "data").unwrap_err().contains("skep node rm node0"));
@@ -209,7 +209,7 @@ fn a_task_waits_for_the_data_of_a_removed_node() {
 }
 
 #[test]
-fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stopped() {
+fn renamed_service_replicas_reuse_volumes_after_old_tasks_stop() {
     for source in ["data", "data-{{.Task.Slot}}"] {
         let mut world = World::with_disks(3, 0);
         let mut spec = stateful(1);
@@ -219,7 +219,7 @@ fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stoppe
         world.set_availability("node0", NodeAvailability::Active).unwrap();
         change(&mut world, scale(2));
         let original = data_ids(&mut world, "s");
-        // Its tasks take long to stop.
+        // The old service's tasks on this node are slow to stop.
         world.cut_off.insert("node1".into());
         world.remove_service("s").unwrap();
         deploy(&mut world, "new", ServiceSpec { mode: Mode::Replicated(2), ..spec });
@@ -232,7 +232,7 @@ fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stoppe
 }
 
 #[test]
-fn a_loss_is_announced_to_a_service_that_is_created_again() {
+fn recreated_service_gets_volume_loss_warning() {
     for (name, is_node_removed) in itertools::iproduct!(["s", "new"], [false, true]) {
         let mut world = world_with(2, stateful(1));
         match is_node_removed {
@@ -248,7 +248,7 @@ fn a_loss_is_announced_to_a_service_that_is_created_again() {
 }
 
 #[test]
-fn a_renamed_service_that_leaves_a_shared_copy_is_warned() {
+fn renamed_service_leaving_shared_volume_copy_gets_warning() {
     let spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
     let mut world = world_with(2, spec.clone());
     deploy(&mut world, "sidecar", stateful(1));
@@ -258,7 +258,7 @@ fn a_renamed_service_that_leaves_a_shared_copy_is_warned() {
 }
 
 #[test]
-fn a_gap_in_the_slot_numbers_leaves_no_copy_behind_and_none_shared() {
+fn slot_number_gap_neither_orphans_nor_shares_volume_copies() {
     for name in ["s", "new"] {
         let mut world = world_with(3, stateful(3));
         world.cut("node1");
@@ -278,7 +278,7 @@ fn a_gap_in_the_slot_numbers_leaves_no_copy_behind_and_none_shared() {
 }
 
 #[test]
-fn a_choice_between_copies_and_a_shared_copy_are_announced() {
+fn task_warns_of_shared_or_abandoned_volume_copy() {
     let mut world = world_with(2, stateful(2));
     change(&mut world, scale(3));
     assert!(world.up("s").iter().all(|task| task.volume_warning.contains("with another replica") == (task.slot == 3)));
@@ -288,7 +288,7 @@ fn a_choice_between_copies_and_a_shared_copy_are_announced() {
 }
 
 #[test]
-fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned() {
+fn volume_copy_replaced_by_restore_is_unused_and_prunable() {
     let mut world = world_with(3, stateful(1));
     world.cut("node0");
     switch(&mut world, VolumeOperationKind::Restore, &["data"]);
@@ -309,7 +309,7 @@ fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned(
 }
 
 #[test]
-fn the_source_of_a_move_is_outdated_when_a_revert_brings_it_back() {
+fn volume_move_source_revived_by_disk_revert_is_outdated() {
     let mut world = world_with(2, stateful(1));
     let before = world.disk("node0").clone();
     switch(&mut world, VolumeOperationKind::Move, &["data"]);
@@ -323,7 +323,7 @@ fn the_source_of_a_move_is_outdated_when_a_revert_brings_it_back() {
 }
 
 #[test]
-fn a_task_is_warned_on_a_node_without_the_volume_of_another_service() {
+fn task_gets_warning_on_node_without_other_services_volume() {
     for mode in [Mode::GlobalJob, Mode::Replicated(2)] {
         let mut world = world_with(2, stateful(1));
         deploy(&mut world, "dump", ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
@@ -333,7 +333,7 @@ fn a_task_is_warned_on_a_node_without_the_volume_of_another_service() {
 }
 
 #[test]
-fn a_rollback_finds_the_volumes_of_the_previous_spec() {
+fn service_rollback_finds_volumes_of_previous_spec() {
     for (source, name, has_logs) in
         [("v15", "v15", false), ("v15-{{.Task.Slot}}", "v15-1", false), ("v15", "v15", true)]
     {
@@ -360,7 +360,7 @@ fn a_rollback_finds_the_volumes_of_the_previous_spec() {
 }
 
 #[test]
-fn start_first_never_runs_two_writers_with_affinity() {
+fn start_first_update_never_runs_two_writers_with_volume_affinity() {
     for (canary, volume_affinity) in [(0, true), (1, true), (0, false)] {
         let config = UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst, ..UpdateConfig::default() };
         let (update, rollback) = (Some(UpdateConfig { canary, ..config }), Some(config));
@@ -374,7 +374,7 @@ fn start_first_never_runs_two_writers_with_affinity() {
 }
 
 #[test]
-fn scaling_down_keeps_the_original_slot_while_it_restarts() {
+fn scale_down_keeps_restarting_slot_with_original_volume() {
     let mut world = world_with(2, stateful(1));
     let original = data_ids(&mut world, "s");
     change(&mut world, scale(2));
@@ -385,7 +385,7 @@ fn scaling_down_keeps_the_original_slot_while_it_restarts() {
 }
 
 #[test]
-fn probes_write_only_to_raise_the_generation_of_guarded_data_in_use() {
+fn volume_probes_write_only_to_raise_generation_of_guarded_data_in_use() {
     // Four periods of 30 seconds.
     let writes = |world: &mut World| {
         let version = world.view.version();

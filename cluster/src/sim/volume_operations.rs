@@ -226,7 +226,7 @@ fn without_affinity() -> ServiceSpec {
 }
 
 #[test]
-fn a_move_survives_the_loss_of_each_party_in_each_phase() {
+fn volume_move_survives_loss_of_either_node_or_leader_in_each_phase() {
     for phase in [VolumePhase::Copying, VolumePhase::Stopping, VolumePhase::Finalizing, VolumePhase::Verifying] {
         for (victim, delay, outage) in itertools::iproduct!(0..3, [0, 2, 4], [2, 35]) {
             let mut swarm = Swarm::new(0, stateful(1));
@@ -247,7 +247,7 @@ fn a_move_survives_the_loss_of_each_party_in_each_phase() {
 }
 
 #[test]
-fn seeded_faults_lose_no_transaction() {
+fn volume_operations_lose_no_transaction_under_seeded_faults() {
     let mut switches = 0;
     for seed in 0..12 {
         eprintln!("seed {seed}");
@@ -299,7 +299,7 @@ fn volume_move_keeps_source_if_moved_task_fails() {
 }
 
 #[test]
-fn a_drain_moves_the_volume_while_the_task_runs() {
+fn node_drain_moves_volume_while_task_runs() {
     let mut swarm = Swarm::new(0, ServiceSpec { move_volumes_on_drain: true, ..without_affinity() });
     let from = swarm.home();
     swarm.world.set_availability(&from, NodeAvailability::Drain).unwrap();
@@ -329,7 +329,7 @@ fn scheduled_backups_run_once_across_leaders_and_restore_a_lost_node() {
 }
 
 #[test]
-fn after_a_swarm_restore_a_task_waits_until_its_volume_is_confirmed() {
+fn task_waits_for_volume_confirmation_after_swarm_restore() {
     let mut swarm = Swarm::new(0, stateful(1));
     let home = swarm.home();
     swarm.world.commit(distrust_saved_volumes(&swarm.world.view, swarm.world.now_ns()));
@@ -346,7 +346,7 @@ fn after_a_swarm_restore_a_task_waits_until_its_volume_is_confirmed() {
 }
 
 #[test]
-fn default_affinity_returns_a_recreated_service_to_its_data() {
+fn default_volume_affinity_returns_recreated_service_to_its_data() {
     let mut swarm = Swarm::new(0, without_affinity());
     let mut cluster = Cluster::clone(swarm.world.view.cluster().unwrap());
     cluster.spec.default_volume_affinity = true;
@@ -375,7 +375,7 @@ fn task_started_away_from_its_volume_gets_a_warning() {
 }
 
 #[test]
-fn a_replica_is_not_moved_onto_the_volume_of_another() {
+fn volume_move_onto_another_replicas_volume_is_rejected() {
     let mut swarm = Swarm::new(0, stateful(1));
     swarm.world.update_service("s", scale(2)).unwrap();
     swarm.world.ticks(10);
@@ -404,7 +404,7 @@ fn volume_restore_fails_when_lost_node_returns_with_the_volume() {
 }
 
 #[test]
-fn a_move_completes_although_its_task_started_in_the_future() {
+fn volume_move_completes_despite_task_start_time_in_future() {
     let mut swarm = Swarm::new(0, stateful(1));
     let destination = swarm.other_node();
     swarm.world.set_clock_forward(3600 * SECOND);

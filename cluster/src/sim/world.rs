@@ -102,7 +102,7 @@ impl Chance for Seeded {
 
 /// A simulated swarm.
 pub struct World {
-    /// The committed state.
+    /// The store's committed state.
     pub(crate) view: Arc<View>,
     /// The simulated hosts, by node ID. A removed node's host keeps running.
     pub machines: BTreeMap<String, Machine>,
@@ -179,7 +179,7 @@ impl World {
         world
     }
 
-    /// The same with a store that enforces a schema level.
+    /// Like `new`, but with a store that enforces a schema level.
     #[cfg(test)]
     pub(super) fn at_level(nodes: usize, seed: u64, level: u32) -> Self {
         let mut world = Self::new(nodes, seed);
@@ -295,7 +295,7 @@ impl World {
     /// `node update --availability`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn set_availability(&mut self, id: &str, availability: NodeAvailability) -> Result<(), Status> {
         let node = self.view.nodes().get(id).cloned().unwrap_or_default();
         let mut spec = node.spec.clone();
@@ -307,7 +307,7 @@ impl World {
     /// `service create`; the service's id and name are `id`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn add_service(&mut self, id: &str, mut spec: ServiceSpec) -> Result<(), Status> {
         id.clone_into(&mut spec.annotations.name);
         self.rng.with(|source| source.preset_ids.push_back(id.to_owned()));
@@ -321,7 +321,7 @@ impl World {
     /// `service update`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn update_service(&mut self, id: &str, change: impl Fn(&mut ServiceSpec)) -> Result<(), Status> {
         let service = self.view.services().get(id).cloned().unwrap_or_default();
         let mut spec = service.spec.clone();
@@ -338,7 +338,7 @@ impl World {
     /// `service rollback`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn roll_back_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.rollback = true)
     }
@@ -346,7 +346,7 @@ impl World {
     /// `service promote`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn promote_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.promote = true)
     }
@@ -354,7 +354,7 @@ impl World {
     /// `service abort`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn abort_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.abort = true)
     }
@@ -369,7 +369,7 @@ impl World {
     /// `service rebalance`; so many tasks move at the same time.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
         let request = RebalanceServiceRequest { r#ref: id.into(), parallelism };
         self.call_control(|control| Control::rebalance_service(control, Request::new(request)).now_or_never())
@@ -378,7 +378,7 @@ impl World {
     /// `service rm`.
     ///
     /// # Errors
-    /// As the control API says.
+    /// The control API rejects the request.
     pub fn remove_service(&mut self, id: &str) -> Result<(), Status> {
         let request = RemoveServiceRequest { r#ref: id.into() };
         self.call_control(|control| Control::remove_service(control, Request::new(request)).now_or_never())

@@ -123,7 +123,7 @@ impl View {
         self.put_admission(service, current.copied().unwrap_or_default())
     }
 
-    /// The same for a spec that a rollback has restored.
+    /// The action that admits a spec that a rollback has restored. `None` without records.
     pub(crate) fn admit_rollback(&self, service: &Service) -> Option<StoreAction> {
         self.put_admission(service, Admission { is_rollback: true, ..Admission::default() })
     }

@@ -9,7 +9,7 @@ pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;
 /// Maximum bytes of actions batched into one Raft entry; well below the store's limit.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
 
-/// One transaction.
+/// The changes that are batched into one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionBatch {
     pub(crate) actions: Vec<StoreAction>,

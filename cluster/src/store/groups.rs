@@ -11,7 +11,7 @@ use crate::model::{NetworkId, Node, Service};
 pub(crate) enum ServiceGroup {
     /// Services that start after other services.
     Ordered,
-    /// They are rebalanced automatically, or a rebalance was requested once.
+    /// Services that are rebalanced automatically, or for which a rebalance was requested once.
     Rebalanced,
     /// Autoscaled services.
     Autoscaled,
@@ -46,7 +46,7 @@ impl ServiceGroup {
 /// A property by which nodes are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeGroup {
-    /// They were admitted, but have not connected yet.
+    /// Nodes that were admitted, but have not connected yet.
     Unseen,
     /// Nodes that accept no tasks.
     Unavailable,

@@ -113,7 +113,7 @@ impl Store for MemoryStore {
             return Err(ProposeError::NoQuorum);
         }
         if let Some(earlier) = in_flight.take() {
-            // Its caller has already timed out, so the result is ignored.
+            // The earlier transaction's caller has already timed out, so the result is ignored.
             let _ = self.commit_transaction(&earlier);
         }
         self.commit_transaction(&transaction)

@@ -112,7 +112,7 @@ pub(crate) trait Store: Send + Sync + 'static {
 /// concurrent updates, but not against concurrent creations.
 pub(crate) type AllocationLock = Arc<tokio::sync::Mutex<()>>;
 
-/// A create action.
+/// Returns the store action that creates `object`.
 pub(crate) fn create(object: impl Into<object::Object>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Create(Object::from(object.into()))) }
 }

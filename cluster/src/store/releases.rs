@@ -14,7 +14,7 @@ pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 const RESTORABLE_MAX: usize = 5;
 /// The prefix of the empty records that mark standby services. No stack's key starts with a slash.
 pub(crate) const STANDBY_PREFIX: &str = "/standby/";
-/// The same for external volumes, by name.
+/// The prefix of the empty records that mark external volumes, by name.
 const EXTERNAL_VOLUME_PREFIX: &str = "/external-volume/";
 
 /// Keys sort by number.

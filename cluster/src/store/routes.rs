@@ -36,7 +36,7 @@ impl View {
         !spec.routes.is_empty() || self.reads_traefik_labels() && spec.has_traefik_labels()
     }
 
-    /// The same for any service, in constant time.
+    /// Whether any service may declare routes. Takes constant time.
     pub(crate) fn may_have_routes(&self) -> bool {
         let has = |group| self.services_in_group(&group).next().is_some();
         has(ServiceGroup::Routed)

@@ -29,7 +29,7 @@ pub(crate) enum ApplyError {
     /// Create of an id that exists.
     #[error("{kind} {id} already exists")]
     Exists {
-        /// Table name.
+        /// The name of the object's table.
         kind: &'static str,
         /// Object id.
         id: String,
@@ -37,7 +37,7 @@ pub(crate) enum ApplyError {
     /// Update of an id that does not exist.
     #[error("{kind} {id} not found")]
     NotFound {
-        /// Table name.
+        /// The name of the object's table.
         kind: &'static str,
         /// Object id.
         id: String,
@@ -45,7 +45,7 @@ pub(crate) enum ApplyError {
     /// Update of an object that has changed since it was read.
     #[error("{kind} {id} was changed meanwhile (version {stored}, expected {expected})")]
     Version {
-        /// Table name.
+        /// The name of the object's table.
         kind: &'static str,
         /// Object id.
         id: String,
@@ -82,7 +82,7 @@ pub(crate) struct View {
     clusters: Table<ClusterId, Cluster>,
     nodes: Table<NodeId, Node>,
     services: NamedTable<ServiceId, Service>,
-    /// Not part of the replicated state: unknown to a manager that started from a snapshot.
+    /// The version of the last change to a service. Not replicated, so unknown to a manager that started from a snapshot.
     services_version: u64,
     tasks: Table<TaskId, Task>,
     networks: NamedTable<NetworkId, Network>,

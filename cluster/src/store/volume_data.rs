@@ -1,4 +1,4 @@
-//! Queries about the data in a volume's copies: what the swarm expects there, what is wrong with it, and who needs it.
+//! Queries about the data in a volume's copies: the expected data, its problems, and the users that need it.
 
 use std::collections::BTreeMap;
 

@@ -66,7 +66,7 @@ impl View {
         slots.filter(|(service, slot)| service.mounts_volume(&service.spec.task, *slot, &copy.name, node)).collect()
     }
 
-    /// As [`Self::recorded_users`], and the slots that would mount it after a rollback.
+    /// Returns [`Self::recorded_users`] plus the slots that would mount the copy after a rollback.
     pub(crate) fn slots_keeping<'a>(&'a self, copy: &'a VolumeCopy) -> impl Iterator<Item = ServiceSlot<'a>> {
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
         slots.filter(|(service, slot)| {

@@ -165,7 +165,7 @@ async fn agent_session_survives_certificate_renewals() {
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_returns_when_its_clock_is_corrected() {
+async fn manager_reconnects_after_its_clock_is_corrected() {
     let mut managers = super::lab::swarm(&["m1", "m2"]).await;
     managers[1].stop().await.unwrap();
     managers[1].clock.forward(YEAR);
@@ -182,7 +182,7 @@ async fn a_manager_returns_when_its_clock_is_corrected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_swarm_that_was_created_in_the_future_works_when_the_clocks_are_corrected() {
+async fn swarm_created_with_future_clocks_works_after_clock_correction() {
     let (manager, mut worker) = (TestNode::start("m1"), TestNode::start("w1"));
     manager.clock.forward(YEAR);
     worker.clock.forward(YEAR);
@@ -202,7 +202,7 @@ async fn a_swarm_that_was_created_in_the_future_works_when_the_clocks_are_correc
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_certificate_that_could_not_be_loaded_is_loaded_later() {
+async fn loading_renewed_node_certificate_is_retried_after_failure() {
     let log = Log::default();
     let manager = with_short_lives(TestNode::start_heard("m1", log.dispatch())).await;
     let (token, _) = manager.tokens().await;
@@ -217,7 +217,7 @@ async fn a_new_certificate_that_could_not_be_loaded_is_loaded_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_workers_wrong_clock_is_a_problem_until_it_is_corrected() {
+async fn swarm_status_reports_worker_clock_skew_until_corrected() {
     let (manager, worker) = (TestNode::start("m1"), TestNode::start("w1"));
     manager.init().await;
     worker.join(&manager.tokens().await.0, &manager).await.unwrap();

@@ -225,7 +225,7 @@ async fn cloned_manager_reports_why_it_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_managers_that_could_not_be_saved_is_saved_later() {
+async fn worker_retries_saving_manager_list_after_failure() {
     let log = super::spans::Log::default();
     let (first, second) = (TestNode::start("m1"), TestNode::start("m2"));
     let worker = TestNode::start_heard("w1", log.dispatch());
@@ -246,7 +246,7 @@ async fn a_list_of_managers_that_could_not_be_saved_is_saved_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_that_all_moved_find_each_other_through_one_old_address() {
+async fn managers_with_changed_addresses_reconnect_through_single_old_address() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     nodes[0].create_service("before", 0).await.unwrap();
     for node in &mut nodes {
@@ -278,7 +278,7 @@ async fn managers_that_all_moved_find_each_other_through_one_old_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_of_a_newer_release_is_not_called_damaged() {
+async fn state_file_of_newer_release_is_not_reported_as_damaged() {
     let mut node = TestNode::start("one");
     node.init().await;
     node.stop().await.unwrap();

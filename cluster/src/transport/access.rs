@@ -3,14 +3,14 @@
 
 use crate::api::NodeRole;
 
-/// Who may call a method.
+/// The callers that are authorized for a gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Any caller, including a node without a certificate.
     Anyone,
     /// Every node of the swarm.
     Node,
-    /// Managers.
+    /// Managers may call the method.
     Manager,
 }
 

@@ -15,11 +15,11 @@ pub(super) const WORKER_UNIT: &str = "swarm-worker";
 /// The node that made a request, whichever manager passed it on. In the extensions of every authenticated request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// Node id.
+    /// The node ID, from the certificate's CN.
     pub node_id: NodeId,
     /// The role which the certificate grants.
     pub role: NodeRole,
-    /// Cluster id.
+    /// The cluster ID, from the certificate's O.
     pub cluster_id: String,
     /// Where the connection came from; absent for the node's own unix socket.
     pub addr: Option<SocketAddr>,
@@ -35,7 +35,7 @@ impl Caller {
 /// Why a certificate does not name a node.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// It is not X.509.
+    /// The certificate is not valid X.509.
     #[error("not an X.509 certificate: {0}")]
     Malformed(String),
     /// A part of the subject is missing or unrecognized.

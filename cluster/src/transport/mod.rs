@@ -78,7 +78,7 @@ pub enum WireError {
     /// A PEM file that cannot be read.
     #[error("{what} is not valid PEM")]
     Pem {
-        /// Which file.
+        /// The file that could not be parsed.
         what: &'static str,
         /// The parse error.
         #[source]
@@ -93,7 +93,7 @@ pub enum WireError {
     /// The connection to the peer failed.
     #[error("cannot connect to {addr}")]
     Connect {
-        /// HOST:PORT.
+        /// The address, as `HOST:PORT`.
         addr: String,
         /// The underlying I/O error.
         #[source]
@@ -102,7 +102,7 @@ pub enum WireError {
     /// The peer did not respond in time.
     #[error("{addr} did not answer in time")]
     Timeout {
-        /// HOST:PORT.
+        /// The address, as `HOST:PORT`.
         addr: String,
     },
     /// A port that cannot be listened on.
@@ -113,7 +113,7 @@ pub enum WireError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Not an IP:PORT, nor a name in the hosts file.
+    /// The address is neither `IP:PORT` nor a name in the hosts file.
     #[error("{0:?} is not an address: give IP:PORT (names are looked up in /etc/hosts only)")]
     Address(String),
     /// No manager is known.

@@ -31,7 +31,7 @@ const BULK_BYTES: u32 = 256 << 10;
 /// The per-call flow control window, which allows several bulk frames in flight.
 const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 
-/// What a connection is for.
+/// The purpose of a pooled connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ConnectionKind {
     /// Calls that get a prompt response.

@@ -106,7 +106,7 @@ pub(crate) struct Peer {
     pub line: ConnectionLiveness,
 }
 
-/// An accepted connection.
+/// An accepted TLS connection.
 pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
     peer: Peer,

@@ -95,7 +95,7 @@ impl Tls {
         self.current.send_replace(Arc::new(credentials));
     }
 
-    /// Signals every replacement.
+    /// Returns a receiver that is notified whenever the credentials are replaced.
     pub(crate) fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
         self.current.subscribe()
     }

@@ -44,7 +44,7 @@ pub(crate) struct VolumeReconciler {
     reader: ChangeReader,
     /// The services with data volumes.
     stateful: BTreeSet<ServiceId>,
-    /// Those of them whose copies may be out of date.
+    /// The services in `stateful` whose copies may be out of date.
     dirty: BTreeSet<ServiceId>,
     /// The scheduled operations are known to match the backup policies.
     is_schedule_current: bool,

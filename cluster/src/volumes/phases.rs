@@ -273,7 +273,7 @@ fn verify_move(
     let complete = || in_phase(operation, VolumePhase::Complete, now_ns);
     match tasks::judge_moved_tasks(view, operation) {
         Verdict::ProvedAt(time_ns) if now_ns < time_ns => {
-            // They may have started while the clock was ahead.
+            // The tasks may have started while the clock was ahead.
             for task in view.tasks_using_volumes(&operation.volumes, &operation.destination) {
                 decision.changes.extend(task.clamp_timestamps(now_ns).map(|task| vec![update(task)]));
             }

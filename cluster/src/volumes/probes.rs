@@ -23,7 +23,7 @@ use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remov
 
 /// A copy is probed in every round while it has a problem, and for [`FOLLOW_UP_ROUNDS`] after a change.
 const ROUND: Duration = Duration::from_secs(2);
-/// They show the node the first files that a new task writes.
+/// The number of probe rounds after a change. These let the node detect the first files that a new task writes.
 const FOLLOW_UP_ROUNDS: u64 = 5;
 /// Every copy is probed once in this many rounds. A node that is reverted by less than that may go unnoticed.
 const ROUNDS_PER_PERIOD: u64 = 15;

@@ -16,7 +16,7 @@ use crate::store::{VOLUMES_SINCE, View};
 
 /// The switch changes the service and the pending task of each slot in one transaction.
 const SLOTS_MAX: usize = 40;
-/// It also changes two copies of each volume, and their records.
+/// The switch's transaction also changes two copies of each volume, and their records.
 const VOLUMES_MAX: usize = 40;
 
 /// The operations for a request, without IDs. `from` and `to` are the nodes that it names.

@@ -148,7 +148,7 @@ fn plan_run(
     run.add_note(&note);
     let regular_ns = match stored {
         Some(stored) if !timetable.skips_runs(stored.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored.due_ns,
-        // The same clock has dated the last backup, so its age is unknown.
+        // The clock that set this due time also dated the last backup, so that backup's age is unknown.
         Some(_) if run.is_backup() => now_ns,
         _ => timetable.next_run_after(now_ns),
     };

@@ -33,7 +33,7 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Its operation, unless that no longer needs this job.
+    /// Returns this job's operation, unless the operation no longer needs the job.
     pub(crate) fn operation<'a>(&self, view: &'a View) -> Option<&'a VolumeOperation> {
         let operation: &VolumeOperation = view.volume_operations().get(&self.operation_id)?;
         pending_jobs(operation).contains(self).then_some(operation)
@@ -44,7 +44,7 @@ impl Job {
         let stored = self.operation(view)?;
         let mut operation = stored.clone();
         if operation.has_ended() {
-            // Its `error` is the outcome. Notes are separated by semicolons.
+            // An ended operation's `error` is its outcome, so use a note. Notes are separated by semicolons.
             let note = self.cleanup_note_prefix() + &error.replace(';', ",");
             if !operation.note.contains(&note) {
                 self.remove_cleanup_note(&mut operation);

@@ -13,7 +13,7 @@ use crate::store::{View, create};
 pub(super) struct SurveyPlanner {
     /// The spec versions of the jobs with volumes.
     jobs: BTreeMap<ServiceId, u64>,
-    /// Their tasks that have started, and so have created their volumes.
+    /// The tasks of `jobs` that have started, and so have created their volumes.
     started: BTreeSet<TaskId>,
     period: u64,
     /// The nodes whose survey is up to date, with the time since which they were ready then.

@@ -97,7 +97,7 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
 
 /// What the tasks on the destination of a move say about its data.
 pub(super) enum Verdict {
-    /// They run, and have outlasted their monitor at this time.
+    /// The tasks are running, and will have outlasted their monitor period at this time.
     ProvedAt(i64),
     Starting,
     /// The services have no task to run.

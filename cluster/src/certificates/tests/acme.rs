@@ -37,7 +37,7 @@ async fn a_leader_killed_at_any_step_orders_one_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn validation_waits_for_the_proxies() {
+async fn acme_validation_waits_for_proxies_to_confirm_challenge() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().proxies_hang = true;
     swarm.lead(60).await;
@@ -60,7 +60,7 @@ async fn acme_falls_back_to_tls_alpn_when_port_80_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_validations_stay_below_five_an_hour_across_leaders() {
+async fn failed_acme_validations_stay_below_five_per_hour_across_leaders() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().blocked = vec![Http, TlsAlpn];
     for _ in 0..24 {
@@ -77,7 +77,7 @@ async fn failed_validations_stay_below_five_an_hour_across_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_allows_one_attempt() {
+async fn route_retry_allows_single_acme_attempt() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().blocked = vec![Http, TlsAlpn];
     swarm.lead(HOUR / 2).await;
@@ -89,7 +89,7 @@ async fn retry_allows_one_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_outlasts_the_leader_and_the_route() {
+async fn acme_retry_after_survives_leader_change_and_route_removal() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     let retry_after = Some(Duration::from_hours(3));
     swarm.server().error = Some(AcmeError::Problem(AcmeProblem { retry_after, ..problem("rateLimited") }));
@@ -105,7 +105,7 @@ async fn retry_after_outlasts_the_leader_and_the_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_settings_end_the_backoff() {
+async fn changed_acme_settings_end_backoff() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().error = Some(AcmeError::Untrusted("unknown issuer".into()));
     swarm.lead(HOUR).await;
@@ -171,7 +171,7 @@ async fn a_removed_route_keeps_its_certificate_until_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_order_or_account_is_created_again() {
+async fn lost_acme_order_or_account_is_recreated() {
     for loses_account in [false, true] {
         let swarm = Fixture::new(&[HOST], "acme").await;
         swarm.server().proxies_hang = true;
@@ -186,7 +186,7 @@ async fn a_lost_order_or_account_is_created_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_email_updates_the_account() {
+async fn changed_email_updates_acme_account() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.lead(10).await;
     swarm.configure(|spec| spec.acme_email = "new@example.com".into()).await;
@@ -200,7 +200,7 @@ async fn a_changed_email_updates_the_account() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_ordered_without_an_email_or_a_proxy() {
+async fn acme_orders_require_email_and_enabled_proxy() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.configure(|spec| spec.enabled = false).await;
     swarm.lead(10).await;
@@ -211,7 +211,7 @@ async fn nothing_is_ordered_without_an_email_or_a_proxy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_names_hold_up_no_other() {
+async fn slow_acme_orders_do_not_block_other_hosts() {
     let swarm = Fixture::new(&["hanging.example.com", "slow.example.com", HOST], "acme").await;
     swarm.lead(2).await;
     swarm.assert_issued(1);
@@ -219,7 +219,7 @@ async fn slow_names_hold_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_orders_are_bounded_and_take_turns() {
+async fn concurrent_acme_orders_are_bounded_without_starving_hosts() {
     let hosts: Vec<_> = (0..CONCURRENT_JOBS + 5).map(|number| format!("slow{number}.example.com")).collect();
     let swarm = Fixture::new(&hosts.iter().map(String::as_str).collect::<Vec<_>>(), "acme").await;
     swarm.lead(10).await;
@@ -229,7 +229,7 @@ async fn concurrent_orders_are_bounded_and_take_turns() {
 }
 
 #[test]
-fn errors_name_the_remedy_and_quote_the_server_safely() {
+fn acme_errors_name_remedy_and_sanitize_server_text() {
     for (kind, remedy) in [("dns", "DNS A or AAAA"), ("connection", "port 443"), ("caa", "CAA record"), ("tls", "CDN")]
     {
         let detail = format!("\x1b[2J\r\n\u{202e}{}", "é".repeat(5000));

@@ -21,7 +21,7 @@ fn shell(script: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_bundle_may_have_any_order_and_line_ending() {
+fn certificate_bundle_accepts_any_order_and_line_ending() {
     let parts = issue(HOST);
     let styles: [fn(&str) -> String; 3] =
         [str::to_owned, |part| format!("\u{feff}{}", part.replace('\n', "\r\n")), |part| part.trim().to_owned()];
@@ -36,7 +36,7 @@ fn a_bundle_may_have_any_order_and_line_ending() {
 }
 
 #[test]
-fn the_key_formats_of_openssl_are_accepted() {
+fn certificate_bundle_accepts_openssl_key_formats() {
     for generate in [
         "genrsa -traditional 2048",
         "genpkey -algorithm rsa",
@@ -51,7 +51,7 @@ fn the_key_formats_of_openssl_are_accepted() {
 }
 
 #[test]
-fn an_unusable_bundle_is_refused_with_the_reason() {
+fn unusable_certificate_bundle_is_rejected_with_reason() {
     let ([key, leaf, _], [other_key, ..]) = (issue(HOST), issue(HOST));
     let generate = "openssl ecparam -genkey -name prime256v1 >key";
     let cases = [
@@ -74,7 +74,7 @@ fn an_unusable_bundle_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_bundle_must_cover_the_host() {
+fn certificate_bundle_must_cover_host() {
     for (name, host, covers) in [
         ("*.example.com", HOST, true),
         ("*.example.com", "*.example.com", true),

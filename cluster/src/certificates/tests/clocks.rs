@@ -22,7 +22,7 @@ async fn a_year_ahead(tls: &str) -> (Arc<Fixture>, VirtualClock) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backoff_from_the_future_lasts_as_long_as_its_delay() {
+async fn future_dated_acme_backoff_lasts_only_its_delay() {
     let (swarm, clock) = a_year_ahead("acme").await;
     swarm.server().error = Some(AcmeError::Problem(problem("rateLimited")));
     swarm.lead(10).await;
@@ -61,7 +61,7 @@ async fn acme_renewal_error_caused_by_wrong_clock_clears_after_correction() {
 }
 
 #[test]
-fn a_root_is_valid_whatever_the_clock_showed() {
+fn internal_ca_root_is_valid_despite_wrong_clock_at_creation() {
     let real_ns = 57 * YEAR_NS;
     for shown_ns in [0, real_ns, real_ns + 10 * YEAR_NS] {
         let pem = parse_x509_pem(x509::new_root(shown_ns).unwrap().cert_pem.as_bytes()).unwrap().1;

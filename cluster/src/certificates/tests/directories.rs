@@ -13,7 +13,7 @@ fn spare_count(swarm: &Fixture) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trying_staging_keeps_the_production_certificate_in_use() {
+async fn acme_staging_keeps_production_certificate_in_use() {
     let (swarm, ..) = issued("acme").await;
     let production = swarm.record(HOST).chain_pem;
     for directory in [STAGING, DIRECTORY, STAGING, DIRECTORY] {
@@ -25,7 +25,7 @@ async fn trying_staging_keeps_the_production_certificate_in_use() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_staging_prevents_is_reported() {
+async fn certificate_renewal_blocked_by_acme_staging_is_reported() {
     let (swarm, ..) = issued("acme").await;
     swarm.lead_with(STAGING).await;
     swarm.lead_after(61 * DAY).await;
@@ -36,7 +36,7 @@ async fn a_renewal_that_staging_prevents_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn returning_to_an_issuer_orders_nothing_and_spares_expire() {
+async fn returning_to_issuer_reuses_spare_certificate_and_spares_expire() {
     let (swarm, ..) = issued("acme").await;
     let first = swarm.record(HOST).chain_pem;
     for (directory, tls) in [(SECOND, "acme"), (DIRECTORY, "internal")] {
@@ -54,7 +54,7 @@ async fn returning_to_an_issuer_orders_nothing_and_spares_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_key_does_not_return_with_its_directory() {
+async fn returning_to_acme_directory_does_not_restore_replaced_key() {
     for renews_first in [true, false] {
         let (swarm, service, request) = issued("acme").await;
         let old_key = swarm.record(HOST).key_pem;
@@ -70,7 +70,7 @@ async fn a_replaced_key_does_not_return_with_its_directory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_covers_the_spares() {
+async fn route_key_revocation_covers_spare_certificates() {
     let (swarm, service, request) = issued("acme").await;
     swarm.lead_with(SECOND).await;
     let mut request = request();
@@ -80,7 +80,7 @@ async fn a_revocation_covers_the_spares() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn staging_replaces_nothing_while_a_manager_knows_no_records() {
+async fn acme_staging_replaces_no_certificate_while_a_manager_lacks_record_support() {
     let (swarm, ..) = issued("acme").await;
     swarm.set_level(2).await;
     swarm.lead_with(STAGING).await;
@@ -90,7 +90,7 @@ async fn staging_replaces_nothing_while_a_manager_knows_no_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spare_of_a_private_directory_stops_no_other_revocation_and_uses_the_configured_root() {
+async fn private_acme_spare_blocks_no_other_revocation_and_uses_configured_root() {
     const PRIVATE: &str = "https://private.invalid/directory";
     let (swarm, service, request) = issued("acme").await;
     swarm.lead_with(PRIVATE).await;

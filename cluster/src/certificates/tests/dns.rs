@@ -77,7 +77,7 @@ async fn with_dns(hosts: &[&str]) -> Arc<Fixture> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_killed_at_any_step_leaves_no_txt_record() {
+async fn dns01_leaves_no_txt_record_when_leader_is_killed_at_any_step() {
     for step in 1.. {
         let swarm = with_dns(&[WILDCARD, "example.com", HOST]).await;
         swarm.server().dns_lag = Duration::from_secs(1);
@@ -96,7 +96,7 @@ async fn a_leader_killed_at_any_step_leaves_no_txt_record() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn validation_waits_for_a_slow_dns_server_with_the_same_order() {
+async fn dns01_validation_waits_for_slow_dns_server_without_new_order() {
     let swarm = with_dns(&[HOST, "example.org"]).await;
     swarm.server().dns_lag = Duration::from_mins(8);
     swarm.lead(400).await;
@@ -108,7 +108,7 @@ async fn validation_waits_for_a_slow_dns_server_with_the_same_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_value_of_an_abandoned_order_is_removed_or_reported() {
+async fn txt_value_of_abandoned_acme_order_is_removed_or_reported() {
     for is_repaired in [true, false] {
         let swarm = with_dns(&[HOST]).await;
         swarm.server().dns_lag = Duration::from_mins(1);
@@ -126,7 +126,7 @@ async fn the_value_of_an_abandoned_order_is_removed_or_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_shows_and_retries_the_failure_of_its_wildcard() {
+async fn host_reports_and_retries_failure_of_its_wildcard_certificate() {
     let swarm = with_dns(&[WILDCARD, HOST]).await;
     swarm.server().blocked = vec![ChallengeKind::Dns];
     swarm.lead(HOUR).await;
@@ -152,7 +152,7 @@ async fn a_host_keeps_its_certificate_until_a_changed_secret_repairs_the_wildcar
 }
 
 #[tokio::test(start_paused = true)]
-async fn hosts_follow_their_wildcard_and_outlive_its_route() {
+async fn host_certificates_follow_wildcard_and_outlive_its_route() {
     let swarm = with_dns(&[WILDCARD]).await;
     swarm.lead(10).await;
     swarm.lead_with(STAGING).await;
@@ -169,7 +169,7 @@ async fn hosts_follow_their_wildcard_and_outlive_its_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewing_a_host_replaces_every_copy_of_its_key() {
+async fn route_key_renewal_replaces_every_copy_of_wildcard_key() {
     let (swarm, service, _) = issued("acme").await;
     swarm.enable_dns(TOKEN).await;
     swarm.set_routes(&[WILDCARD, HOST, "other.example.com", "example.com"], "acme").await;

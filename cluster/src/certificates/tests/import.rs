@@ -71,7 +71,7 @@ async fn an_import_never_replaces_a_better_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_import_that_cannot_be_served_is_refused() {
+async fn import_of_unservable_certificate_is_rejected() {
     let swarm = Fixture::new(&[HOST], "internal").await;
     let pem = certificate(&swarm, "CA", -1..89);
     for (host, pem, expected) in [
@@ -112,7 +112,7 @@ async fn an_import_replaces_the_internal_certificate_of_a_router_without_a_resol
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_import_restores_no_revoked_or_replaced_key() {
+async fn certificate_import_skips_revoked_or_replaced_key() {
     for revoke in [false, true] {
         let (swarm, service, _) = issued("acme").await;
         let pem = certificate(&swarm, "CA", -10..80);

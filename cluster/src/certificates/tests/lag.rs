@@ -14,7 +14,7 @@ fn wait_for(seconds: u64, kind: &str, status: u16) -> AcmeError {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lag_at_any_request_discards_no_account_order_or_certificate() {
+async fn acme_replica_lag_discards_no_account_order_or_certificate() {
     let errors = [AcmeProblem { status: 404, ..problem("malformed") }, problem("accountDoesNotExist")];
     for (error, request, seconds) in itertools::iproduct!(errors, 2..=7, [20, 600]) {
         let swarm = Fixture::new(&[HOST], "acme").await;
@@ -31,7 +31,7 @@ async fn lag_at_any_request_discards_no_account_order_or_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_refuses_every_account_gets_few_registrations() {
+async fn acme_registrations_are_bounded_when_server_rejects_every_account() {
     for kind in ["accountDoesNotExist", "unauthorized"] {
         let swarm = Fixture::new(&[HOST], "acme").await;
         swarm.server().order_errors.insert(HOST.into(), AcmeError::Problem(problem(kind)));
@@ -41,7 +41,7 @@ async fn a_server_that_refuses_every_account_gets_few_registrations() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn polling_waits_for_retry_after_even_beyond_one_attempt() {
+async fn acme_polling_honors_retry_after_across_attempts() {
     for seconds in [20, 600] {
         let swarm = Fixture::new(&[HOST], "acme").await;
         swarm.server().poll_delay = Some(Duration::from_secs(seconds));
@@ -54,7 +54,7 @@ async fn polling_waits_for_retry_after_even_beyond_one_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_pauses_other_hosts_across_leaders() {
+async fn acme_rate_limit_pauses_other_hosts_across_leaders() {
     let cases = [
         (wait_for(36, "rateLimited", 429), 36),
         (wait_for(HOUR, "rateLimited", 429), 60),
@@ -74,7 +74,7 @@ async fn a_limit_pauses_other_hosts_across_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_on_registrations_stops_all_hosts_until_route_retry() {
+async fn acme_registration_limit_stops_all_hosts_until_route_retry() {
     let swarm = Fixture::new(&[OTHER], "acme").await;
     swarm.server().error = Some(wait_for(2 * HOUR, "rateLimited", 429));
     swarm.lead(1).await;
@@ -88,7 +88,7 @@ async fn a_limit_on_registrations_stops_all_hosts_until_route_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_account_is_bound_with_the_current_version_of_the_secret() {
+async fn acme_eab_uses_current_secret_version() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().binding_key = Some(b"right".to_vec());
     swarm.lead(HOUR).await;
@@ -106,7 +106,7 @@ async fn an_account_is_bound_with_the_current_version_of_the_secret() {
 }
 
 #[test]
-fn a_binding_is_read_in_both_alphabets_and_errors_do_not_quote_it() {
+fn acme_eab_parses_both_base64_alphabets_and_errors_omit_secret() {
     for text in ["kid=k\nhmac=-_8", "\u{feff}# CA\r\n hmac = +/8= \r\n\r\nkid=k\r\n"] {
         let binding = parse_binding(text.as_bytes()).unwrap();
         assert_eq!((binding.key_id.as_str(), binding.hmac_key), ("k", vec![0xfb, 0xff]));

@@ -29,7 +29,7 @@ pub(super) async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_renewal_request_replaces_the_key_once() {
+async fn repeated_route_key_renewal_replaces_key_once() {
     let (swarm, service, request) = issued("acme").await;
     let old_key = swarm.record(HOST).key_pem;
     for _ in 0..2 {
@@ -53,7 +53,7 @@ async fn a_failed_renewal_keeps_the_certificate_and_is_reported_after_both_chall
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_key_of_a_removed_route_is_discarded() {
+async fn key_renewal_discards_key_of_removed_route() {
     let (swarm, service, request) = issued("internal").await;
     swarm.set_routes(&[], "internal").await;
     assert_eq!(list(&service).await.keys.len(), 1);
@@ -97,7 +97,7 @@ async fn replaced_acme_account_is_retained_until_server_deactivates_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_account_stays_in_use_until_a_new_one_is_registered() {
+async fn acme_account_stays_in_use_until_replacement_is_registered() {
     let (swarm, service, request) = issued("acme").await;
     let old = list(&service).await.acme_account_url;
     swarm.server().binding_key = Some(b"right".to_vec());
@@ -115,7 +115,7 @@ async fn an_account_stays_in_use_until_a_new_one_is_registered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interrupted_account_replacement_stops_no_orders_and_can_be_repeated() {
+async fn interrupted_acme_account_replacement_blocks_no_orders_and_is_repeatable() {
     for step in 1..=8 {
         let (swarm, service, request) = issued("acme").await;
         let old = list(&service).await.acme_account_url;
@@ -131,7 +131,7 @@ async fn an_interrupted_account_replacement_stops_no_orders_and_can_be_repeated(
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_new_root_reissues_the_internal_certificates() {
+async fn route_ca_rotation_reissues_internal_certificates() {
     let (swarm, service, _) = issued("internal").await;
     let root = async || root_ca(&swarm.store, &*swarm.clock).await.unwrap();
     for _ in 0..2 {
@@ -146,7 +146,7 @@ async fn each_new_root_reissues_the_internal_certificates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_list_of_all_keys_names_the_fallback_secret() {
+async fn only_unfiltered_route_key_list_includes_fallback_secret() {
     let (swarm, service, _) = issued("acme").await;
     swarm.set_options(|options| options.fallback_cert_secret = "origin".into()).await;
     let key = list(&service).await.keys.remove(1);

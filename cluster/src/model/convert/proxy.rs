@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_of_a_newer_release_fails_closed() {
+    fn route_assignment_from_newer_release_fails_closed() {
         let newer = json!({"matcher": {"path": {"Segments": "/admin"}}, "middlewares": ["Oidc"]});
         let entry = decode(&json!({"Routes": {"service_id": "s", "service_name": "web", "routes": [{}, newer]}}));
         let Some(Entry::Routes(ServiceRoutes { routes, .. })) = entry else { panic!("{entry:?}") };

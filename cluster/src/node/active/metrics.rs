@@ -188,12 +188,12 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn a_name_cannot_end_its_label() {
+    fn prometheus_label_values_are_escaped() {
         assert_eq!(escape_label("a\"} 1\n\\é'"), r#"a\"} 1\n\\é'"#);
     }
 
     #[test]
-    fn backups_of_one_name_have_separate_series_and_a_future_date_is_no_age() {
+    fn backup_metrics_separate_same_named_volumes_and_omit_age_for_future_date() {
         let backup_targets = vec![BackupTarget { name: "t".into(), ..BackupTarget::default() }];
         let backup = |node: &str, seconds: i64| {
             create(VolumeOperation {

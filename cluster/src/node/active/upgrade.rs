@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_current_manager_may_replace_the_binary() {
+    fn only_current_manager_may_upgrade_node_binary() {
         let managers = [ManagerPeer { node_id: "m".into(), addr: "10.0.0.1:2377".into() }];
         let allowed = |id: &str, role| {
             let caller = Caller { node_id: id.into(), role, cluster_id: "c".into(), addr: None };

@@ -77,7 +77,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn a_refused_router_of_traefiks_files_is_a_problem() {
+fn status_reports_rejected_router_from_traefik_files() {
     let mut swarm = Swarm::new();
     swarm.change_cluster(|it| {
         it.spec.proxy = Some(ProxySpec { enabled: true, traefik_labels: true, ..ProxySpec::default() })
@@ -90,7 +90,7 @@ fn a_refused_router_of_traefiks_files_is_a_problem() {
 }
 
 #[test]
-fn a_manager_with_a_full_disk_is_not_treated_as_gone() {
+fn status_does_not_report_manager_with_full_disk_as_gone() {
     let mut swarm = Swarm::new();
     swarm.manager(ManagerReport::CannotWrite("full".into()));
     let problem = swarm.first();
@@ -98,7 +98,7 @@ fn a_manager_with_a_full_disk_is_not_treated_as_gone() {
 }
 
 #[test]
-fn every_kind_opens_with_a_cause_and_a_remedy_and_ends() {
+fn every_problem_kind_has_cause_and_remedy_and_clears_after_repair() {
     let mut kinds = BTreeSet::new();
     let mut failures = Vec::new();
     for (expected, expected_cause, cause, repair) in CASES {

@@ -131,7 +131,7 @@ fn placed(mut spec: ServiceSpec, node: &str) -> ServiceSpec {
 }
 
 #[test]
-fn a_missing_report_is_neither_health_nor_the_end_of_a_problem() {
+fn missing_node_report_leaves_problem_state_unknown() {
     let mut swarm = Swarm::new();
     swarm.health("b").disks[0].available_bytes = 0;
     let problem = swarm.first();
@@ -151,7 +151,7 @@ fn a_missing_report_is_neither_health_nor_the_end_of_a_problem() {
 }
 
 #[test]
-fn a_stored_threshold_replaces_the_default() {
+fn stored_problem_threshold_overrides_default() {
     let mut swarm = Swarm::new();
     let settings = ProblemSettings { threshold: Some(89), delay_ns: None };
     swarm.world.commit(vec![swarm.world.view.put_record(Kind::Disk.name(), settings)]);
@@ -160,7 +160,7 @@ fn a_stored_threshold_replaces_the_default() {
 }
 
 #[test]
-fn short_lived_node_certificates_are_no_problem_until_a_renewal_is_late() {
+fn status_reports_short_lived_node_certificate_only_if_renewal_is_late() {
     let mut swarm = Swarm::new();
     swarm.change_cluster(|cluster| cluster.spec.node_cert_expiry_ns = 3600 * SECOND);
     swarm.health("a").certificate_expires_ns = swarm.world.now_ns() + 720 * SECOND;
@@ -170,7 +170,7 @@ fn short_lived_node_certificates_are_no_problem_until_a_renewal_is_late() {
 }
 
 #[test]
-fn a_hostile_report_gives_short_lines() {
+fn hostile_node_report_yields_short_printable_problem_text() {
     let mut swarm = Swarm::new();
     swarm.report("a").clock_offset_ns = i64::MIN;
     let health = swarm.health("a");
@@ -182,7 +182,7 @@ fn a_hostile_report_gives_short_lines() {
 }
 
 #[test]
-fn the_manual_and_the_prometheus_rules_have_every_kind_with_its_delay() {
+fn manual_and_prometheus_rules_list_every_problem_kind_with_delay() {
     let page = include_str!("../../../../docs/reference/problems.md");
     let rules = include_str!("../../../../docs/reference/prometheus-rules.yml");
     for kind in Kind::ALL {

@@ -5,7 +5,7 @@ use crate::model::{Dependency, DependencyCondition, NodeAvailability, UpdateConf
 use crate::sim::scale;
 
 #[test]
-fn starts_updates_rollbacks_and_drains_are_no_problem() {
+fn service_start_update_rollback_and_drain_report_no_problem() {
     let kinds = [
         (Mode::Replicated(1), false),
         (Mode::Replicated(1), true),
@@ -37,7 +37,7 @@ fn starts_updates_rollbacks_and_drains_are_no_problem() {
 }
 
 #[test]
-fn work_that_ends_as_intended_is_no_problem() {
+fn tasks_that_exit_as_intended_report_no_problem() {
     let once = ServiceSpec { mode: Mode::Replicated(1), ..job("done") };
     let mut timer = replicated(1, "done");
     timer.task.restart = Some(RestartPolicy { delay_ns: Some(60 * SECOND), ..RestartPolicy::default() });
@@ -58,7 +58,7 @@ fn work_that_ends_as_intended_is_no_problem() {
 }
 
 #[test]
-fn a_crash_loop_is_listed_without_a_pause_whatever_the_history_limit() {
+fn crash_loop_problem_stays_listed_with_any_task_history_limit() {
     for (limit, mode) in [(0, Mode::Replicated(1)), (1, Mode::Global), (5, Mode::Replicated(1))] {
         let mut swarm = Swarm::new();
         swarm.change_cluster(|cluster| cluster.spec.task_history_limit = Some(limit));
@@ -73,7 +73,7 @@ fn a_crash_loop_is_listed_without_a_pause_whatever_the_history_limit() {
 }
 
 #[test]
-fn slow_crashes_are_counted_beyond_the_history_limit() {
+fn crash_loop_problem_counts_slow_crashes_beyond_task_history_limit() {
     let mut swarm = Swarm::new();
     swarm.change_cluster(|cluster| cluster.spec.task_history_limit = Some(1));
     swarm.create(replicated(1, "app"), 150);
@@ -93,7 +93,7 @@ fn a_failed_cron_job_stays_failed_during_its_next_runs() {
 }
 
 #[test]
-fn a_slow_start_is_a_problem_only_after_its_limit_and_does_not_end_an_earlier_one() {
+fn slow_start_is_a_problem_only_after_limit_and_resolves_no_earlier_problem() {
     let mut swarm = Swarm::new();
     swarm.world.set_fate("slow", Fate::NeverReady);
     swarm.create(replicated(1, "bad"), 60);
@@ -109,7 +109,7 @@ fn a_slow_start_is_a_problem_only_after_its_limit_and_does_not_end_an_earlier_on
 }
 
 #[test]
-fn a_wait_is_a_problem_only_if_the_dependency_has_failed() {
+fn dependency_wait_is_a_problem_only_if_the_dependency_failed() {
     for (image, expected) in [("app", ""), ("bad", "service-down web, job-failed migrate")] {
         let (mut swarm, mut migration) = (Swarm::new(), job(image));
         migration.annotations.name = "migrate".into();
@@ -121,7 +121,7 @@ fn a_wait_is_a_problem_only_if_the_dependency_has_failed() {
 }
 
 #[test]
-fn a_dead_node_explains_the_services_that_need_it() {
+fn service_down_problem_names_the_dead_node_as_its_cause() {
     for mode in [Mode::Replicated(1), Mode::Global] {
         let mut swarm = Swarm::new();
         swarm.create(ServiceSpec { mode, ..placed(replicated(1, "app"), "b") }, 10);

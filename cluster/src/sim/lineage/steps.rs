@@ -39,7 +39,7 @@ pub(super) struct Host {
     /// Earlier states of the disk, as a hypervisor keeps them.
     pub images: Vec<Disk>,
     pub clock_offset_ns: i64,
-    /// Its next backup fails after the first snapshot.
+    /// Whether the host's next backup fails after the first snapshot.
     pub interrupts_backup: bool,
     /// By operation.
     staged: BTreeMap<String, Disk>,

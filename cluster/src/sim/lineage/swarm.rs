@@ -71,7 +71,7 @@ impl Swarm {
         Self { index, release, world, hosts, repository, removed, states, next_node, planner, elapsed }
     }
 
-    /// Its nodes have the same host names as those of any other new swarm.
+    /// Creates a swarm whose nodes have the same host names as those of any other new swarm.
     pub(super) fn new(index: usize, release: Release, repository: Arc<Repository>, rng: Arc<Seeded>) -> Self {
         let mut swarm = Self::with_state(index, release, View::default(), repository, rng);
         // Leaves room to set the clock back.

@@ -38,7 +38,7 @@ const NEVER: usize = 1 << 40;
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// There was no such service, and now there is one with this value.
+    /// The service did not exist, and was created with this value.
     Created(u64),
     /// The service already existed.
     Exists,
@@ -215,7 +215,7 @@ impl From<Status> for Failure {
             ErrorKind::OutOfSequence => Self::Late,
             _ if status.metadata().contains_key(UNTOUCHED_METADATA) => Self::Nothing,
             ErrorKind::NoQuorum | ErrorKind::Unavailable | ErrorKind::Timeout => Self::Anything,
-            // It was demoted, and has not learnt it yet.
+            // The manager was demoted, and does not know it yet.
             ErrorKind::NotAManager => Self::Anything,
             _ if status.code() == Code::Cancelled => Self::Anything,
             kind => Self::Wrong(format!("{kind:?}: {}", status.message())),

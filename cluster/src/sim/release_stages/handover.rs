@@ -20,7 +20,7 @@ fn assert_served(site: &Site) {
 }
 
 #[test]
-fn a_route_moves_only_when_its_new_owner_can_serve_it() {
+fn release_moves_route_only_when_new_owner_can_serve_it() {
     let mut site = Site::with(&[("older", one("v1"))]);
     site.deploy(&[("older", one("v1")), ("web", routed("v1", "a.test"))]);
     for (file, state, expected) in [
@@ -40,7 +40,7 @@ fn a_route_moves_only_when_its_new_owner_can_serve_it() {
 }
 
 #[test]
-fn routes_are_swapped_in_one_commit_and_a_lasting_conflict_is_refused() {
+fn release_swaps_routes_in_one_commit_and_rejects_lasting_conflict() {
     let file = |blue, green| [("blue", routed("v1", blue)), ("green", routed("v1", green))];
     let mut site = Site::with(&file("a.test", "b.test"));
     let before = site.world.transactions();
@@ -51,7 +51,7 @@ fn routes_are_swapped_in_one_commit_and_a_lasting_conflict_is_refused() {
 }
 
 #[test]
-fn a_pruned_service_keeps_its_port_until_its_successor_may_start_and_gets_it_back() {
+fn pruned_service_keeps_port_until_successor_may_start_and_on_rollback() {
     let mut site = Site::with(&[("old", published(one("v1"), 8080))]);
     assert_eq!(site.deploy(&shop("bad", published(one("v2"), 8080))), ReleaseState::Failed);
     assert_eq!(site.running("old"), ["v1"]);
@@ -63,14 +63,14 @@ fn a_pruned_service_keeps_its_port_until_its_successor_may_start_and_gets_it_bac
 }
 
 #[test]
-fn a_service_waits_for_the_update_that_frees_its_port() {
+fn release_delays_service_until_another_update_frees_its_port() {
     let mut site = Site::with(&shop("m1", published(one("v1"), 8080)));
     let file = [shop("m2", one("v2")), vec![("front", published(one("v1"), 8080))]].concat();
     assert_eq!((site.deploy(&file), site.running("front")), (ReleaseState::Succeeded, vec!["v1"]));
 }
 
 #[test]
-fn a_pruned_service_goes_early_if_its_reservation_is_needed() {
+fn release_prunes_service_early_if_its_reservation_is_needed() {
     let mut large = replicated(2, "v1");
     large.task.resources.reservations.memory_bytes =
         crate::sim::machine::description("").resources.unwrap().memory_bytes;
@@ -79,7 +79,7 @@ fn a_pruned_service_goes_early_if_its_reservation_is_needed() {
 }
 
 #[test]
-fn a_pruned_service_goes_in_the_first_commit_in_which_no_step_waits() {
+fn release_prunes_service_in_first_commit_without_waiting_steps() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&[("new", one("v1"))]).unwrap();
     assert!(site.service("old").is_none());

@@ -7,7 +7,7 @@ use crate::api::ReleaseData;
 use crate::releases::history::{abort_saved_releases, read_data};
 
 #[test]
-fn failed_and_repeated_releases_do_not_push_out_the_good_ones() {
+fn failed_and_repeated_releases_do_not_evict_good_releases_from_history() {
     let mut site = Site::new();
     let idle = |number| ("web", replicated(0, &format!("v{number}")));
     for number in 1..=7 {
@@ -27,7 +27,7 @@ fn failed_and_repeated_releases_do_not_push_out_the_good_ones() {
 }
 
 #[test]
-fn the_size_of_a_history_is_bounded() {
+fn release_history_size_is_bounded() {
     let mut site = Site::new();
     let document = Vec::from_iter((0..1_500_000 / 4).flat_map(|_| (site.world.below(1 << 32) as u32).to_le_bytes()));
     for _ in 0..7 {
@@ -38,7 +38,7 @@ fn the_size_of_a_history_is_bounded() {
 }
 
 #[test]
-fn a_pending_step_keeps_its_login_but_not_its_password() {
+fn pending_release_step_stores_registry_login_but_not_password() {
     let mut site = Site::with(&shop("m1", one("v1")));
     let header = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
     let mut app = one("v2");
@@ -57,7 +57,7 @@ fn a_pending_step_keeps_its_login_but_not_its_password() {
 }
 
 #[test]
-fn a_stack_without_history_gets_a_first_release_to_return_to() {
+fn stack_without_history_gets_baseline_release_for_rollback() {
     let mut site = Site::new();
     site.world.add_service("web", ServiceSpec { annotations: annotations("web"), ..one("v1") }).unwrap();
     site.ticks(10);
@@ -69,7 +69,7 @@ fn a_stack_without_history_gets_a_first_release_to_return_to() {
 }
 
 #[test]
-fn services_removed_during_an_atomic_release_stay_removed_and_the_history_follows() {
+fn removing_all_services_during_atomic_release_is_final_and_clears_history() {
     let mut site = Site::with(&[shop("m1", one("v1")), vec![("pruned", one("v1"))]].concat());
     site.options.atomic = true;
     site.start(&shop("endless", one("v2"))).unwrap();
@@ -92,7 +92,7 @@ fn a_restored_snapshot_does_not_resume_a_release() {
 }
 
 #[test]
-fn a_stack_that_was_left_half_deployed_is_not_a_good_first_release() {
+fn half_deployed_stack_is_not_recorded_as_good_baseline_release() {
     for (migration, app) in [("bad", "v2"), ("m2", "bad")] {
         let mut site = Site::new();
         for (name, spec) in shop("m1", one("v1")) {

@@ -39,14 +39,14 @@ fn assert_protected(mut site: Site, reason: &str) {
 }
 
 #[test]
-fn a_waiting_step_keeps_its_network_and_config() {
+fn waiting_release_step_protects_its_network_and_config() {
     let mut site = site_with_resources(&shop("m1", one("v1")));
     site.start(&shop("endless", with_resources(one("v2")))).unwrap();
     assert_protected(site, "release 2 of stack shop, for service app");
 }
 
 #[test]
-fn an_atomic_baseline_keeps_its_network_and_config() {
+fn atomic_release_baseline_protects_its_network_and_config() {
     let mut site = site_with_resources(&[("app", with_resources(one("v1")))]);
     site.options.atomic = true;
     site.start(&[("migrate", job("endless")), ("app", one("v2"))]).unwrap();

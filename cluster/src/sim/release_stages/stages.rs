@@ -30,7 +30,7 @@ fn a_release_starts_in_one_commit_or_not_at_all_and_only_once() {
 }
 
 #[test]
-fn a_failed_job_withholds_indirect_dependents_and_cron_services_only() {
+fn failed_release_job_withholds_only_transitive_dependents_and_cron_services() {
     let file = |migration: &str, version: &str| {
         let mut file = shop(migration, one("same"));
         file.extend([
@@ -72,7 +72,7 @@ fn job_scaled_to_0_fails_release_unless_stack_file_specifies_0() {
 }
 
 #[test]
-fn a_slow_job_causes_no_write_and_no_timer() {
+fn release_waiting_for_slow_job_causes_no_write_or_timer() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("endless", one("v2"))).unwrap();
     site.ticks(10);
@@ -83,7 +83,7 @@ fn a_slow_job_causes_no_write_and_no_timer() {
 }
 
 #[test]
-fn a_timeout_survives_elections_and_wrong_clocks() {
+fn release_timeout_survives_elections_and_clock_skew() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.options.timeout_ns = 40 * SECOND;
     site.start(&shop("endless", one("v2"))).unwrap();
@@ -100,7 +100,7 @@ fn a_timeout_survives_elections_and_wrong_clocks() {
 }
 
 #[test]
-fn a_canary_suspends_the_limits_until_it_is_promoted() {
+fn canary_suspends_release_time_limits_until_promoted() {
     let update = Some(UpdateConfig { canary: 1, ..UpdateConfig::default() });
     let file =
         |image| [("api", ServiceSpec { update, ..replicated(2, image) }), ("web", after(one(image), "api", Healthy))];
@@ -116,7 +116,7 @@ fn a_canary_suspends_the_limits_until_it_is_promoted() {
 }
 
 #[test]
-fn a_pending_step_keeps_a_scale_and_overwrites_no_other_change() {
+fn pending_release_step_keeps_manual_scale_and_overwrites_no_other_change() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("m2", one("v2"))).unwrap();
     site.world.update_service(&site.id("app"), scale(2)).unwrap();
@@ -141,7 +141,7 @@ fn a_superseded_release_applies_nothing_and_a_stale_plan_is_refused() {
 }
 
 #[test]
-fn an_atomic_release_returns_past_a_failed_one_without_running_jobs() {
+fn atomic_release_rolls_back_past_failed_release_without_running_jobs() {
     let file = |migration, app| [shop(migration, one(app)), vec![("worker", with_config(one("w")))]].concat();
     let mut site = Site::new();
     site.put_blob(BlobKind::Config, "conf", "1");
@@ -159,7 +159,7 @@ fn an_atomic_release_returns_past_a_failed_one_without_running_jobs() {
 }
 
 #[test]
-fn an_automatic_rollback_of_one_service_returns_the_others() {
+fn automatic_service_rollback_rolls_back_the_whole_atomic_release() {
     let careful = |image| with_policy(one(image), UpdateOrder::StartFirst, UpdateFailureAction::Rollback);
     let mut site = Site::with(&[("web", careful("v1")), ("worker", one("v1"))]);
     site.options.atomic = true;
@@ -168,7 +168,7 @@ fn an_automatic_rollback_of_one_service_returns_the_others() {
 }
 
 #[test]
-fn a_rollback_that_cannot_converge_ends_too() {
+fn release_fails_when_its_rollback_cannot_converge() {
     let mut site = Site::with(&[("web", one("v1"))]);
     site.options.atomic = true;
     site.world.set_fate("v1", Fate::IsRejected);
@@ -188,7 +188,7 @@ fn a_stack_without_a_good_release_keeps_its_services_and_its_failed_job() {
 }
 
 #[test]
-fn a_large_stack_starts_in_several_commits() {
+fn release_of_large_stack_starts_in_several_commits() {
     let mut site = Site::new();
     let names = Vec::from_iter((0..12).map(|number| format!("s{number}")));
     let mut spec = one("v1");

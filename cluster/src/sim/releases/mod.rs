@@ -55,7 +55,7 @@ fn random_updates_without_a_release_start_only_admitted_specs_and_keep_services_
 }
 
 #[test]
-fn a_failure_at_any_stage_fails_the_release_and_an_atomic_one_returns() {
+fn release_fails_at_any_stage_and_atomic_release_rolls_back() {
     for (method, result) in [(Method::Release, ReleaseState::Failed), (Method::AtomicRelease, ReleaseState::RolledBack)]
     {
         // A release does not wait for a scheduled run.

@@ -9,7 +9,7 @@ use crate::api::*;
 use crate::model::ServiceSpec;
 
 #[test]
-fn damage_is_a_failed_backup_until_a_new_one_has_healed_it() {
+fn damaged_snapshot_counts_as_failed_backup_until_next_good_backup() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     site.run_after(HOUR);
     site.damaged = vec![site.listing.0.lock().unwrap()[1].id.clone()];
@@ -25,11 +25,11 @@ fn damage_is_a_failed_backup_until_a_new_one_has_healed_it() {
 }
 
 #[test]
-fn the_daily_check_notices_a_vanished_snapshot_and_its_return() {
+fn daily_backup_check_detects_missing_and_reappearing_snapshot() {
     let mut site = Site::new(ServiceSpec { backups: Vec::new(), ..database(1, &["data"]) });
     site.back_up_by_hand().unwrap();
     let saved = site.back_up_by_hand().unwrap();
-    // As retention does.
+    // Remove the oldest snapshot, as retention does.
     site.listing.0.lock().unwrap().remove(0);
     assert_eq!(site.check().unwrap().phase(), VolumePhase::Complete);
     let entry = site.listing.0.lock().unwrap().remove(0);
@@ -41,7 +41,7 @@ fn the_daily_check_notices_a_vanished_snapshot_and_its_return() {
 }
 
 #[test]
-fn a_target_with_a_new_url_has_no_backups_of_the_old_one() {
+fn backup_target_url_change_invalidates_earlier_backups() {
     for level in [2, 3] {
         let mut site = Site::at_level(level, database(1, &["data"]));
         let old = site.back_up_by_hand().unwrap();
@@ -55,7 +55,7 @@ fn a_target_with_a_new_url_has_no_backups_of_the_old_one() {
 }
 
 #[test]
-fn a_failed_check_or_prune_is_reported_and_retried() {
+fn failed_backup_check_or_prune_is_reported_and_retried() {
     for (action, problem) in
         [(VolumeAction::Check, "check failed: refused"), (VolumeAction::Prune, "prune failed: refused")]
     {
@@ -78,7 +78,7 @@ fn with_labels(labels: &[(&str, &str)]) -> ServiceSpec {
 }
 
 #[test]
-fn a_scheduled_verification_tests_the_last_backup_and_counts_until_it_passes() {
+fn scheduled_verify_tests_last_backup_and_reports_failure_until_success() {
     let mut site = Site::new(with_labels(&[("verify.schedule", DAILY), ("verify.command", "check-db")]));
     site.failing.insert(VolumeAction::Verify);
     site.run_after(HOUR);
@@ -101,7 +101,7 @@ fn a_scheduled_verification_tests_the_last_backup_and_counts_until_it_passes() {
 }
 
 #[test]
-fn a_verification_by_hand_keeps_its_output_and_stops_no_task() {
+fn manual_backup_verification_keeps_output_and_stops_no_task() {
     let mut site = Site::new(with_labels(&[]));
     site.back_up_by_hand().unwrap();
     site.failing.insert(VolumeAction::Verify);
@@ -122,7 +122,7 @@ fn a_verification_by_hand_keeps_its_output_and_stops_no_task() {
 }
 
 #[test]
-fn backup_labels_that_would_be_ignored_are_refused() {
+fn ineffective_backup_labels_are_rejected() {
     let mut site = Site::new(with_labels(&[]));
     let command = ("verify.command", "true");
     for (labels, reason) in [

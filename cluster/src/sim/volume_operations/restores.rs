@@ -17,7 +17,7 @@ fn snapshot_ids(plan: &StartRestoreResponse) -> Vec<&str> {
 }
 
 #[test]
-fn a_restore_takes_the_whole_set_in_one_stop() {
+fn volume_restore_installs_whole_backup_set_with_single_task_stop() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     site.run_after(HOUR);
     assert!(site.backups()[0].note.starts_with("includes wal"));
@@ -35,7 +35,7 @@ fn a_restore_takes_the_whole_set_in_one_stop() {
 }
 
 #[test]
-fn services_with_one_volume_name_get_their_separate_data() {
+fn restore_keeps_data_of_services_with_same_volume_name_separate() {
     let mut site = Site::new(database(1, &["data"]));
     let mut other = database(1, &["data"]);
     other.task.placement.constraints.push("node.hostname==node1".into());
@@ -53,7 +53,7 @@ fn services_with_one_volume_name_get_their_separate_data() {
 }
 
 #[test]
-fn from_names_the_replica_and_not_the_host_of_the_backup() {
+fn volume_restore_from_flag_selects_replica_not_backup_host() {
     let mut site = Site::new(database(1, &["data"]));
     let saved = ["node1", "node0"].map(|node| {
         let id = site.back_up_by_hand().unwrap().snapshot_id;
@@ -65,7 +65,7 @@ fn from_names_the_replica_and_not_the_host_of_the_backup() {
 }
 
 #[test]
-fn a_restore_elsewhere_is_a_fork_unless_the_data_is_lost() {
+fn volume_restore_elsewhere_forks_data_unless_original_is_lost() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     let mut neighbour = database(1, &["wal"]);
     neighbour.backups.clear();
@@ -98,7 +98,7 @@ fn separate_snapshots_of_release_0_2_are_restored_together() {
 }
 
 #[test]
-fn a_node_of_release_0_2_gets_one_volume_at_a_time_and_expires_nothing() {
+fn node_of_release_0_2_handles_backup_volumes_singly_without_retention() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     let set = site.back_up_by_hand().unwrap();
     site.world.change_node("node0", |node| node.description.as_mut().unwrap().level = VOLUMES_SINCE);
@@ -115,7 +115,7 @@ fn a_node_of_release_0_2_gets_one_volume_at_a_time_and_expires_nothing() {
 }
 
 #[test]
-fn a_manager_of_release_0_2_gets_no_records_and_no_checks() {
+fn manager_of_release_0_2_disables_backup_records_and_checks() {
     let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
     site.run_after(HOUR);
     site.restore(restore_request("", "")).unwrap();
@@ -135,7 +135,7 @@ fn restore_swarm(site: &mut Site) {
 }
 
 #[test]
-fn a_restored_swarm_writes_nothing_until_the_operator_decides() {
+fn restored_swarm_writes_no_backups_until_backup_resume() {
     let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
     let backup = site.back_up_by_hand().unwrap();
     assert!(resume(&mut site, false).unwrap_err().contains("neither restored"));
@@ -164,7 +164,7 @@ fn a_restored_swarm_writes_nothing_until_the_operator_decides() {
 }
 
 #[test]
-fn a_swarm_that_is_restored_twice_decides_twice() {
+fn each_swarm_restore_requires_new_backup_resume() {
     let mut site = Site::new(database(1, &["data"]));
     let [first, second] = [(); 2].map(|()| {
         restore_swarm(&mut site);

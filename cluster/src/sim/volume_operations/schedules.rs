@@ -7,7 +7,7 @@ use crate::sim::SECOND;
 use crate::store::{create, update};
 
 #[test]
-fn replicas_with_one_slot_number_have_separate_backups_and_health() {
+fn replicas_with_same_slot_number_have_separate_backups_and_health() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = site.world.view.copies_of_volume("data").find(|copy| copy.slots == ["s.2"]).unwrap().clone();
     second.slots.insert(0, "removed.1".into());
@@ -25,7 +25,7 @@ fn replicas_with_one_slot_number_have_separate_backups_and_health() {
 }
 
 #[test]
-fn the_last_backup_follows_a_move_and_a_rename_but_not_new_data() {
+fn last_good_backup_follows_volume_move_and_rename_but_not_new_data() {
     let mut site = Site::new(database(1, &["data"]));
     let saved_ns = site.back_up_by_hand().unwrap().started_ns;
     let last_good = |site: &Site| Vec::from_iter(site.health("data").iter().map(|health| health.last_good_ns));
@@ -44,7 +44,7 @@ fn the_last_backup_follows_a_move_and_a_rename_but_not_new_data() {
 }
 
 #[test]
-fn a_backup_of_release_0_2_counts_only_for_data_that_predates_ids() {
+fn backup_of_release_0_2_counts_only_for_data_that_predates_ids() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.commit(vec![create(VolumeOperation {
         id: "old".into(),
@@ -66,7 +66,7 @@ fn a_backup_of_release_0_2_counts_only_for_data_that_predates_ids() {
 }
 
 #[test]
-fn a_task_is_saved_as_one_set_without_its_standalone_volumes() {
+fn backup_saves_task_volumes_as_single_set_except_standalone_volumes() {
     let mut spec = database(1, &["assets", "cache", "data", "dump", "index", "wal"]);
     spec.task.container.mounts[0].read_only = true;
     spec.annotations.labels.insert("skep.backup.exclude".into(), "cache".into());
@@ -91,7 +91,7 @@ fn a_task_is_saved_as_one_set_without_its_standalone_volumes() {
 }
 
 #[test]
-fn a_missed_backup_is_failed_until_its_node_or_its_data_returns() {
+fn missed_backup_counts_as_failed_until_node_or_data_returns() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.cut("node0");
     site.run_after(HOUR);
@@ -114,7 +114,7 @@ fn a_missed_backup_is_failed_until_its_node_or_its_data_returns() {
 }
 
 #[test]
-fn a_failed_backup_is_retried_with_growing_pauses_across_leaders() {
+fn failed_backup_is_retried_with_backoff_across_leaders() {
     let mut site = Site::new(database(1, &["data"]));
     site.failing.insert(VolumeAction::BackUp);
     site.run_after(HOUR);
@@ -134,7 +134,7 @@ fn a_failed_backup_is_retried_with_growing_pauses_across_leaders() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_stops_no_schedule_and_hides_no_outcome() {
+fn backup_schedule_and_status_survive_clock_set_back() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.set_clock_forward(10 * DAY);
     site.run_after(0);
@@ -148,7 +148,7 @@ fn a_clock_that_was_ahead_stops_no_schedule_and_hides_no_outcome() {
 }
 
 #[test]
-fn a_backup_that_waits_too_long_is_overdue() {
+fn long_waiting_backup_is_reported_as_overdue() {
     let mut site = Site::new(database(1, &["data"]));
     // The node is ready, but executes no step.
     site.world.cut_off.insert("node0".into());
@@ -160,13 +160,13 @@ fn a_backup_that_waits_too_long_is_overdue() {
 }
 
 #[test]
-fn a_policy_without_a_task_is_listed() {
+fn backup_health_lists_policy_of_service_without_tasks() {
     let health = Site::new(database(0, &["data"])).health("data");
     assert!(matches!(health[..], [BackupHealth { is_scheduled: true, last_good_ns: 0, .. }]));
 }
 
 #[test]
-fn a_backup_with_other_hooks_or_no_consistency_does_not_replace_a_failed_one() {
+fn backup_with_other_hooks_or_no_consistency_does_not_clear_failure() {
     let mut spec = database(1, &["data"]);
     spec.backups[0].pre_hook = vec!["dump".into()];
     let mut site = Site::new(spec);
