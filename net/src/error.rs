@@ -45,7 +45,7 @@ pub enum Error {
     /// More than one network id starts with the given prefix.
     #[error("network {prefix} is ambiguous: {count} networks match")]
     NetworkAmbiguous {
-        /// The prefix given.
+        /// The ambiguous id prefix.
         prefix: String,
         /// How many ids start with it.
         count: usize,
@@ -53,9 +53,9 @@ pub enum Error {
     /// A predefined network (bridge, host, none) can be neither created nor removed.
     #[error("{name} is a pre-defined network and cannot be {verb}: operation is not permitted on predefined networks")]
     NetworkPredefined {
-        /// Its name.
+        /// The network's name.
         name: String,
-        /// "created" or "removed".
+        /// The rejected operation: "created" or "removed".
         verb: &'static str,
     },
     /// Containers are still connected.
@@ -71,7 +71,7 @@ pub enum Error {
     SubnetOverlaps {
         /// The requested subnet.
         subnet: IpNet,
-        /// What it overlaps: a network's name and subnet, or a host route.
+        /// What the subnet overlaps: a network's name and subnet, or a host route.
         other: String,
     },
     /// Subnet, gateway or range do not fit together.
@@ -98,7 +98,7 @@ pub enum Error {
     SubnetExhausted {
         /// The network's name.
         network: String,
-        /// Its subnet.
+        /// The exhausted subnet.
         subnet: IpNet,
     },
     /// The requested address is in use, or outside the network.
@@ -232,7 +232,7 @@ pub enum Error {
     /// The sandbox is unknown.
     #[error("network sandbox {id} not found")]
     SandboxNotFound {
-        /// Its id.
+        /// The sandbox's id.
         id: String,
     },
     /// The kernel does not support this link type.
@@ -252,7 +252,7 @@ pub enum Error {
          port (`swarm init --data-path-port`)"
     )]
     VxlanPortTaken {
-        /// The port.
+        /// The VXLAN UDP port.
         port: u16,
         /// A description of the port's owner.
         owner: String,
@@ -267,7 +267,7 @@ pub enum Error {
          conflicting link, or recreate the network"
     )]
     VxlanIdentifierTaken {
-        /// The identifier.
+        /// The VXLAN network identifier (VNI).
         vni: u32,
         /// A description of the identifier's owner.
         owner: String,
@@ -280,7 +280,7 @@ pub enum Error {
         "kernel refused the firewall rules of {place} ({detail}): nf_tables, nft_chain_nat, nft_ct, nft_fib_ipv4 and nft_numgen are needed"
     )]
     Firewall {
-        /// The namespace.
+        /// The network namespace.
         place: String,
         /// Which message of the batch was rejected.
         detail: String,
@@ -293,7 +293,7 @@ pub enum Error {
     Kernel {
         /// The attempted operation.
         operation: String,
-        /// The namespace.
+        /// The network namespace.
         place: String,
         /// The kernel's error.
         #[source]
@@ -304,7 +304,7 @@ pub enum Error {
     Observe {
         /// What was read ("links", "routes").
         what: &'static str,
-        /// The namespace.
+        /// The network namespace.
         place: String,
         /// The kernel's error.
         #[source]
@@ -313,7 +313,7 @@ pub enum Error {
     /// A netlink socket could not be opened.
     #[error("cannot open a netlink socket in {place}")]
     Socket {
-        /// The namespace.
+        /// The network namespace.
         place: String,
         /// The kernel's error.
         #[source]
@@ -322,7 +322,7 @@ pub enum Error {
     /// A network namespace could not be created, entered or removed.
     #[error("cannot {operation} network namespace {path}", path = path.display())]
     Namespace {
-        /// "create", "enter", "remove".
+        /// The failed operation: "create", "enter" or "remove".
         operation: &'static str,
         /// The namespace's file.
         path: PathBuf,
@@ -346,7 +346,7 @@ pub enum Error {
         name: String,
         /// Value to write.
         value: String,
-        /// The namespace.
+        /// The network namespace.
         place: String,
         /// The kernel's error.
         #[source]
@@ -358,7 +358,7 @@ pub enum Error {
     /// A state file is malformed.
     #[error("damaged state file {path}", path = path.display())]
     ParseState {
-        /// The file.
+        /// The state file's path.
         path: PathBuf,
         /// The parse error.
         #[source]

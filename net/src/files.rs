@@ -195,7 +195,7 @@ impl NetPaths {
         last_acquired_at(&self.queue_lock_file(queue))
     }
 
-    /// As [`Self::acquire_lock`], but returns `None` if the lock is taken.
+    /// Like [`Self::acquire_lock`], but returns `None` if the lock is taken.
     pub(crate) fn try_acquire_lock(&self) -> Result<Option<FileLock>> {
         let path = self.network_lock_file();
         Ok(FileLock::try_exclusive(&path)?.inspect(|_| mark_lock_acquired(&path)))
@@ -255,12 +255,12 @@ pub(crate) fn store_json_durably<T: Serialize>(path: &Path, value: &T) -> Result
     replace_json_file(path, value, Durability::Durable)
 }
 
-/// The same without syncing, for files below the run root, which do not survive a reboot.
+/// Like `store_json_durably`, but without syncing: for files below the run root, which do not survive a reboot.
 pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     replace_json_file(path, value, Durability::Volatile)
 }
 
-/// The same, unless the file already has this content.
+/// Stores `value` as JSON, unless the file already has this content.
 pub(crate) fn store_if_changed<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     create_parent_directory(path)?;
     Ok(files::store_if_changed(path, value, Durability::Volatile)?)

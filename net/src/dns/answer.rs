@@ -1,4 +1,4 @@
-//! What to do with one DNS message: answer it from the zones, forward it, or drop it. Pure.
+//! Decides whether to answer a DNS message from the zones, forward it, or drop it. Does no I/O.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,7 +30,7 @@ pub(super) enum Outcome {
     /// Forward to the host's name servers. For a local name, includes the fallback response in case they have no
     /// answer.
     Forward(Message, Option<Vec<u8>>),
-    /// Not a query.
+    /// Drop the message: it is not a query.
     Drop,
 }
 
@@ -56,17 +56,17 @@ pub(super) fn question_key(request: &[u8]) -> Vec<u8> {
 }
 
 /// Whether a response is SERVFAIL, NOTIMP or REFUSED, so that another server may be tried.
-pub(super) fn is_server_failure(answer: &[u8]) -> bool {
+pub(super) fn is_server_failure(response: &[u8]) -> bool {
     const SERVFAIL: u8 = 2;
     const NOTIMP: u8 = 4;
     const REFUSED: u8 = 5;
-    answer.get(3).is_some_and(|flags| matches!(flags & 0xf, SERVFAIL | NOTIMP | REFUSED))
+    response.get(3).is_some_and(|flags| matches!(flags & 0xf, SERVFAIL | NOTIMP | REFUSED))
 }
 
 /// Whether a response is NXDOMAIN.
-pub(super) fn is_nxdomain(answer: &[u8]) -> bool {
+pub(super) fn is_nxdomain(response: &[u8]) -> bool {
     const NXDOMAIN: u8 = 3;
-    answer.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
+    response.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
 }
 
 /// Decides how to handle `request`. `rotation` rotates shuffled answers: consecutive values spread clients evenly.
@@ -362,9 +362,9 @@ mod tests {
             ("9.9.0.10.in-addr.arpa.", RecordType::PTR),
         ];
         for (name, kind) in ours {
-            let answer = ask(&zones, name, kind, 0, Transport::Udp);
-            assert_eq!(answer.metadata.response_code, ResponseCode::NXDomain, "{name}");
-            assert_eq!(answer.authorities.len(), 1, "{name}");
+            let response = ask(&zones, name, kind, 0, Transport::Udp);
+            assert_eq!(response.metadata.response_code, ResponseCode::NXDomain, "{name}");
+            assert_eq!(response.authorities.len(), 1, "{name}");
         }
         let others = [
             (".", RecordType::NS),

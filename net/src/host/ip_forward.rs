@@ -15,7 +15,7 @@ use crate::model::Family;
 
 /// The sysctl that enables IPv4 forwarding.
 pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
-/// The same for IPv6.
+/// The sysctl that enables IPv6 forwarding.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
 
 /// Prefix of the marker file's line that lists existing links, by index so that a renamed link does not count as new.

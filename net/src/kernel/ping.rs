@@ -37,7 +37,7 @@ pub(crate) fn ping_targets(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMa
     ping_targets_within(targets, mtu, REPLY_TIMEOUT)
 }
 
-/// As [`ping_targets`], with another reply timeout.
+/// Like [`ping_targets`], with a custom reply timeout.
 pub(crate) fn ping_targets_within(
     targets: &[Ipv4Addr],
     mtu: u32,

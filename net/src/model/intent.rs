@@ -29,7 +29,7 @@ pub struct PortMapping {
     pub host_port: Option<u16>,
     /// Port in the container.
     pub container_port: u16,
-    /// Protocol.
+    /// The port's transport protocol.
     pub protocol: PortProtocol,
 }
 
@@ -125,7 +125,7 @@ pub struct SandboxIntent {
     /// Its endpoints, in order: the first is eth0. No endpoints means Docker's network `none`. An endpoint on the
     /// gateway bridge is added for containers on overlays that are not internal.
     pub endpoints: Vec<EndpointIntent>,
-    /// Its published ports.
+    /// The container's published ports.
     #[serde(default)]
     pub ports: Vec<PortMapping>,
     /// Sysctls of the namespace, in the dotted form of `--sysctl` (`net.…` only).
@@ -190,7 +190,7 @@ pub struct OverlayIntent {
     /// The IPv6 subnet, with a prefix of at most 96 bits: each address ends with the IPv4 address.
     #[serde(default)]
     pub ipv6_subnet: Option<Ipv6Net>,
-    /// Its gateway: the address of the bridge, the same on every node.
+    /// The overlay's gateway: the address of the bridge, the same on every node.
     pub gateway: Ipv4Addr,
     /// Additional subnets, each as its gateway address with prefix length. All share one L2 segment.
     #[serde(default)]
@@ -221,7 +221,7 @@ pub struct OverlayIntent {
 /// An endpoint on an overlay: a task's, or another node's load balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayEndpoint {
-    /// The overlay.
+    /// The overlay's id.
     pub network: NetworkId,
     /// The endpoint's address on the overlay.
     pub address: Ipv4Addr,
@@ -280,7 +280,7 @@ pub struct PublishedPort {
     pub published: u16,
     /// Port in the tasks.
     pub target: u16,
-    /// Protocol.
+    /// The port's transport protocol.
     pub protocol: PortProtocol,
     /// Whether clients are SNATed to the node on which they arrived.
     #[serde(default)]
@@ -312,14 +312,14 @@ pub enum Balance {
 /// A service's desired state on one overlay. A service has one entry per overlay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceIntent {
-    /// The service.
+    /// The service's id.
     pub id: ServiceId,
     /// The service's name.
     pub name: String,
     /// The service's aliases on this overlay.
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// The overlay.
+    /// The overlay's id.
     pub network: NetworkId,
     /// The service's virtual IP on the overlay; `None` with `--endpoint-mode dnsrr`.
     #[serde(default)]
@@ -361,7 +361,7 @@ impl fmt::Debug for Seal {
 pub struct NumberedEspKey {
     /// The sequence number, incremented for each new key.
     pub number: u32,
-    /// The key.
+    /// The ESP key material.
     pub seal: Seal,
 }
 
@@ -492,7 +492,7 @@ impl NodeIntent {
         self.validate_changes_since(None)
     }
 
-    /// The same, skipping members of an intent that is `baseline` to be valid.
+    /// Like `validate`, but skips the members of `baseline`, an intent that is known to be valid.
     pub(crate) fn validate_changes_since(&self, baseline: Option<&Self>) -> Result<()> {
         let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
@@ -553,7 +553,7 @@ impl ServiceIntent {
 }
 
 impl OverlayIntent {
-    /// Its subnets, each with its gateway.
+    /// The overlay's subnets, each with its gateway.
     pub(crate) fn subnets(&self) -> impl Iterator<Item = (Ipv4Net, Ipv4Addr)> {
         let additional = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
         std::iter::once((self.subnet, self.gateway)).chain(additional)

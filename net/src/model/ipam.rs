@@ -23,7 +23,7 @@ impl Pool {
         (base.prefix_len() <= block_prefix && block_prefix <= 30).then_some(Self { base: base.trunc(), block_prefix })
     }
 
-    /// The same range in blocks of another size, if it has room for them.
+    /// Returns this range divided into blocks of another size, if they fit.
     pub(crate) fn with_block_prefix(&self, block_prefix: u8) -> Option<Self> {
         Self::new(self.base, block_prefix)
     }

@@ -21,9 +21,9 @@ const IPVLAN_OPTION: &str = "ipvlan_mode";
 pub enum Sharing {
     /// Each container has its own MAC address, and containers reach each other directly.
     MacvlanBridge,
-    /// As bridge mode, but containers reach each other through a switch that hairpins frames.
+    /// Like bridge mode, but containers reach each other through a switch that hairpins frames.
     MacvlanVepa,
-    /// As bridge mode, but containers cannot reach each other.
+    /// Like bridge mode, but containers cannot reach each other.
     MacvlanPrivate,
     /// One container has exclusive use of the link.
     MacvlanPassthru,
@@ -31,7 +31,7 @@ pub enum Sharing {
     IpvlanL2,
     /// The host routes for the containers; there is no broadcast.
     IpvlanL3,
-    /// As L3 mode, but traffic also passes the host's netfilter rules.
+    /// Like L3 mode, but traffic also passes the host's netfilter rules.
     IpvlanL3s,
 }
 

@@ -225,13 +225,13 @@ impl Eq for Firewall {}
 pub(crate) struct Link {
     pub(crate) kind: LinkKind,
     pub(crate) mac: Option<MacAddress>,
-    /// In octets.
+    /// The link's MTU in octets.
     pub(crate) mtu: Option<u32>,
     /// The bridge it is a port of.
     pub(crate) master: Option<String>,
     /// How it behaves as a bridge's port.
     pub(crate) port: PortMode,
-    /// Its bridge withholds frames from it. Observed only, never planned.
+    /// Whether the bridge does not forward frames to this link. Observed only, never planned.
     pub(crate) shut: bool,
     pub(crate) up: bool,
 }
@@ -265,7 +265,7 @@ pub(crate) enum LinkKind {
     /// A macvlan or ipvlan link in another namespace, with a host link as its parent.
     Shared(Parent),
     Vlan(Vlan),
-    /// Its packets leave through the host's namespace.
+    /// A VXLAN link, whose packets leave through the host's namespace.
     Vxlan {
         vni: u32,
         port: u16,

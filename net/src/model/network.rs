@@ -51,9 +51,9 @@ impl NetworkDriver {
 pub struct NetworkDefinition {
     /// Version of this format: 1.
     pub version: u32,
-    /// Its id: 64 hexadecimal digits.
+    /// The network's id: 64 hexadecimal digits.
     pub id: NetworkId,
-    /// Its name.
+    /// The network's name.
     pub name: String,
     /// The network driver.
     pub driver: NetworkDriver,
@@ -71,10 +71,10 @@ pub struct NetworkDefinition {
     /// Auxiliary addresses by name, which are never assigned to containers.
     #[serde(default)]
     pub reserved: BTreeMap<String, Ipv4Addr>,
-    /// Its IPv6 addresses, where it has any.
+    /// The network's IPv6 address pool, if any.
     #[serde(default)]
     pub ipv6: Option<Ipv6Pool>,
-    /// It has no IPv4 addresses.
+    /// Whether the network has no IPv4 addresses.
     #[serde(default)]
     pub ipv6_only: bool,
     /// Name of the Linux bridge.
@@ -98,7 +98,7 @@ pub struct NetworkDefinition {
     /// Whether the network has no external connectivity, inbound or outbound.
     #[serde(default)]
     pub internal: bool,
-    /// It was created as attachable; every local network is attachable anyway.
+    /// Whether the network was created as attachable; every local network is attachable anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attachable: bool,
     /// Whether its containers reach each other.
@@ -110,7 +110,7 @@ pub struct NetworkDefinition {
     /// Link MTU in octets; `None` for 1500.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Labels.
+    /// The network's labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Driver options as given.

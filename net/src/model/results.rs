@@ -33,9 +33,9 @@ pub struct Sandbox {
     pub name: String,
     /// File of its network namespace.
     pub namespace: PathBuf,
-    /// Its endpoints, eth0 first.
+    /// The container's endpoints, eth0 first.
     pub endpoints: Vec<Endpoint>,
-    /// Its published ports, with the host ports chosen.
+    /// The container's published ports, with the host ports chosen.
     pub ports: Vec<BoundPort>,
     /// The ports of its embedded DNS server, if any.
     pub dns: Option<DnsPorts>,
@@ -44,7 +44,7 @@ pub struct Sandbox {
 /// An endpoint of a connected sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// The network.
+    /// The network's id.
     pub network: NetworkId,
     /// The network's name.
     pub network_name: String,
@@ -58,10 +58,10 @@ pub struct Endpoint {
     pub gateway: Option<Ipv4Addr>,
     /// Whether the IPv4 default route uses this endpoint.
     pub default_route: bool,
-    /// Its IPv6 side, where the network has one.
+    /// The endpoint's IPv6 configuration, if the network has IPv6.
     #[serde(default)]
     pub ipv6: Option<Ipv6Leg>,
-    /// Its MAC address.
+    /// The endpoint's MAC address.
     pub mac: MacAddress,
     /// Link MTU in octets.
     pub mtu: u32,
@@ -75,7 +75,7 @@ pub struct Endpoint {
 /// The IPv6 side of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipv6Leg {
-    /// Its address, with the subnet's prefix length.
+    /// The endpoint's IPv6 address, with the subnet's prefix length.
     pub address: Ipv6Net,
     /// The network's gateway.
     pub gateway: Option<Ipv6Addr>,
@@ -90,13 +90,13 @@ impl Endpoint {
         self.parent.as_ref().map_or(NetworkDriver::Bridge, |parent| parent.sharing.driver())
     }
 
-    /// Its IPv4 address, with the subnet's prefix length, if it has one.
+    /// The endpoint's IPv4 address, if any, with the subnet's prefix length.
     #[must_use]
     pub fn ipv4(&self) -> Option<Ipv4Net> {
         Some(self.address).filter(|address| !address.addr().is_unspecified())
     }
 
-    /// Its addresses, without the lengths of their prefixes.
+    /// The endpoint's addresses, without prefix lengths.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         let ipv6 = self.ipv6.as_ref().map(|ipv6| ipv6.address.addr().into());
         self.ipv4().map(|ipv4| IpAddr::from(ipv4.addr())).into_iter().chain(ipv6)
@@ -123,7 +123,7 @@ pub struct BoundPort {
     pub host_port: u16,
     /// Port in the container.
     pub container_port: u16,
-    /// Protocol.
+    /// The port's transport protocol.
     pub protocol: PortProtocol,
 }
 
@@ -146,11 +146,11 @@ impl BoundPort {
 pub enum Backend {
     /// The kernel's IP virtual server.
     Ipvs,
-    /// nftables' numbered maps.
+    /// Load balancing with nftables' numbered maps.
     Nftables,
 }
 
-/// What [`Net::apply_node`](crate::Net::apply_node) did.
+/// The result of [`Net::apply_node`](crate::Net::apply_node).
 #[derive(Debug, Default)]
 #[must_use = "what could not be made is told here only"]
 pub struct NodeReport {
@@ -180,7 +180,7 @@ pub struct NodeFailure {
 pub struct DisplacedPort {
     /// The port on this node.
     pub port: u16,
-    /// Its protocol.
+    /// The port's transport protocol.
     pub protocol: PortProtocol,
     /// The service's name.
     pub service: String,
@@ -191,15 +191,15 @@ pub struct DisplacedPort {
 /// A network and its endpoints on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NetworkView {
-    /// The network.
+    /// The network's id.
     pub id: NetworkId,
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its definition, for a local network.
+    /// The stored definition, for a local network.
     pub definition: Option<NetworkDefinition>,
     /// Whether it is the network of the routing mesh.
     pub ingress: bool,
-    /// Its endpoints on this host.
+    /// The network's endpoints on this host.
     pub endpoints: Vec<EndpointView>,
 }
 
@@ -210,11 +210,11 @@ pub struct EndpointView {
     pub sandbox: String,
     /// The container's name; `ingress-endpoint` or `NETWORK-endpoint` for load balancers.
     pub name: String,
-    /// Its MAC address.
+    /// The endpoint's MAC address.
     pub mac: MacAddress,
-    /// Its IPv4 address, with the subnet's prefix length, if it has one.
+    /// The endpoint's IPv4 address, if any, with the subnet's prefix length.
     pub address: Option<Ipv4Net>,
-    /// Its IPv6 address, if it has one.
+    /// The endpoint's IPv6 address, if any.
     pub ipv6_address: Option<Ipv6Net>,
 }
 
@@ -222,9 +222,9 @@ pub struct EndpointView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Finding {
-    /// What is wrong.
+    /// A description of the problem.
     pub problem: String,
-    /// What to do about it.
+    /// How to fix the problem.
     pub remedy: String,
     /// Whether the problem has been repaired.
     pub repaired: bool,

@@ -13,7 +13,7 @@ use skep_common::PortProtocol;
 use crate::model::{Family, Layer};
 use crate::model::{ipv6, names};
 
-/// A whole table.
+/// A whole nftables table.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
 pub(crate) struct Ruleset {
     pub(crate) layer: Layer,
@@ -22,7 +22,7 @@ pub(crate) struct Ruleset {
     pub(crate) chains: Vec<Chain>,
 }
 
-/// A chain.
+/// An nftables chain.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Chain {
     pub(crate) name: String,
@@ -668,7 +668,7 @@ pub(crate) fn concat_rule<const N: usize>(parts: [Rule; N]) -> Rule {
     parts.concat()
 }
 
-/// What identifies a table's content.
+/// Identifies an nftables table's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     pub(crate) digest: u64,

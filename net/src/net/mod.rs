@@ -144,7 +144,7 @@ impl Net {
         Ok(State { node: self.load_node_record()?, ..self.load_state_without_node()? })
     }
 
-    /// The same without the node's record, for callers that already have it.
+    /// Like `load_state`, but without the node's record, for callers that already have it.
     pub(crate) fn load_state_without_node(&self) -> Result<State> {
         self.load_state_with_records(&self.sandbox_records()?)
     }
@@ -198,7 +198,7 @@ impl Net {
     /// the port that they dial, and the different container port that it is translated to.
     ///
     /// # Errors
-    /// As [`Self::connect`].
+    /// The same errors as [`Self::connect`].
     pub fn connect_with_route_ports(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
         let Some(uplink) = &self.uplink else {
             return outside_async_runtime(|| self.connect_in_current_netns(intent, route_ports));
@@ -332,7 +332,7 @@ impl Net {
         let (record, namespace) =
             (self.paths.sandbox_file(id), self.paths.namespace_file(&names::sandbox_netns_name(id)));
         if !record.exists() && !namespace.exists() {
-            // It left its networks when it exited. Do not wait for the lock just to confirm that.
+            // The container left its networks when it exited. Do not wait for the lock just to confirm that.
             return Ok(remove_replaced(&record)?);
         }
         self.in_host_netns(|| self.disconnect_in_current_netns(id, &record))

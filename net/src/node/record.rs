@@ -36,7 +36,7 @@ impl Net {
     /// uses its cached copy.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The node's record cannot be read.
     pub(crate) fn load_node_record(&self) -> Result<Option<Arc<NodeRecord>>> {
         let path = self.paths.node_intent_file();
         if let Some(applied) =

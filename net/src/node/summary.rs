@@ -40,7 +40,7 @@ impl Net {
         }
     }
 
-    /// As [`Self::load_node_record`], perhaps without endpoints and services.
+    /// Like [`Self::load_node_record`], but the record may lack endpoints and services.
     pub(crate) fn node_without_members(&self) -> Result<Option<Arc<NodeRecord>>> {
         self.read_node_summary().map_or_else(|| self.load_node_record(), |brief| Ok(Some(brief.frame)))
     }

@@ -38,10 +38,11 @@ pub(super) fn dns_redirect_chains(ports: DnsPorts, mode: DnsRedirect) -> Vec<Cha
         DnsRedirect::Stateless => {
             let questions =
                 each(ruleset::match_destination_subnet(resolver), &|port| replace_port(DESTINATION_PORT, PORT, port));
-            let answers = each(ruleset::match_source_subnet(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
+            let response_rules =
+                each(ruleset::match_source_subnet(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
             vec![
                 Chain::base_chain("dns-questions", "filter", Hook::Output, AFTER_NAT, questions),
-                Chain::base_chain("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, answers),
+                Chain::base_chain("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, response_rules),
             ]
         }
     }

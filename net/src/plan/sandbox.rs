@@ -66,7 +66,7 @@ pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan
     }
 }
 
-/// Its endpoints, each as requested and as resolved.
+/// The sandbox's endpoints, each as requested and as resolved.
 fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let endpoints = &record.sandbox.endpoints;
     let found =
@@ -314,7 +314,7 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
-/// The same for IPv6, without DNS rules and route ports: DNS queries and proxies use IPv4.
+/// Plans the sandbox's IPv6 firewall, without DNS rules and route ports: DNS queries and proxies use IPv4.
 pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset { layer: Family::Ipv6.into(), ..Ruleset::default() };
     mesh::add_task_ingress_rules(

@@ -325,7 +325,7 @@ fn task_ingress_rules_keep_original_ports_after_service_update() {
 }
 
 #[test]
-fn a_route_gives_no_external_access_to_internal_networks() {
+fn proxy_route_gives_no_external_access_to_internal_networks() {
     let mut state = state_with(Backend::Nftables);
     record_of(&mut state).intent.networks[1].internal = true;
     let has_access =

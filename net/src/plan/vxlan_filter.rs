@@ -46,7 +46,7 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         // A container's VXLAN packet would leave with its node's source address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
         guard.rules.push(concat_rule([of_container(), to_nodes, ruleset::drop_packet()]));
-        // It may have any source and destination address.
+        // A container's VXLAN packet may have any source and destination address.
         rules.push(concat_rule([of_container(), ruleset::drop_packet()]));
     }
     // With NAT between the nodes, packets may arrive from addresses other than the nodes' known ones.

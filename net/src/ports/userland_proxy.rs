@@ -37,7 +37,7 @@ const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 const ADDRESS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The delay before accepting again when descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The longest datagram.
+/// The maximum datagram size.
 const DATAGRAM_MAX: usize = 1 << 16;
 
 /// The container and port to forward to.

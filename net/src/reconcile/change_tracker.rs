@@ -137,7 +137,7 @@ fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNam
     let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
     for (netns, space) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
         let NetnsId::Named(name) = netns else { continue };
-        // It may be being removed.
+        // The namespace may be removed concurrently.
         let Ok(namespace) = File::open(paths.namespace_file(name)) else { continue };
         let Ok(Some(number)) = monitor::get_nsid(&socket, namespace.as_fd()) else {
             monitor::assign_nsid(&socket, namespace.as_fd()).ok();

@@ -172,7 +172,7 @@ where
     read_delta::<K, V, (), ()>(path, stamp).map(|changes| changes.entries)
 }
 
-/// The same for a file with two kinds of entries.
+/// Like `read_delta_entries`, for a file with two kinds of entries.
 ///
 /// # Errors
 /// The delta file cannot be read.

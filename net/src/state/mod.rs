@@ -37,7 +37,7 @@ pub(crate) struct SandboxRecord {
     pub(crate) version: u32,
     pub(crate) intent: SandboxIntent,
     pub(crate) sandbox: Arc<Sandbox>,
-    /// It still holds its published ports, but new connections are not forwarded to it.
+    /// Whether the sandbox is closed: it still holds its published ports, but new connections are not forwarded to it.
     #[serde(default)]
     pub(crate) closed: bool,
     /// The sandbox has had no network or port since it was first connected, so it has no state outside its namespace,
@@ -250,7 +250,7 @@ fn is_kernel_older_than(release: &str, version: &[u32]) -> bool {
     numbers.as_slice() < version
 }
 
-/// All records.
+/// All stored records of the network state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct State {
     pub(crate) networks: BTreeMap<NetworkId, NetworkDefinition>,

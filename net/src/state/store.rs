@@ -35,7 +35,7 @@ use crate::state::options;
 /// A network to be created.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NetworkSpec {
-    /// Its name.
+    /// The network's name.
     pub name: String,
     /// The driver; it must be one that containers can join.
     pub driver: NetworkDriver,
@@ -55,15 +55,15 @@ pub struct NetworkSpec {
     pub ip_range: Option<Ipv4Net>,
     /// Addresses in the subnet reserved for other devices, by name.
     pub reserved: BTreeMap<String, Ipv4Addr>,
-    /// IPv6 addresses, too.
+    /// The network's IPv6 address pool, if any.
     pub ipv6: Option<Ipv6Pool>,
-    /// No IPv4 addresses.
+    /// Whether the network has no IPv4 addresses.
     pub ipv6_only: bool,
     /// No external connectivity in either direction.
     pub internal: bool,
-    /// It is created as attachable; every local network is attachable anyway.
+    /// Whether the network is created as attachable; every local network is attachable anyway.
     pub attachable: bool,
-    /// Labels.
+    /// The network's labels.
     pub labels: BTreeMap<String, String>,
     /// Driver options, docker's names: `com.docker.network.…`; without a bridge `parent`, `macvlan_mode` and `ipvlan_mode`.
     pub options: BTreeMap<String, String>,

@@ -89,9 +89,9 @@ fn ask_tcp(to: SocketAddr, name: &str) -> Message {
     stream.write_all(&framed[5..]).unwrap();
     let mut length = [0; 2];
     stream.read_exact(&mut length).unwrap();
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut answer).unwrap();
-    Message::from_vec(&answer).unwrap()
+    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut response).unwrap();
+    Message::from_vec(&response).unwrap()
 }
 
 #[test]
@@ -209,11 +209,11 @@ fn dns_server_answers_tcp_client_after_half_close() {
     }
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    let mut answers = Vec::new();
-    stream.read_to_end(&mut answers).unwrap();
-    let first = usize::from(u16::from_be_bytes([answers[0], answers[1]])) + 2;
-    let second = usize::from(u16::from_be_bytes([answers[first], answers[first + 1]])) + 2;
-    assert_eq!(answers.len(), first + second);
+    let mut responses = Vec::new();
+    stream.read_to_end(&mut responses).unwrap();
+    let first = usize::from(u16::from_be_bytes([responses[0], responses[1]])) + 2;
+    let second = usize::from(u16::from_be_bytes([responses[first], responses[first + 1]])) + 2;
+    assert_eq!(responses.len(), first + second);
 }
 
 #[test]
@@ -241,10 +241,10 @@ fn unknown_dns_names_are_forwarded_over_udp_and_tcp() {
     let servers = vec![silent.local_addr().unwrap(), other.address];
     let directory = start(Upstream::Servers(servers));
     // `web.other` is not local, since no network has that name. NXDOMAIN instead of SERVFAIL shows that the upstream answered.
-    let answer = ask_udp(directory.address, "web.other.");
-    assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NXDomain));
-    let answer = ask_tcp(directory.address, "web.other.");
-    assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NXDomain));
+    let response = ask_udp(directory.address, "web.other.");
+    assert_eq!((response.metadata.id, response.metadata.response_code), (4242, ResponseCode::NXDomain));
+    let response = ask_tcp(directory.address, "web.other.");
+    assert_eq!((response.metadata.id, response.metadata.response_code), (4242, ResponseCode::NXDomain));
 }
 
 #[test]
@@ -277,14 +277,14 @@ fn mx_query_for_aliased_domain_is_forwarded_with_local_fallback() {
             (buffer[2], buffer[3]) = (0x85, code);
             other.send_to(&buffer[..length], from).unwrap();
         });
-        let answer = ask_udp_for(server.address, "example.com.", RecordType::MX);
-        assert_eq!((answer.metadata.id, answer.metadata.response_code), (4242, ResponseCode::NoError), "{code}");
-        assert_eq!(answer.metadata.authoritative, is_passed_on, "{code}");
+        let response = ask_udp_for(server.address, "example.com.", RecordType::MX);
+        assert_eq!((response.metadata.id, response.metadata.response_code), (4242, ResponseCode::NoError), "{code}");
+        assert_eq!(response.metadata.authoritative, is_passed_on, "{code}");
         responder.join().unwrap();
     }
     let no_upstream = start(Upstream::None);
-    let answer = ask_udp_for(no_upstream.address, "example.com.", RecordType::MX);
-    assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
+    let response = ask_udp_for(no_upstream.address, "example.com.", RecordType::MX);
+    assert_eq!(response.metadata.response_code, ResponseCode::NoError);
 }
 
 #[test]

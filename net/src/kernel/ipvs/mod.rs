@@ -35,7 +35,7 @@ const IPVS_CMD_DEL_DEST: u8 = 7;
 const IPVS_CMD_GET_DEST: u8 = 8;
 
 const IPVS_CMD_SET_CONFIG: u8 = 12;
-/// Five days: nf_conntrack_tcp_timeout_established.
+/// The idle timeout: five days, like `nf_conntrack_tcp_timeout_established`.
 const IDLE_SECONDS: u32 = 432_000;
 
 const IPVS_CMD_ATTR_TIMEOUT_TCP: u16 = 4;

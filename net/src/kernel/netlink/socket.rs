@@ -38,7 +38,7 @@ pub(crate) enum Protocol {
     Xfrm,
 }
 
-/// An open socket.
+/// An open netlink socket.
 #[derive(Debug)]
 pub(crate) struct NetlinkSocket {
     descriptor: OwnedFd,

@@ -93,7 +93,7 @@ impl Message {
         self.octets[6..8].copy_from_slice(&(old | flags).to_ne_bytes());
     }
 
-    /// The finished message.
+    /// Finishes the message and returns its bytes.
     pub(crate) fn finish(mut self, sequence: u32) -> Vec<u8> {
         let length = u32::try_from(self.octets.len()).unwrap_or(u32::MAX);
         self.octets[0..4].copy_from_slice(&length.to_ne_bytes());
@@ -132,7 +132,7 @@ pub(crate) fn parse_datagram_messages(mut datagram: &[u8]) -> impl Iterator<Item
     })
 }
 
-/// Attributes being read.
+/// A reader of netlink attributes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attributes<'a>(&'a [u8]);
 
