@@ -17,7 +17,7 @@ const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Failure {
     /// The complete message to print. Empty if it has already been printed.
     pub message: String,
-    /// The exit code.
+    /// The command's exit code.
     pub code: i32,
 }
 

@@ -81,7 +81,7 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
 pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
     match (Requirement::for_command(command), command) {
         (Requirement::Nothing | Requirement::Place, _) => Ok(()),
-        // It resolves a conflict over the run directory by using that directory's data root.
+        // `system halt` resolves a conflict over the run directory by using that directory's data root.
         (_, Command::System(system::Command::Halt(_))) if roots.conflicting_root().is_some() => Ok(()),
         (Requirement::Root, _) if !geteuid().is_root() => Ok(()),
         _ => data_root::require_usable(&roots.root)
@@ -160,7 +160,7 @@ fn fallback_runtime_directory() -> Result<PathBuf> {
         return Ok(run_dir.join("skep"));
     }
     let tmp_dir = PathBuf::from(format!("/tmp/skep-{uid}"));
-    // It may already exist; its owner and mode are checked next.
+    // The directory may already exist; its owner and mode are checked next.
     DirBuilder::new().mode(0o700).create(&tmp_dir).ok();
     if !is_owned_by_user(&tmp_dir) {
         bail!(

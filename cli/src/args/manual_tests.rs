@@ -44,15 +44,15 @@ fn simple_commands(line: &str) -> Vec<&str> {
 fn invocations(line: &str) -> Result<Vec<Vec<String>>, String> {
     let mut found = Vec::new();
     for command in simple_commands(line).into_iter().filter(|command| command.contains("skep ")) {
-        let words = shell_words::split(command)?;
-        if let Some(program) = words.iter().position(|word| word == "skep" || word.ends_with("bin/skep")) {
+        let args = shell_words::split(command)?;
+        if let Some(program) = args.iter().position(|word| word == "skep" || word.ends_with("bin/skep")) {
             // In `apt install skep` and `ln -s /usr/bin/skep /usr/bin/other`, skep is an operand.
-            if words.get(program + 1).is_some_and(|next| !next.starts_with('/')) {
-                found.push(words[program + 1..].to_vec());
+            if args.get(program + 1).is_some_and(|next| !next.starts_with('/')) {
+                found.push(args[program + 1..].to_vec());
             }
             continue;
         }
-        for word in &words {
+        for word in &args {
             found.extend(invocations(word)?);
         }
     }
@@ -60,10 +60,10 @@ fn invocations(line: &str) -> Result<Vec<Vec<String>>, String> {
 }
 
 fn parse_completely(arguments: &[String]) -> Result<(), String> {
-    let words: Vec<OsString> = ["skep".into()].into_iter().chain(arguments.iter().map(OsString::from)).collect();
-    let parsed = match crate::commands::oci::detect_invocation(&words) {
-        Some((name, words)) => usage::parse_oci(name, words).map(drop),
-        None => usage::parse_command_line(&words).map(drop),
+    let argv: Vec<OsString> = ["skep".into()].into_iter().chain(arguments.iter().map(OsString::from)).collect();
+    let parsed = match crate::commands::oci::detect_invocation(&argv) {
+        Some((name, argv)) => usage::parse_oci(name, argv).map(drop),
+        None => usage::parse_command_line(&argv).map(drop),
     };
     match parsed {
         Err(output) if output.code != 0 => Err(output.message.lines().next().unwrap().to_owned()),
@@ -72,14 +72,14 @@ fn parse_completely(arguments: &[String]) -> Result<(), String> {
 }
 
 fn check_subcommands_and_flags(root: &Command, arguments: &[String]) -> Result<(), String> {
-    let oci = arguments.first().filter(|word| *word == "oci").map(|_| usage::oci_command("skep oci"));
+    let oci = arguments.first().filter(|arg| *arg == "oci").map(|_| usage::oci_command("skep oci"));
     let mut command = oci.as_ref().unwrap_or(root);
-    let mut words = arguments.iter().skip(usize::from(oci.is_some())).map(|word| word.trim_matches(['[', ']']));
+    let mut args = arguments.iter().skip(usize::from(oci.is_some())).map(|arg| arg.trim_matches(['[', ']']));
     let (mut global_flags, mut operands) = (Vec::new(), 0);
-    while let Some(word) = words.next().filter(|word| *word != "--") {
-        if let Some(name) = word.strip_prefix('-').filter(|name| !name.is_empty()) {
+    while let Some(arg) = args.next().filter(|arg| *arg != "--") {
+        if let Some(name) = arg.strip_prefix('-').filter(|name| !name.is_empty()) {
             let names = match name.starts_with('-') {
-                true => vec![word.to_owned()],
+                true => vec![arg.to_owned()],
                 false => {
                     name.chars().take_while(char::is_ascii_alphabetic).map(|letter| format!("-{letter}")).collect()
                 }
@@ -87,8 +87,8 @@ fn check_subcommands_and_flags(root: &Command, arguments: &[String]) -> Result<(
             for name in names {
                 let mut flags = command.get_arguments().chain(global_flags.iter().copied());
                 let flag = flags.find(|flag| usage::matches_flag(flag, &name)).ok_or(format!("unknown flag {name}"))?;
-                if flag.get_action().takes_values() && !flag.is_require_equals_set() && !word.contains('=') {
-                    words.next();
+                if flag.get_action().takes_values() && !flag.is_require_equals_set() && !arg.contains('=') {
+                    args.next();
                 }
             }
         } else if !command.has_subcommands() {
@@ -97,9 +97,9 @@ fn check_subcommands_and_flags(root: &Command, arguments: &[String]) -> Result<(
             if command.get_positionals().take(operands).any(clap::Arg::is_trailing_var_arg_set) {
                 break;
             }
-        } else if word.starts_with(|letter: char| letter.is_ascii_lowercase()) {
+        } else if arg.starts_with(|letter: char| letter.is_ascii_lowercase()) {
             global_flags.extend(command.get_arguments().filter(|flag| flag.is_global_set()));
-            command = command.find_subcommand(word).ok_or(format!("unknown command {word}"))?;
+            command = command.find_subcommand(arg).ok_or(format!("unknown command {arg}"))?;
         }
     }
     Ok(())
@@ -149,7 +149,7 @@ fn check_page(root: &Command, page: &str) -> Vec<Result<(), String>> {
 }
 
 #[test]
-fn the_argument_parser_accepts_every_command_in_the_manual() {
+fn argument_parser_accepts_every_command_in_manual() {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let root = usage::full_command_tree();
     let (mut count, mut errors) = (0, Vec::new());
@@ -165,7 +165,7 @@ fn the_argument_parser_accepts_every_command_in_the_manual() {
 }
 
 #[test]
-fn wrong_commands_are_found_in_code_blocks_and_in_text() {
+fn manual_check_finds_invalid_commands_in_code_blocks_and_text() {
     let root = usage::full_command_tree();
     for page in [
         "```console\nnode1# skep service scale   # web=1\n```",

@@ -9,7 +9,7 @@ use super::container::prune::{print_reclaimed_space, print_removed, prompt_confi
 use super::image::remove::format_pruned_images;
 use crate::context::{self, Node};
 
-/// `volume prune --all-nodes`
+/// Implements `skep volume prune --all-nodes`.
 pub(super) fn prune_volumes(node: &Node, request: &PruneVolumes, force: bool) -> Result<i32> {
     let warning = match request.includes_named_volumes()? {
         true => "WARNING! This will remove all local volumes not used by at least one container.",

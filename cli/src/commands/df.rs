@@ -35,7 +35,7 @@ pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
     Ok(0)
 }
 
-/// `system df --all-nodes`
+/// Implements `skep system df --all-nodes`.
 fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) -> Result<i32> {
     let results =
         context::block_on(async { Ok(node.engine().swarm().await?.disk_usage_of_all_nodes(verbose).await?) })?;

@@ -34,7 +34,7 @@ pub(super) fn relay_stdio_to_api(node: &Node) -> Result<i32> {
     }
 }
 
-/// Not `io::copy`: its splice(2) holds the pipe's lock while it waits for the socket.
+/// Copies through a buffer: `io::copy` uses splice(2), which holds the pipe's lock while it waits for the socket.
 fn copy_without_splice(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {

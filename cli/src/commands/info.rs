@@ -45,7 +45,7 @@ const FIELD_ORDER: [&str; 28] = [
 /// The order of the `Swarm` fields on a node without a swarm.
 const ORDER_WITHOUT_SWARM: [&str; 4] = ["LocalNodeState", "NodeID", "ControlAvailable", "Error"];
 
-/// `info`
+/// Implements `skep info`.
 pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
     let (engine, format) = (node.engine(), output::non_empty_format(args.format.as_deref()));
     let info = match format {

@@ -15,7 +15,7 @@ use crate::format::output;
 const OBJECT_KINDS: [&str; 9] =
     ["container", "image", "network", "volume", "service", "task", "node", "secret", "config"];
 
-/// `inspect`
+/// Implements `skep inspect`.
 pub(super) fn inspect_objects(node: &Node, args: &Inspect) -> Result<i32> {
     print_objects(&args.names, args.format.as_deref(), |name| find_any_object(node, name, args))
 }

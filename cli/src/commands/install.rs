@@ -23,7 +23,7 @@ use crate::install::{
     warn_if_step_failed,
 };
 
-/// `system install`
+/// Implements `skep system install`.
 pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     let prefix = args.prefix.as_deref().map(Path::new);
     if let Some(destdir) = &args.destdir {
@@ -95,7 +95,7 @@ fn install_files(layout: &Layout, args: &Install) -> Result<bool> {
     Ok(migrate::remove_old_units()? || units_moved)
 }
 
-/// Also on a manager: the API has no part in the quorum.
+/// Restarts outdated API servers, even on a manager: the API has no part in the quorum.
 fn restart_outdated_servers(layout: &Layout) {
     let print = |warnings: Vec<String>| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     warn_if_step_failed("look for outdated API servers", servers::restart_outdated(&layout.binary_path()).map(print));
@@ -131,7 +131,7 @@ fn may_be_manager(node: &Node) -> bool {
     node.engine().is_in_swarm() && !is_worker()
 }
 
-/// `system uninstall`
+/// Implements `skep system uninstall`.
 pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> {
     require_root()?;
     let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);

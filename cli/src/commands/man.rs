@@ -10,7 +10,7 @@ use skep_engine::VERSION;
 
 use crate::args::{system, usage};
 
-/// `man`
+/// Implements `skep man`.
 pub(super) fn write_man_pages(args: &system::Man) -> Result<i32> {
     let directory = &args.directory;
     let write = || {

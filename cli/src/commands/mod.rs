@@ -95,7 +95,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
 
 /// A panic aborts, and a core dump would write in-memory secrets and keys to disk. Containers have separate limits.
 fn disable_core_dumps() {
-    // Not 0, which the kernel ignores when it pipes dumps to a program (see fs/coredump.c).
+    // The limit is 1 because the kernel ignores 0 when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
         setrlimit(Resource::RLIMIT_CORE, NONE.min(hard), hard).ok();

@@ -16,7 +16,7 @@ use crate::parse::filter;
 
 const FILTERS: [&str; 3] = ["label", "label!", "until"];
 
-/// `system prune`
+/// Implements `skep system prune`.
 pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     let filters = filter::to_filters(&args.filter);
     if args.volumes && !filters.values("until").is_empty() {

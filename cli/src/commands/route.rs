@@ -82,7 +82,7 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
         swarm.renew_route_keys(&options, &mut report).await?;
         Ok(swarm.list_routes(&filter::to_filters(&[])).await?)
     })?;
-    // They name the proxies that are not connected, which keep the old keys.
+    // The warnings name the disconnected proxies, which keep the old keys.
     for warning in &listed.warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_truncated_but_errors_are_not() {
+    fn route_table_truncates_names_but_not_errors() {
         let long = "x".repeat(500);
         let route = ListedRoute { name: long.clone(), error: long.clone(), ..ListedRoute::default() };
         let row = |truncates| route_row(&route, truncates, Timestamp::UNIX_EPOCH);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_is_relative() {
+    fn route_certificate_expiry_is_formatted_as_relative_time() {
         let expiry = |hours: i64| format_expiry(Timestamp::from_second(hours * 3600).unwrap(), Timestamp::UNIX_EPOCH);
         assert_eq!([89 * 24, 1, -72].map(expiry), ["in 2 months", "in about an hour", "expired 3 days ago"]);
     }

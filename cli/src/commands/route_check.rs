@@ -17,7 +17,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::remote;
 
-/// `route check`
+/// Implements `skep route check`.
 pub(super) fn check(node: &Node, args: &Check) -> Result<i32> {
     let report = match load_stacks(&args.inputs)? {
         Some(services) => RouteContext::default().check(&services, &sources(&args.inputs)).0,
@@ -37,7 +37,7 @@ pub(super) fn check(node: &Node, args: &Check) -> Result<i32> {
     Ok(i32::from(report.has_errors()))
 }
 
-/// `route import`
+/// Implements `skep route import`.
 pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
     let has_inputs = args.inputs != Inputs::default();
     ensure!(!(args.show && (has_inputs || args.clear || args.force)), "--show takes no other flag");
@@ -200,13 +200,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stack_is_named_after_its_file_or_its_directory() {
+    fn route_check_derives_stack_name_from_file_or_directory() {
         let files = ["a/Shop.yml,a/more.yml", "../wiki/docker-compose.prod.yml", "./compose.yaml", "-"];
         assert_eq!(files.map(default_stack_name), ["shop", "wiki", "stack", "stack"]);
     }
 
     #[test]
-    fn suggested_flags_are_quoted_for_a_shell() {
+    fn traefik_migration_shell_quotes_suggested_flags() {
         assert_eq!(["--a=b@c", "--a=$(b)'"].map(quote_for_shell), ["--a=b@c", r"'--a=$(b)'\'''"]);
     }
 }

@@ -17,12 +17,12 @@ const SAMPLES_MAX: usize = 5;
 /// Docker's placeholder for an unknown value.
 const UNKNOWN: &str = "--";
 
-/// `service top`
+/// Implements `skep service top`.
 pub(super) fn run_service_top(node: &Node, args: &OfServices) -> Result<i32> {
     watch_task_usage(node, UsageOf::Services, &args.services, &args.flags)
 }
 
-/// `node top`
+/// Implements `skep node top`.
 pub(super) fn run_node_top(node: &Node, args: &OfNodes) -> Result<i32> {
     watch_task_usage(node, UsageOf::Nodes, &args.nodes, &args.flags)
 }

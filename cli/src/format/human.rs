@@ -25,7 +25,7 @@ pub(crate) fn local_time_zone() -> TimeZone {
     ZONE.get_or_init(|| read().unwrap_or_else(TimeZone::system)).clone()
 }
 
-/// As Go prints a time: `2026-01-02 03:04:05 +0000 UTC`.
+/// Formats a time as Go does: `2026-01-02 03:04:05 +0000 UTC`.
 pub(crate) fn format_local_time(time: Timestamp) -> String {
     time.to_zoned(local_time_zone()).strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }

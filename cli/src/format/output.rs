@@ -20,7 +20,7 @@ pub(crate) struct List<'a> {
     pub columns: &'a [Column],
     /// Headers of fields that are not among the default columns, for `table` templates.
     pub extra_columns: &'a [Column],
-    /// The rows.
+    /// One JSON value for each listed object.
     pub rows: Vec<Value>,
 }
 
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_cannot_add_a_row_or_a_column() {
+    fn table_cell_control_characters_cannot_add_row_or_column() {
         let list = List { rows: vec![json!({"ID": "a\nb\tc", "Names": "\x1b[2J"})], ..list() };
         let expected = "ID        NAME\na b c      [2J\n";
         assert_eq!(list.render_default_table(), expected);

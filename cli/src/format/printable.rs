@@ -28,7 +28,7 @@ pub(crate) fn line(text: &str) -> String {
     text.replace(is_control, " ")
 }
 
-/// As [`line()`], but keeps tabs and line ends.
+/// Like [`line()`], but keeps tabs and line endings.
 pub(crate) fn lines(text: &str) -> String {
     let clean = |part: &str| part.replace(|c| is_control(c) && !matches!(c, '\n' | '\t'), " ");
     Vec::from_iter(text.split("\r\n").map(clean)).join("\r\n")
@@ -87,20 +87,20 @@ mod tests {
     const TEXT: &str = "é\x1b[2J\u{9b}\u{202e}\x7f\r日\t\r\n";
 
     #[test]
-    fn control_characters_become_spaces() {
+    fn terminal_output_replaces_control_characters_with_spaces() {
         assert_eq!(line(TEXT), "é [2J    日   ");
         assert_eq!(lines(TEXT), "é [2J    日\t\r\n");
     }
 
     #[test]
-    fn json_keeps_its_value() {
+    fn json_output_escapes_control_characters_without_changing_value() {
         let escaped = json(&Value::from(TEXT).to_string());
         assert!(!escaped.contains(is_control));
         assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), TEXT);
     }
 
     #[test]
-    fn a_template_keeps_its_colours_and_a_pipe_gets_the_exact_data() {
+    fn format_template_keeps_colours_and_sanitizes_data_only_for_terminal() {
         let render = |data: &Value| data[0].as_str().map(|text| format!("\x1b[1m{text}")).ok_or(());
         let data = Value::from(["a\x1bb"]);
         assert_eq!(template(&data, true, render).unwrap(), "\x1b[1ma b");

@@ -10,7 +10,7 @@ pub(crate) fn format_aligned_rows(rows: &[Vec<String>]) -> String {
     format_with_min_width(WIDTH_MIN, rows)
 }
 
-/// As [`format_aligned_rows`], with columns at least `width_min` wide.
+/// Like [`format_aligned_rows`], with columns at least `width_min` wide.
 pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> String {
     let clean = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
     align(width_min, &Vec::from_iter(rows.iter().map(clean)))

@@ -100,7 +100,7 @@ pub(crate) fn require_mounts(root: &Path) -> Result<()> {
 pub(crate) fn remove_drop_ins() -> Result<()> {
     for path in drop_in_paths() {
         files::remove_replaced(&path)?;
-        // It stays if it has the operator's drop-ins.
+        // The directory stays if it contains the operator's drop-ins.
         fs::remove_dir(path.with_file_name("")).ok();
     }
     Ok(())

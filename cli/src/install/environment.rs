@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_as_systemd_reads_them() {
+    fn skep_env_file_values_are_parsed_like_systemd() {
         for (text, value) in [
             ("\u{feff}A=/data\r\n", "/data"),
             ("A=1\n  A = two words \t\n#A=3\n;A=4\nA\nexport A=5", "two words"),

@@ -182,7 +182,7 @@ impl Layout {
             file(DOCKER_TMPFILES, include_bytes!("data/docker-tmpfiles.conf"));
             entries.insert(self.prefix.join("bin/docker"), Entry::Link("skep"));
         }
-        // There, sudo's secure_path lacks /usr/local/bin.
+        // On Red Hat systems, sudo's `secure_path` lacks /usr/local/bin.
         if self.prefix == Path::new(LOCAL_PREFIX) && self.path_under_root(Path::new("/etc/redhat-release")).exists() {
             entries.insert("/usr/bin/skep".into(), Entry::Link("../local/bin/skep"));
         }
@@ -208,7 +208,7 @@ impl Layout {
         }
     }
 
-    /// Also removes the directories that this leaves empty, except for the standard ones.
+    /// Removes an installed file and the directories that become empty, except for the standard ones.
     fn remove_installed_file(&self, path: &Path) -> Result<()> {
         files::remove_replaced(&self.path_under_root(path))?;
         let is_standard =

@@ -10,7 +10,7 @@ const FILE: &str = "/etc/needrestart/conf.d/skep.conf";
 const DIRECTORIES: [&str; 2] = ["/etc/needrestart/conf.d", "/etc/needrestart"];
 const CONTENT: &str = include_str!("data/needrestart.conf");
 
-/// Also where needrestart may be installed later. An existing file is kept.
+/// Writes the exemption for skep's units, even on hosts where needrestart may only be installed later. An existing file is kept.
 pub(crate) fn exempt_units() -> Result<()> {
     let exists = |path: &str| fs::symlink_metadata(path).is_ok();
     if (exists("/etc/debian_version") || exists("/etc/needrestart")) && !exists(FILE) {
@@ -24,7 +24,7 @@ pub(crate) fn exempt_units() -> Result<()> {
 pub(crate) fn remove_exemption(purge: bool) -> Result<()> {
     if fs::read(FILE).is_ok_and(|content| purge || content == CONTENT.as_bytes()) {
         files::remove_replaced(Path::new(FILE))?;
-        // They stay if they have other files.
+        // The directories stay if they contain other files.
         DIRECTORIES.into_iter().try_for_each(fs::remove_dir).ok();
     }
     Ok(())

@@ -74,7 +74,7 @@ impl State {
             files::remove_replaced(&record_path())?;
         }
         files::remove_file(Path::new(LOCK_FILE))?;
-        // It stays if it has settings.
+        // The directory stays if it contains settings.
         fs::remove_dir(SETTINGS_DIRECTORY).ok();
         Ok(())
     }

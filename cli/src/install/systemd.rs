@@ -24,7 +24,7 @@ pub(super) const UNITS: [(&str, &str); 4] = [
     (API_SOCKET, include_str!("data/skep-api.socket")),
 ];
 
-/// As sd_booted(3).
+/// Whether systemd is running, by the same check as sd_booted(3).
 pub(crate) fn is_systemd_running() -> bool {
     Path::new("/run/systemd/system").exists()
 }
@@ -135,7 +135,7 @@ pub(crate) fn unload_removed_units() -> Result<()> {
     if is_systemd_running() {
         let systemctl = Tool::find_or_fail("systemctl")?;
         systemctl.run_for_stdout(&["daemon-reload"])?;
-        // It fails where the unit was never started.
+        // Stopping fails if the unit was never started.
         systemctl.exits_successfully(&["stop", CONTAINERS]);
     }
     Ok(())

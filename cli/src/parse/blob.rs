@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_can_be_an_environment_variable() {
+    fn secret_flag_accepts_type_env_and_rejects_file_mode_for_env() {
         let secret = parse_secret_reference("db,type=env,target=PASSWORD").unwrap();
         assert_eq!(secret, parse_secret_reference("source=db,target=PASSWORD,type=env").unwrap());
         assert_eq!(secret.kind.as_deref(), Some("env"));

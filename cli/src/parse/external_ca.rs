@@ -26,7 +26,7 @@ pub(crate) fn parse_external_ca(text: &str) -> Result<ExternalCa, String> {
     Ok(authority)
 }
 
-/// Also accepts an empty value, which makes the managers sign certificates themselves.
+/// Parses `--external-ca`, accepting an empty value, which makes the managers sign certificates themselves.
 pub(crate) fn parse_optional_external_ca(text: &str) -> Result<Option<ExternalCa>, String> {
     (!text.is_empty()).then(|| parse_external_ca(text)).transpose()
 }

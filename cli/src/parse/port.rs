@@ -22,7 +22,7 @@ pub(crate) struct PortSpec {
     pub host: Option<(u16, u16)>,
     /// Port in the container.
     pub container: u16,
-    /// Protocol.
+    /// The port's transport protocol.
     pub protocol: PortProtocol,
 }
 

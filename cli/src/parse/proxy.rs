@@ -1,11 +1,11 @@
 //! Parses the values of the `--proxy…` flags. An empty value is the default.
 
-/// `--proxy`
+/// Parses a switch that is off by default, such as `--proxy`.
 pub(crate) fn parse_off_by_default(text: &str) -> Result<bool, String> {
     parse_switch(text, "on", "off")
 }
 
-/// `--proxy-access-log`
+/// Parses a switch that is on by default, such as `--proxy-access-log`.
 pub(crate) fn parse_on_by_default(text: &str) -> Result<bool, String> {
     Ok(text.is_empty() || parse_off_by_default(text)?)
 }

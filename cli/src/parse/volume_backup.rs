@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_parsed() {
+    fn volume_backup_flag_parses_all_fields() {
         let backup =
             parse_volume_backup("volume=a,target=b,\"schedule=0 3,15 * * *\",keep-daily=7,pre-hook=A=1 dump").unwrap();
         assert_eq!((backup.schedule.as_deref(), backup.keep.unwrap().daily), (Some("0 3,15 * * *"), Some(7)));

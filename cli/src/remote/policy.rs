@@ -33,7 +33,7 @@ const ALLOWED: &[&str] = &[
     "volume restore",
     "volume unlock",
 ];
-/// It would use the manager's SSH keys.
+/// Rejected for remote clients, because `node add` would use the manager's SSH keys.
 const NODE_ADD: &str = "node add";
 /// Any command with one of these flags works on the swarm, not on one host.
 const SWARM_FLAGS: [&str; 2] = ["all_nodes", "to_host"];
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_flags_for_one_host_are_refused_by_name() {
+    fn remote_policy_rejects_host_local_commands_and_flags_by_name() {
         for line in ["stack up -c a s", "volume prune --all-nodes", "push --to-host x", "service cp a:/b -"] {
             ParsedCommand::new(&parse(line)).check().unwrap();
         }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn stdin_is_forwarded_only_to_commands_that_read_it() {
+    fn remote_stdin_is_forwarded_only_to_commands_that_read_stdin() {
         for (reads, ignores) in [
             ("secret create a -", "stack deploy -c - a"),
             ("service exec -i a sh", "service exec a sh"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_that_names_a_file_or_variable_uses_the_client_or_is_refused() {
+    fn remote_file_and_env_flags_are_read_on_client_or_rejected() {
         let on_the_client = "config:file route:file secret:file service:env service:env_add service:env_file service:security_opt \
             route:compose_file route:env_file route:traefik_dynamic route:traefik_static \
             service:security_opt_add service:security_opt_rm stack:apply stack:compose_file stack:env_file stack:out swarm:acme_ca";

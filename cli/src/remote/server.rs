@@ -40,7 +40,7 @@ enum Event {
     Exited,
 }
 
-/// `skep remote`
+/// Implements `skep remote`.
 pub(crate) fn serve(node: &Node) -> Result<i32> {
     // With a forced command, this is what the key's holder tried to run.
     let is_other_command = std::env::var("SSH_ORIGINAL_COMMAND").is_ok_and(|command| !command.contains("skep remote"));

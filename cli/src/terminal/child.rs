@@ -33,7 +33,7 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
     };
     let mut console = terminal.map(|master| Console::new(master, io::stdout().as_fd())).transpose()?;
     console.iter().for_each(Console::sync_window_size);
-    // It may have exited before SIGCHLD was blocked.
+    // The child may have exited before SIGCHLD was blocked.
     let mut exit_code = reap_children(pid)?;
     loop {
         let ready = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;

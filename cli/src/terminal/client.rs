@@ -36,11 +36,11 @@ pub(crate) struct Options {
 /// When signals to the client are forwarded to the container's process. Otherwise they have their default action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Forward {
-    /// Always.
+    /// Signals are always forwarded.
     Always,
     /// Unless the terminal is raw: closing the window ends the client, not a container that was already running.
     UnlessRaw,
-    /// Never.
+    /// Signals are never forwarded.
     Never,
 }
 

@@ -8,7 +8,7 @@ const BELL: u8 = 0x07;
 /// A key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
-    /// A character.
+    /// A character key.
     Char(char),
     /// A letter together with Ctrl.
     Ctrl(char),

@@ -39,7 +39,7 @@ const STDERR_BYTES_MAX: u64 = 4096;
 /// A user input event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InputEvent {
-    /// A key.
+    /// A key was pressed.
     Key(Key),
     /// The window was resized or needs a redraw.
     Window,
@@ -113,7 +113,7 @@ impl Screen {
     /// Draws a frame over the last one.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Writing to the terminal fails.
     pub(crate) fn draw_frame(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
         let Ok(_) = self.canvas.draw(picture);
         let bytes = std::mem::take(&mut self.canvas.backend_mut().bytes);
@@ -211,7 +211,7 @@ impl Screen {
     /// Runs a child process that has the terminal until it exits.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The child process cannot be started.
     pub(crate) fn run_child(&mut self, command: &mut Command) -> io::Result<ChildOutcome> {
         self.leave_alternate_screen();
         let outcome = self.spawn_and_wait(command);

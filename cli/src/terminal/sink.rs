@@ -66,7 +66,7 @@ impl Sink {
     /// Writes bytes, now or with the next [`Sink::flush`].
     ///
     /// # Errors
-    /// As [`Sink::flush`].
+    /// Same errors as [`Sink::flush`].
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.lost {
             return Ok(());

@@ -10,7 +10,7 @@ use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
 
-/// As restic abbreviates it.
+/// Abbreviates a snapshot ID to 8 characters, as restic does.
 pub(in crate::commands) fn short_snapshot_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_is_a_path_with_an_optional_volume() {
+    fn backup_verify_mount_parses_as_path_with_optional_volume() {
         let parse = |line: &str| parse_mounts(&Vec::from_iter(line.split(' ').map(str::to_owned)), "data").ok();
         assert_eq!(parse("/a wal:/b"), Some([("data".into(), "/a".into()), ("wal".into(), "/b".into())].into()));
         for line in ["", "wal", "/host:/a", "wal:/b:ro", "/a data:/b", "src=data,dst=/a"] {

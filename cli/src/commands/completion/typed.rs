@@ -22,15 +22,15 @@ pub(super) enum Kind {
     Image,
     /// Local and swarm networks.
     Network,
-    /// Volumes.
+    /// Volume names.
     Volume,
-    /// Services.
+    /// Service names.
     Service,
     /// Nodes of the swarm.
     Node,
-    /// Secrets.
+    /// Secret names.
     Secret,
-    /// Configs.
+    /// Config names.
     Config,
     /// Routes in the services' specs.
     Route,
@@ -55,7 +55,7 @@ const INSPECTABLE_KINDS: &[Kind] = &[
 pub(super) struct Candidate {
     /// The word to insert.
     pub text: String,
-    /// Its description from the help, if any.
+    /// The completion's description from the help, if any.
     pub description: String,
 }
 

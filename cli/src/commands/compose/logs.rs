@@ -54,7 +54,7 @@ pub(super) async fn merge_logs(engine: &Engine, members: &[Member], options: Log
     let mut logs = Vec::new();
     for (index, member) in members.iter().enumerate() {
         let log = match engine.logs(&member.container.id, options.clone()).await {
-            // Its log driver does not store logs.
+            // The container's log driver does not store logs.
             Err(error) if error.kind() == ErrorKind::NotSupported => {
                 print_warnings(&[format!("{}: {error}", member.name())]);
                 continue;

@@ -28,7 +28,7 @@ pub(super) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw:
 /// Loads the project for a command that creates no container, and so needs no `env_file`.
 ///
 /// # Errors
-/// As [`load_from_flags`].
+/// Same errors as [`load_from_flags`].
 pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
     accept(locate_project(flags, services, is_raw)?.load_without_service_files()?)
 }
@@ -37,7 +37,7 @@ pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], is_raw
 /// labels can replace the files.
 ///
 /// # Errors
-/// As [`load_from_flags`].
+/// Same errors as [`load_from_flags`].
 pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
     if flags.file.is_empty() {
         load_to_inspect(node, flags, services)
@@ -49,7 +49,7 @@ pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[Stri
 /// Loads the project for a command that only has to find containers. With a project name, their labels can replace the files.
 ///
 /// # Errors
-/// As [`load_from_flags`].
+/// Same errors as [`load_from_flags`].
 pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
     let mut local = LocalProject::default();
     local.services = services.to_vec();
@@ -114,7 +114,7 @@ fn accept(Loaded { project, warnings }: Loaded) -> Result<Project> {
 /// The project as one document.
 ///
 /// # Errors
-/// As [`load_from_flags`].
+/// Same errors as [`load_from_flags`].
 pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
     let local = locate_project(flags, services, is_raw)?;
     local.name.as_deref().map(check_project_name).transpose()?;
@@ -131,10 +131,10 @@ pub(crate) fn load_stack(flags: &FileFlags, name: &str) -> Result<Project> {
     Ok(project)
 }
 
-/// The same stack as one document.
+/// Loads a stack's files as one merged document.
 ///
 /// # Errors
-/// As [`load_stack`].
+/// Same errors as [`load_stack`].
 pub(crate) fn stack_config(flags: &FileFlags, is_raw: bool) -> Result<Config> {
     let mut local = locate_stack(flags, None)?;
     local.is_raw = is_raw;

@@ -18,7 +18,7 @@ use crate::parse::{build as parse, env};
 /// The environment variable equivalent of `--progress`.
 const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
 
-/// `build`
+/// Implements `skep build`.
 pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
     args.content_trust.warn_if_flag_set();
     let progress = resolve_progress_mode(&args.progress, env::read_process_variable(PROGRESS_VARIABLE))?;

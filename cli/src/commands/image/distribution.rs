@@ -9,7 +9,7 @@ use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::List;
 
-/// `image distribution`
+/// Implements `skep image distribution`.
 pub(crate) fn print_image_distribution(node: &Node, args: &Flags) -> Result<i32> {
     let images = context::block_on(async { Ok(node.engine().swarm().await?.image_distribution().await?) })?;
     let rows = images.iter().map(|image| distribution_table_row(image, args.no_trunc)).collect();

@@ -14,7 +14,7 @@ use crate::format::output::List;
 
 const CREATED_BY_MAX: usize = 45;
 
-/// `history`
+/// Implements `skep history`.
 pub(crate) fn print_image_history(node: &Node, args: &History) -> Result<i32> {
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     let steps = node.engine().image_history(&args.image, &platform)?;

@@ -12,7 +12,7 @@ use crate::args::image::Import;
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// `import`
+/// Implements `skep import`.
 pub(crate) fn import_image(node: &Node, args: &Import) -> Result<i32> {
     let request = ImportImage {
         reference: args.image.as_deref().map(str::parse).transpose()?,

@@ -8,7 +8,7 @@ use crate::args::image::Inspect;
 use crate::commands::inspect::print_objects;
 use crate::context::Node;
 
-/// `image inspect`
+/// Implements `skep image inspect`.
 pub(crate) fn inspect_images(node: &Node, args: &Inspect) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(args.platform.as_deref())?;

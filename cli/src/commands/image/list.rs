@@ -13,7 +13,7 @@ use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::filter;
 
-/// `images`
+/// Implements `skep images`.
 pub(crate) fn list_images(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListImages {
         name: args.repository.clone(),

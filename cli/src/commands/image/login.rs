@@ -11,7 +11,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::{failure, terminal};
 
-/// `login`
+/// Implements `skep login`.
 pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     let has_inline_password = args.password.as_deref().is_some_and(|password| password != "-");
     if has_inline_password && args.password_stdin {
@@ -113,7 +113,7 @@ fn read_login_credentials(args: &Login, before: Option<String>) -> Result<Reques
     Ok(Request { username: user, password, server: args.server.clone() })
 }
 
-/// `logout`
+/// Implements `skep logout`.
 pub(crate) fn logout(args: &Logout) -> Result<i32> {
     let outcome = logins::logout(args.server.as_deref(), &context::registry_environment())?;
     match outcome.removed {

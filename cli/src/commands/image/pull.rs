@@ -9,7 +9,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::format::progress::PullProgress;
 
-/// `pull`
+/// Implements `skep pull`.
 pub(crate) fn run_pull_command(node: &Node, args: &Pull) -> Result<i32> {
     args.content_trust.warn_if_flag_set();
     node.runtime()?;

@@ -12,7 +12,7 @@ use crate::format::output;
 use crate::format::progress::PullProgress;
 use crate::remote;
 
-/// `push`
+/// Implements `skep push`.
 pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
     args.content_trust.warn_if_flag_set();
     let platform = PlatformChoice::read(args.platform.as_deref())?;

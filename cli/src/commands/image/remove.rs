@@ -15,7 +15,7 @@ use crate::context::Node;
 use crate::failure::for_each_name;
 use crate::parse::filter;
 
-/// `rmi`
+/// Implements `skep rmi`.
 pub(crate) fn remove_images(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(require_single_platform(&args.platform)?)?;
@@ -29,7 +29,7 @@ pub(crate) fn remove_images(node: &Node, args: &Remove) -> Result<i32> {
     })
 }
 
-/// `image prune`
+/// Implements `skep image prune`.
 pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
     let mut request = PruneImages { filters: filter::to_filters(&args.filter) };
     if args.all {
@@ -67,7 +67,7 @@ pub(crate) fn format_pruned_images(removed: &[Deleted]) -> Vec<String> {
     removed.iter().map(line).collect()
 }
 
-/// `tag`
+/// Implements `skep tag`.
 pub(crate) fn tag_image(node: &Node, args: &Tag) -> Result<i32> {
     node.runtime()?;
     let target: Reference = args.target.parse()?;

@@ -15,7 +15,7 @@ use crate::context::Node;
 use crate::format::progress::PullProgress;
 use crate::format::{archive, output};
 
-/// `save`
+/// Implements `skep save`.
 pub(crate) fn save_images(node: &Node, args: &Save) -> Result<i32> {
     let platform = require_single_platform(&args.platform)?.map(str::to_owned);
     let request = SaveImages { names: args.images.clone(), platform };
@@ -25,7 +25,7 @@ pub(crate) fn save_images(node: &Node, args: &Save) -> Result<i32> {
     Ok(0)
 }
 
-/// `load`
+/// Implements `skep load`.
 pub(crate) fn load_images(node: &Node, args: &Load) -> Result<i32> {
     let platform = require_single_platform(&args.platform)?.map(str::to_owned);
     let archive: Box<dyn Read> = match &args.input {

@@ -12,7 +12,7 @@ use crate::parse::filter;
 
 const DESCRIPTION_MAX: usize = 45;
 
-/// `search`
+/// Implements `skep search`.
 pub(crate) fn search_registry(node: &Node, args: &Search) -> Result<i32> {
     let request =
         SearchImages { term: args.term.clone(), limit: args.limit, filters: filter::to_filters(&args.filter) };

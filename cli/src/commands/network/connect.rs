@@ -11,7 +11,7 @@ use crate::context::{self, Node};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
 
-/// `network connect`
+/// Implements `skep network connect`.
 pub(crate) fn connect_container(node: &Node, args: &Connect) -> Result<i32> {
     let spec = NetworkSpec {
         aliases: args.alias.clone(),
@@ -35,7 +35,7 @@ pub(crate) fn connect_container(node: &Node, args: &Connect) -> Result<i32> {
     Ok(0)
 }
 
-/// `network disconnect`
+/// Implements `skep network disconnect`.
 pub(crate) fn disconnect_container(node: &Node, args: &Disconnect) -> Result<i32> {
     let request = DisconnectRequest { container: args.container.clone(), force: args.force };
     release_swarm_leases(node, &node.engine().begin_disconnection(&args.network, &request)?)?;

@@ -11,7 +11,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::parse::env;
 
-/// `network create`
+/// Implements `skep network create`.
 pub(crate) fn create_network(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), create_request_from_flags(args)?);
     let created = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };

@@ -8,7 +8,7 @@ use crate::args::network::Inspect;
 use crate::commands::inspect::print_objects;
 use crate::context::{self, Node};
 
-/// `network inspect`
+/// Implements `skep network inspect`.
 pub(crate) fn inspect_networks(node: &Node, args: &Inspect) -> Result<i32> {
     print_objects(&args.networks, args.format.as_deref(), |name| {
         let mut network = find_network(node, name)?;

@@ -12,7 +12,7 @@ use crate::format::human;
 use crate::format::output::List;
 use crate::parse::filter;
 
-/// `network ls`
+/// Implements `skep network ls`.
 pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListNetworks { filters: filter::to_filters(&args.list.filter) };
     let listed = fetch_networks(node, &request)?;

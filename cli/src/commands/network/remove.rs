@@ -13,7 +13,7 @@ use crate::context::{self, Node};
 use crate::failure::{self, for_each_name};
 use crate::parse::filter;
 
-/// `network rm`
+/// Implements `skep network rm`.
 pub(crate) fn remove_networks(node: &Node, args: &Remove) -> Result<i32> {
     for_each_name(&args.networks, |name| match remove_network(node, name) {
         Ok(()) => Ok(name.to_owned()),
@@ -31,7 +31,7 @@ fn remove_network(node: &Node, name: &str) -> Result<()> {
     }
 }
 
-/// `network prune`
+/// Implements `skep network prune`.
 pub(crate) fn prune_networks(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneNetworks { filters: filter::to_filters(&args.filter) };
     request.check()?;

@@ -55,7 +55,7 @@ const INSTALL_AND_JOIN: &[&str] = &[
     SAVE_KEY,
     "check=$3",
     "shift 4",
-    // Its findings are for the operator to read; none of them prevents a join.
+    // The findings of `system check` are for the operator to read; none of them prevents a join.
     "$skep system check || true",
     IF_CURRENT_RELEASE,
     // `echo` is built into the shell, so no process has the token as an argument.

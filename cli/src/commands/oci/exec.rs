@@ -8,7 +8,7 @@ use crate::args::oci::Exec;
 use crate::context::listen_fds_count;
 use crate::terminal::{Signals, supervise_child};
 
-/// `oci exec`
+/// Implements `skep oci exec`.
 pub(super) fn exec_in_container(containers: &Containers, args: &Exec) -> Result<i32> {
     let (id, arguments) = match args.words.split_first() {
         Some((id, arguments)) if arguments.is_empty() == args.process.is_some() => (id, arguments),

@@ -10,7 +10,7 @@ use crate::args::oci::{Create, Run};
 use crate::context::listen_fds_count;
 use crate::terminal::{Signals, supervise_child};
 
-/// `oci create`
+/// Implements `skep oci create`.
 pub(super) fn create_container(containers: &Containers, args: &Create, systemd: bool) -> Result<i32> {
     log_warnings(
         &containers.create(&args.id, &CreateOptions { systemd, ..build_create_options(args, false) })?.warnings,
@@ -32,7 +32,7 @@ fn build_create_options(args: &Create, attended: bool) -> CreateOptions {
     }
 }
 
-/// `oci run`
+/// Implements `skep oci run`.
 pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) -> Result<i32> {
     let id = &args.create.id;
     let created =

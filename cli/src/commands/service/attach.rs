@@ -7,7 +7,7 @@ use crate::args::service::Attach;
 use crate::commands::container::attach;
 use crate::context::Node;
 
-/// `service attach`
+/// Implements `skep service attach`.
 pub(crate) fn attach_to_task(node: &Node, args: &Attach) -> Result<i32> {
     let stdin = !args.flags.no_stdin;
     let options = attach::terminal_options(&args.flags);

@@ -266,7 +266,7 @@ impl StatusLines {
         Self { terminal: std::io::stdout().is_terminal(), quiet, lines: Vec::new() }
     }
 
-    /// As [`StatusLines::new`], for lines that are too many or too long to redraw.
+    /// Like [`StatusLines::new`], for lines that are too many or too long to redraw.
     pub(crate) fn scrolling(quiet: bool) -> Self {
         Self { terminal: false, quiet, lines: Vec::new() }
     }
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_strict_wait_has_a_default_limit_and_0_lifts_it() {
+    fn progress_timeout_defaults_only_for_strict_wait_and_zero_disables() {
         let limit = |strict, progress_timeout| {
             WaitOptions::new(false, strict, &WaitLimits { timeout: None, progress_timeout }).progress_timeout_ns()
         };

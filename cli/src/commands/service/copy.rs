@@ -8,7 +8,7 @@ use crate::commands::container::copy::{
 };
 use crate::context::{self, Node};
 
-/// `service cp`
+/// Implements `skep service cp`.
 pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
     let direction = parse_copy_direction(&args.source, &args.destination)?;
     let flags = args.flags.clone();

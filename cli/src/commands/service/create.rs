@@ -8,7 +8,7 @@ use crate::args::service::Create;
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// `service create`
+/// Implements `skep service create`.
 pub(crate) fn create_service(node: &Node, args: Create) -> Result<i32> {
     let request = services::ValidatedSpec::new(&spec::service_spec_from_flags(&args)?)?;
     context::block_on(async {

@@ -8,7 +8,7 @@ use crate::commands::container::exec;
 use crate::context::{self, Node};
 use crate::terminal::{Forward, Options};
 
-/// `service exec`
+/// Implements `skep service exec`.
 pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
     let mut positional = args.words.into_iter();
     let task = positional.next().unwrap_or_default();

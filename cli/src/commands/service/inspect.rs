@@ -11,7 +11,7 @@ use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
 
-/// `service inspect`
+/// Implements `skep service inspect`.
 pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
     let mut code = 0;
     let (services, networks) = context::block_on(async {

@@ -16,7 +16,7 @@ use crate::parse::filter;
 /// The order of a service's ports.
 const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 
-/// `service ls`
+/// Implements `skep service ls`.
 pub(crate) fn list_services(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListServices { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
@@ -25,7 +25,7 @@ pub(crate) fn list_services(node: &Node, args: &Flags) -> Result<i32> {
     print_service_table(&found, &args.list)
 }
 
-/// Prints the table.
+/// Prints the table of services.
 pub(crate) fn print_service_table(found: &[Service], flags: &ListFlags) -> Result<i32> {
     let rows = found.iter().map(service_table_row).collect();
     let list = List {

@@ -15,7 +15,7 @@ use crate::commands::container::logs::{parse_tail, write_prefixed_line};
 use crate::context::{self, Node};
 use crate::format::{human, printable};
 
-/// `service logs`
+/// Implements `skep service logs`.
 pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
     print_logs(node, LogTarget::Service(&args.service), &args.flags)
 }

@@ -24,7 +24,7 @@ struct Target {
     port: u16,
 }
 
-/// `service port-forward`
+/// Implements `skep service port-forward`.
 pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32> {
     context::block_on(async {
         // Fail now if a port is unreachable, instead of when the first client connects.
@@ -72,7 +72,7 @@ async fn forward_local_connections(listener: TcpListener, target: Target) -> Res
     }
 }
 
-/// The same for a listener on the machine that uses `--host`.
+/// Forwards connections from a listener on the remote client, which uses `--host`.
 async fn forward_client_connections(address: SocketAddr, target: Target) -> Result<()> {
     let mut open = JoinSet::new();
     loop {

@@ -8,7 +8,7 @@ use crate::args::service::Rebalance;
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// `service rebalance`
+/// Implements `skep service rebalance`.
 pub(crate) fn rebalance_service(node: &Node, args: &Rebalance) -> Result<i32> {
     let name = &args.service;
     context::block_on(async {

@@ -6,7 +6,7 @@ use crate::args::service::Remove;
 use crate::context::{self, Node};
 use crate::failure;
 
-/// `service rm`
+/// Implements `skep service rm`.
 pub(crate) fn remove_services(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

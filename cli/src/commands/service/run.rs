@@ -20,7 +20,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code for a failure of skep rather than of the command, as in `run`.
 const OWN_FAILURE: i32 = 125;
 
-/// `service run`
+/// Implements `skep service run`.
 pub(crate) fn run_one_off_task(node: &Node, args: &Run) -> Result<i32> {
     let mut job_id = None;
     // The task must not outlive the client, so there is no detaching, and a signal ends both.

@@ -10,7 +10,7 @@ use crate::context::{self, Node};
 use crate::failure::{self, Failure};
 use crate::format::output;
 
-/// `service scale`
+/// Implements `skep service scale`.
 pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
     let mut targets = Vec::new();
     for text in &args.services {

@@ -20,7 +20,7 @@ use crate::parse::filter;
 
 const ERROR_LENGTH_MAX: usize = 30;
 
-/// `service ps`
+/// Implements `skep service ps`.
 pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let mut code = 0;
     let tasks = context::block_on(async {
@@ -50,7 +50,7 @@ pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     Ok(code)
 }
 
-/// Prints the table.
+/// Prints the table of tasks.
 pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFlags) -> Result<()> {
     let flags = &options.list;
     if options.no_resolve {

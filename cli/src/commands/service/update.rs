@@ -11,7 +11,7 @@ use crate::commands::stack::plan;
 use crate::context::{self, Node};
 use crate::format::output;
 
-/// `service update`
+/// Implements `skep service update`.
 pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

@@ -40,7 +40,7 @@ pub(super) fn print_progress(notice: StepNotice) {
     output::print_line(notice).ok();
 }
 
-/// `stack deploy`
+/// Implements `skep stack deploy`.
 pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     stacks::check_name(&args.stack)?;
     if !args.plan && args.format != plan::PRETTY {

@@ -21,7 +21,7 @@ use crate::format::output::{self, List};
 /// The width of the message and the images in the default table.
 const COLUMN_WIDTH_MAX: usize = 60;
 
-/// `stack history`
+/// Implements `skep stack history`.
 pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
     let (releases, mut modified) = context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
@@ -102,7 +102,7 @@ fn list_images(release: &Release, omits_digests: bool) -> Vec<&str> {
     names.filter(|name| seen.insert(*name)).collect()
 }
 
-/// `stack diff`
+/// Implements `skep stack diff`.
 pub(super) fn print_diff(node: &Node, args: &Diff) -> Result<i32> {
     let diff = context::block_on_current_thread(async {
         Ok(node.engine().swarm().await?.diff_releases(&args.stack, args.from, args.to).await?)
@@ -113,7 +113,7 @@ pub(super) fn print_diff(node: &Node, args: &Diff) -> Result<i32> {
     plan::print_plan(&diff, &args.format)
 }
 
-/// `stack rollback`
+/// Implements `skep stack rollback`.
 pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");

@@ -13,7 +13,7 @@ use crate::context::{self, Node};
 use crate::format::output::List;
 use crate::parse::filter;
 
-/// `stack ls`
+/// Implements `skep stack ls`.
 pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
     let mut found = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
     found.sort_by(|a, b| natural_order(&a.name, &b.name));
@@ -24,7 +24,7 @@ pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
     Ok(0)
 }
 
-/// `stack services`
+/// Implements `skep stack services`.
 pub(super) fn list_stack_services(node: &Node, args: &Services) -> Result<i32> {
     let mut filters = filter::to_filters(&args.list.filter);
     filters.add("label", format!("{NAMESPACE}={}", args.stack));
@@ -39,7 +39,7 @@ pub(super) fn list_stack_services(node: &Node, args: &Services) -> Result<i32> {
     service::list::print_service_table(&found, &args.list)
 }
 
-/// `stack ps`
+/// Implements `skep stack ps`.
 pub(super) fn list_stack_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let filters = filter::to_filters(&args.shown.list.filter);
     let tasks = context::block_on(async {

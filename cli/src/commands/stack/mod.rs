@@ -36,7 +36,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-/// `stack config`
+/// Implements `skep stack config`.
 fn print_stack_config(args: &Config) -> Result<i32> {
     let config = project::stack_config(&args.files, args.skip_interpolation)?;
     if let Some(project) = config.project() {

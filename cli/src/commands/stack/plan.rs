@@ -21,7 +21,7 @@ pub(crate) const PRETTY: &str = "pretty";
 /// Owner-only, because a saved plan contains secret values.
 const PLAN_FILE_MODE: u32 = 0o600;
 
-/// `stack plan`
+/// Implements `skep stack plan`.
 pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let settings = deploy::deploy_options(&args.deploy, false)?;
     let out = match &args.out {
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_service_is_singular() {
+    fn stack_plan_summary_uses_singular_for_single_service() {
         let mut plan = Plan::default();
         plan.stack.push_str("shop");
         plan.unchanged.push("shop_web".to_owned());

@@ -15,7 +15,7 @@ use crate::failure;
 use crate::format::output::{self, List};
 use crate::format::{human, printable};
 
-/// `stack rm`
+/// Implements `skep stack rm`.
 pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
     let volumes = if args.volumes { confirm_volumes(node, args)? } else { StackVolumes::default() };
     context::block_on(async {

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_rollback_that_withheld_nothing_exits_with_0() {
+    fn stack_wait_exits_0_after_rollback_only_if_no_service_was_withheld() {
         use ReleaseFailureKind::{Paused, RolledBack};
         for (kind, stage, strict, expected) in [
             (RolledBack, ReleaseStage::Done, false, true),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_release_is_followed_only_while_a_service_is_at_work() {
+    fn stack_wait_follows_failed_release_only_while_service_is_progressing() {
         let release = release(ReleaseState::Running, ReleaseFailureKind::JobFailed, ReleaseStage::Applied);
         for (outcome, expected) in [(ServiceOutcome::Working, false), (ServiceOutcome::Stalled, true)] {
             let check = ServiceCheck { service_id: "web".into(), outcome: outcome.into(), ..ServiceCheck::default() };

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_file_holds_one_token_of_limited_size() {
+    fn join_token_file_must_hold_single_token_of_limited_size() {
         let read = |bytes: &[u8]| read_token(bytes).unwrap_or_else(|error| error.to_string());
         assert_eq!(read("\u{feff}SWMTKN-1-a\r\n\r\n".as_bytes()), "SWMTKN-1-a");
         assert_eq!(read(b" \n"), "it is empty");

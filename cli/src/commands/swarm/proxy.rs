@@ -63,7 +63,7 @@ pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOption
     (change != ProxyOptionsChange::default()).then_some(change)
 }
 
-/// The same for `swarm init`, validated before there is a swarm.
+/// Converts the proxy flags of `swarm init`, and validates them before the swarm exists.
 pub(super) fn initial_proxy_options(flags: &ProxyFlags) -> Result<Option<ProxyOptionsChange>> {
     let Some(change) = proxy_options_from_flags(flags) else { return Ok(None) };
     let options = change.apply_to(&ProxyOptions::default()).map_err(anyhow::Error::msg)?;
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constraints_that_a_node_can_make_itself_match_are_recognized() {
+    fn proxy_constraints_on_self_reported_node_attributes_are_detected() {
         for constraint in [" Node.Hostname == edge", "engine.labels.edge==1", "node.ip!=10.0.0.0/8"] {
             assert!(is_reported_by_node(constraint), "{constraint}");
         }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn trusted_networks_may_be_a_published_list_and_init_takes_no_secrets() {
+    fn swarm_init_accepts_multiline_trusted_networks_and_rejects_acme_eab() {
         let proxy_trusted_from = vec!["10.0.0.0/8\r\n::1, ::2\n".to_owned()];
         let flags = ProxyFlags { proxy_trusted_from, ..ProxyFlags::default() };
         let change = initial_proxy_options(&flags).unwrap().unwrap();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_acme_ca_file_has_a_certificate_and_no_key() {
+    fn acme_ca_file_must_contain_certificate_and_no_private_key() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             std::fs::write(file.path(), text).unwrap();

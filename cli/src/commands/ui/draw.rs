@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_warning_is_wrapped() {
+    fn terminal_ui_wraps_long_warning() {
         let mut model = swarm(true);
         model.apply_updates([FeedUpdate::Warned("the data of db.1 is on another node".to_owned())]);
         assert_eq!(drawn(&model, 20, 24)[22..], ["the data of db.1 is", "on another node"]);

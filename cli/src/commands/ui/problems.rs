@@ -45,7 +45,7 @@ impl Problems {
         }
     }
 
-    /// The same with its reason; empty if there is none.
+    /// Returns a service's state with its reason; empty if there is no reason.
     pub(super) fn describe_service(&self, id: &str) -> String {
         let reason = self.first_of(id).map(|problem| &problem.cause).or(self.services.get(id).map(|it| &it.detail));
         reason.filter(|it| !it.is_empty()).map(|it| format!("{}: {it}", self.service_state(id).1)).unwrap_or_default()

@@ -30,7 +30,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// Its tabs, in the order of their digit keys.
+    /// Returns the views shown as tabs, in the order of their digit keys.
     pub(super) fn tab_views(self) -> &'static [View] {
         use View::{Containers, Events, Images, Networks, Nodes, Problems, Services, Stacks, Tasks, Volumes};
         match self {

@@ -36,7 +36,7 @@ impl BuildDisplay {
     /// Takes Docker's `--progress` modes: `auto`, `plain`, `tty`, `rawjson` or `quiet`.
     ///
     /// # Errors
-    /// There is no terminal for `tty`.
+    /// The `tty` renderer is requested, but stderr is not a terminal.
     pub(crate) fn new(renderer: &str) -> Result<Self> {
         let renderer = match (renderer, std::io::stderr().is_terminal()) {
             ("quiet", _) => Renderer::Quiet,

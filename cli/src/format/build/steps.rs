@@ -31,7 +31,7 @@ pub(super) struct Step {
     /// The start and end time of each run of the step.
     spans: BTreeMap<Timestamp, Option<Timestamp>>,
     pub counts: Vec<StepCount>,
-    /// Its output lines, each with its elapsed seconds; the last may be incomplete.
+    /// The step's output lines, each with its elapsed seconds; the last may be incomplete.
     pub output_lines: Vec<String>,
     is_open: bool,
 }
@@ -139,7 +139,7 @@ impl Step {
         self.status.started.is_some()
     }
 
-    /// Its complete output lines.
+    /// Returns the step's complete output lines.
     pub(super) fn complete_output_lines(&self) -> &[String] {
         &self.output_lines[..self.output_lines.len() - usize::from(self.is_open && self.outcome().is_none())]
     }
