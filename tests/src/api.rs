@@ -37,7 +37,7 @@ impl Api {
     /// Serves the API of `node` at a socket called `name`.
     ///
     /// # Errors
-    /// It cannot be started, or answers nobody.
+    /// The API server cannot be started, or does not respond.
     pub fn serve(node: &Node, name: &str) -> Result<Self> {
         Self::serve_with(node, name, &[], &[])
     }
@@ -45,7 +45,7 @@ impl Api {
     /// Like `serve`, with extra arguments and environment variables for the server.
     ///
     /// # Errors
-    /// As of [`Self::serve`].
+    /// The same errors as [`Self::serve`].
     pub fn serve_with(node: &Node, name: &str, argv: &[&str], environment: &[(&str, &str)]) -> Result<Self> {
         let socket = node.run_root.join(format!("{name}.sock"));
         let home = node.home.join(name);
@@ -86,7 +86,7 @@ impl Api {
     /// The current docker CLI, with the plugin by which it speaks to BuildKit.
     ///
     /// # Errors
-    /// It cannot be given the plugin.
+    /// The buildx plugin cannot be installed for the Docker client.
     pub fn builder(&self) -> Result<PathBuf> {
         let (docker, buildx) = (newest("docker"), newest("docker-buildx"));
         let plugins = self.home.join(".docker/cli-plugins");
@@ -142,7 +142,7 @@ pub fn finish(command: &mut Command) -> Finished {
 /// The path of a client that `make deps` installed below the target directory.
 ///
 /// # Errors
-/// It is not there.
+/// The client is not installed.
 pub fn client(path: &str) -> Result<PathBuf> {
     let found = crate::skep::target().join("clients").join(path);
     if !found.exists() {

@@ -46,7 +46,7 @@ pub fn ask_udp(server: SocketAddr, name: &str) -> Result<Answer> {
 /// Queries `server` for the addresses of `name` over TCP.
 ///
 /// # Errors
-/// As [`ask_udp`].
+/// The same errors as [`ask_udp`].
 pub fn ask_tcp(server: SocketAddr, name: &str) -> Result<Answer> {
     let limit = slow(Duration::from_secs(10));
     let mut stream = TcpStream::connect_timeout(&server, limit)?;

@@ -25,7 +25,7 @@ impl Dockerd {
     /// Starts dockerd on `node` with extra `options`. It pulls docker.io images from the lab's registry.
     ///
     /// # Errors
-    /// It cannot be started, or answers nobody.
+    /// The daemon cannot be started, or does not respond.
     pub fn start(lab: &Lab, node: &Node, options: &[&str]) -> Result<Self> {
         let directory = lab.directory().join("docker");
         let mut daemon = node.namespace.command();

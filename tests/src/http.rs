@@ -62,7 +62,7 @@ pub fn request(server: SocketAddr, method: &str, path: &str, headers: &[(&str, &
 /// GET `path`.
 ///
 /// # Errors
-/// As [`request`].
+/// The same errors as [`request`].
 pub fn get(server: SocketAddr, path: &str) -> Result<Answer> {
     request(server, "GET", path, &[], &[])
 }
@@ -74,7 +74,7 @@ impl Connection<TcpStream> {
     /// Connects over TCP.
     ///
     /// # Errors
-    /// When nobody answers within 10 seconds (stretched on slow machines), for which answers are waited for, too.
+    /// The server does not accept the connection within 10 seconds (longer on slow hosts). The same timeout applies to responses.
     pub fn to(server: SocketAddr) -> Result<Self> {
         let limit = slow(Duration::from_secs(10));
         let stream = TcpStream::connect_timeout(&server, limit).with_context(|| format!("cannot reach {server}"))?;
@@ -87,7 +87,7 @@ impl Connection<UnixStream> {
     /// Connects to a unix socket.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// No server listens on the socket.
     pub fn open(socket: &Path) -> Result<Self> {
         let stream = UnixStream::connect(socket).with_context(|| format!("cannot reach {}", socket.display()))?;
         stream.set_read_timeout(Some(slow(Duration::from_secs(60))))?;
@@ -124,7 +124,7 @@ impl<S: Read + Write> Connection<S> {
     /// Like [`Self::ask`], but leaves the possibly endless response body unread.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// The same errors as [`Self::ask`].
     pub fn begin(&mut self, method: &str, path: &str, body: &str) -> Result<Answer> {
         let length = body.len();
         let head = format!("{method} {path} HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n");

@@ -63,11 +63,11 @@ pub struct Lab {
 /// One machine of the lab.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Its hostname.
+    /// The node's hostname.
     pub name: String,
-    /// Its address on the switch.
+    /// The node's address on the switch.
     pub address: Ipv4Addr,
-    /// Its namespaces.
+    /// The node's namespaces.
     pub namespace: Namespace,
     /// `--root`.
     pub root: PathBuf,
@@ -137,7 +137,7 @@ impl Lab {
     /// A lab of `count` nodes with an empty registry.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// The same errors as [`Self::new`].
     pub fn without_images(count: u8) -> Result<Self> {
         Self::make(count, None)
     }
@@ -311,7 +311,7 @@ impl Drop for Lab {
     }
 }
 
-/// A running capture.
+/// A running packet capture.
 pub struct Capture {
     process: Child,
     file: PathBuf,
@@ -375,7 +375,7 @@ impl Node {
         command
     }
 
-    /// As [`Self::command`], but started by `program`, which has its own arguments already.
+    /// Like [`Self::command`], but started through `program`, whose arguments are already set.
     #[must_use]
     pub fn command_by(&self, mut program: Command, arguments: &[&str]) -> Command {
         let inner = self.command(arguments);
@@ -525,7 +525,7 @@ impl Node {
     /// As [`Self::reboot`], but also kills every process of the node's containers, without notice to their shims.
     ///
     /// # Errors
-    /// As [`Self::reboot`].
+    /// The same errors as [`Self::reboot`].
     pub fn crash(&self) -> Result<()> {
         self.reboot()?;
         let cgroup_prefix = format!("{}/", self.cgroup_parent);

@@ -18,11 +18,11 @@ use crate::{skep, swarm, wait_until};
 /// An earlier release, one for each stored format. `.ci/releases` builds them.
 #[derive(Debug, Clone, Copy)]
 pub struct Earlier {
-    /// Its commit.
+    /// The release's Git commit.
     pub commit: &'static str,
-    /// It has secrets and stacks.
+    /// Whether the release supports secrets and stacks.
     pub has_stacks: bool,
-    /// It has HTTP routes and backups.
+    /// Whether the release supports HTTP routes and backups.
     pub has_routes_and_backups: bool,
 }
 
@@ -54,10 +54,10 @@ secrets:
 ";
 
 impl Earlier {
-    /// Its binary.
+    /// Returns the path of the release's binary.
     ///
     /// # Errors
-    /// It is not built.
+    /// The binary has not been built.
     pub fn binary(self) -> Result<PathBuf> {
         let path = skep::target().join("releases").join(self.commit).join("skep");
         ensure!(path.exists(), "{} is missing: run .ci/releases", path.display());
@@ -153,7 +153,7 @@ impl Earlier {
 /// The binary under test with `mark` appended, which changes its checksum and nothing else.
 ///
 /// # Errors
-/// It cannot be read.
+/// The binary cannot be read.
 pub fn marked_binary(mark: &str) -> Result<Vec<u8>> {
     Ok([fs::read(skep::binary()?)?, mark.as_bytes().to_vec()].concat())
 }
@@ -161,7 +161,7 @@ pub fn marked_binary(mark: &str) -> Result<Vec<u8>> {
 /// Writes a release with one tarball, as `make dist` names it, and returns the tarball's path.
 ///
 /// # Errors
-/// It cannot be written.
+/// The release cannot be written.
 pub fn write_release(directory: &Path, architecture: &str, binary: &[u8]) -> Result<PathBuf> {
     fs::create_dir_all(directory)?;
     let name = format!("skep-{}-linux-{architecture}", env!("CARGO_PKG_VERSION"));

@@ -15,7 +15,7 @@ use crate::images::Image;
 use crate::namespace::Namespace;
 use crate::registry::path_of;
 
-/// What a [`RogueRegistry`] does wrong.
+/// The ways in which a [`RogueRegistry`] can misbehave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// No fault.

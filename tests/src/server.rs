@@ -49,7 +49,7 @@ impl Server {
     /// Copies a file or a directory to the server.
     ///
     /// # Errors
-    /// It cannot be read or written.
+    /// The source cannot be read, or the destination cannot be written.
     pub fn upload(&self, from: &Path, to: &str) -> Result<()> {
         program::run(Command::new("cp").arg("-rLT").arg(from).arg(self.path(to)))?.success().map(drop)
     }

@@ -11,7 +11,7 @@ use crate::program;
 
 /// A key that was created in 2020, so that a test can let it expire.
 pub struct Signer {
-    /// Not below the lab's directory, which is too long for gpg-agent's sockets.
+    /// The GnuPG home. It is outside the lab's directory, whose path is too long for gpg-agent's sockets.
     home: TempDir,
     public_key: PathBuf,
 }

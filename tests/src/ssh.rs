@@ -18,7 +18,7 @@ use crate::{Finished, Lab, Node, program, wait_until};
 /// the lab.
 ///
 /// # Errors
-/// It cannot be set up.
+/// The SSH server cannot be set up.
 pub fn start_sshd(lab: &Lab, host: &Host) -> Result<()> {
     let (node, key) = (&host.node, lab.directory().join("key").display().to_string());
     if !fs::exists(&key)? {

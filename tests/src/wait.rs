@@ -22,7 +22,7 @@ pub fn wait_until<T>(limit: Duration, description: &str, mut condition: impl FnM
     }
 }
 
-/// As [`wait_until`], but returns the last reason instead of panicking.
+/// Like [`wait_until`], but returns the last reason instead of panicking.
 ///
 /// # Errors
 /// On timeout, the last error from `condition`.

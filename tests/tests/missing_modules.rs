@@ -174,7 +174,7 @@ fn d_encrypted_overlay_keys_rotate_without_packet_loss() {
     two.skep(&["rm", "-f", "far"]).ok();
 }
 
-/// Not every kernel has SCTP.
+/// This test is kernel-dependent because not every kernel has SCTP.
 #[test]
 fn e_sctp_ports_are_reserved_and_associations_are_drained() {
     program::tool(&["modprobe", "sctp"]).unwrap();

@@ -11,7 +11,7 @@ use tar::{Builder, EntryType, Header};
 /// A layer's compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
-    /// gzip.
+    /// Compressed with gzip.
     Gzip,
     /// Zstandard, which only OCI manifests support.
     Zstd,
@@ -67,7 +67,7 @@ impl Default for LayerBuilder {
 }
 
 impl LayerBuilder {
-    /// A directory.
+    /// Adds a directory to the layer.
     ///
     /// # Errors
     /// When the path does not fit into an archive.
@@ -78,7 +78,7 @@ impl LayerBuilder {
     /// A file with content.
     ///
     /// # Errors
-    /// As [`Self::directory`].
+    /// The same errors as [`Self::directory`].
     pub fn file(&mut self, path: &str, mode: u32, data: &[u8]) -> Result<&mut Self> {
         self.entry(EntryType::Regular, path, mode, None, data)
     }
@@ -86,7 +86,7 @@ impl LayerBuilder {
     /// A symbolic link to `target`.
     ///
     /// # Errors
-    /// As [`Self::directory`].
+    /// The same errors as [`Self::directory`].
     pub fn symlink(&mut self, path: &str, target: &str) -> Result<&mut Self> {
         self.entry(EntryType::Symlink, path, 0o777, Some(target), &[])
     }
@@ -94,7 +94,7 @@ impl LayerBuilder {
     /// A hard link to the earlier entry `target`.
     ///
     /// # Errors
-    /// As [`Self::directory`].
+    /// The same errors as [`Self::directory`].
     pub fn hard_link(&mut self, path: &str, target: &str) -> Result<&mut Self> {
         self.entry(EntryType::Link, path, 0o755, Some(target), &[])
     }
@@ -138,7 +138,7 @@ impl LayerBuilder {
         Ok(self)
     }
 
-    /// The finished layer.
+    /// Finishes the archive and returns the layer.
     ///
     /// # Errors
     /// When the archive cannot be closed.

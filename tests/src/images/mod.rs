@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use self::layer::Layer;
 
-/// That of the decoy in an index, then this machine's.
+/// The architecture of the decoy image in an index, then this host's architecture.
 const ARCHITECTURES: [&str; 2] = if cfg!(target_arch = "aarch64") { ["amd64", "arm64"] } else { ["arm64", "amd64"] };
 
 /// An image's manifest format.
@@ -34,7 +34,7 @@ pub enum Format {
 pub struct Blob {
     /// `sha256:` and the digest in hexadecimal.
     pub digest: String,
-    /// The content.
+    /// The blob's content.
     pub bytes: Vec<u8>,
 }
 
@@ -49,9 +49,9 @@ impl Blob {
 /// A manifest or an index, as pushed.
 #[derive(Debug, Clone)]
 pub struct Manifest {
-    /// Its media type.
+    /// The media type of the manifest or index.
     pub media_type: &'static str,
-    /// Its content under its digest.
+    /// The manifest's content and digest.
     pub blob: Blob,
 }
 
@@ -60,7 +60,7 @@ pub struct Manifest {
 pub struct Image {
     /// The repository, such as `library/nginx`.
     pub repository: String,
-    /// The tag.
+    /// The image's tag.
     pub tag: String,
     /// Layers and configurations.
     pub blobs: Vec<Blob>,

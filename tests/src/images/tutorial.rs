@@ -27,7 +27,7 @@ const NGINX_CONF: &str = "user www-data;\nworker_processes 1;\npid /run/nginx.pi
     \x20   location = /lasting { keepalive_timeout 60s; keepalive_requests 100000000; return 200 \"\"; }\n\
     \x20   location = /host { return 200 \"$hostname\\n\"; }\n  }\n}\n";
 
-/// All four images.
+/// Builds all four tutorial images.
 ///
 /// # Errors
 /// When Debian's busybox-static or nginx-light is missing.

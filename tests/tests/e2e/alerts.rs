@@ -114,7 +114,7 @@ fn service_not_named_in_node_down_alert_gets_separate_alert() {
 }
 
 #[test]
-fn the_output_of_a_health_check_is_not_sent() {
+fn alerts_omit_health_check_output() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);
     receiver.create_target(node, "ops", &[]).unwrap();
@@ -129,7 +129,7 @@ fn the_output_of_a_health_check_is_not_sent() {
 }
 
 #[test]
-fn a_url_stays_secret_follows_rotation_and_is_not_redirected() {
+fn alert_url_stays_secret_follows_rotation_and_is_not_redirected() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);
     receiver.create_target(node, "ops", &[]).unwrap();
@@ -157,7 +157,7 @@ fn a_url_stays_secret_follows_rotation_and_is_not_redirected() {
 }
 
 #[test]
-fn settings_are_stored_and_bad_ones_are_refused() {
+fn alert_settings_are_stored_and_invalid_values_are_rejected() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);
     receiver.create_target(node, "ops", &[]).unwrap();
@@ -230,7 +230,7 @@ fn alerts_survive_an_election_and_heartbeats_need_a_quorum() {
 }
 
 #[test]
-fn a_restored_or_recovered_swarm_does_not_keep_the_heartbeat_alive() {
+fn restored_or_recovered_swarm_sends_no_alert_heartbeats() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);
     receiver.create_target(node, "ops", &[]).unwrap();

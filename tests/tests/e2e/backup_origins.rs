@@ -132,7 +132,7 @@ fn a_recovered_swarm_removes_no_earlier_snapshot_until_it_replaces_the_original(
 }
 
 #[test]
-fn damage_that_a_restore_or_a_verification_meets_fails_the_backup_until_the_next_one() {
+fn damage_found_by_restore_or_verify_marks_backup_failed_until_next_backup() {
     let lab = Lab::new(1).unwrap().patient();
     let (node, repository) = start_swarm_with_data(&lab);
     for (command, mebibytes) in [(RESTORE, 1), ("backup verify data --target offsite -- true", 2)] {
@@ -184,7 +184,7 @@ fn services_and_renamed_replicas_with_one_volume_name_keep_separate_backups() {
 }
 
 #[test]
-fn a_restore_takes_the_chosen_set_in_one_stop_and_damage_is_found_and_healed() {
+fn volume_set_is_restored_in_single_stop_and_backup_damage_is_repaired() {
     let lab = Lab::new(2).unwrap().patient();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::init(one);
@@ -279,7 +279,7 @@ mod extended {
     }
 
     #[test]
-    fn postgres_on_two_volumes_survives_a_rename_a_drill_a_lost_object_and_lost_disks() {
+    fn postgres_backups_survive_rename_drill_lost_object_and_lost_disks() {
         let lab = Lab::without_images(4).unwrap().patient();
         let [one, two, drill, replacement] = [1, 2, 3, 4].map(|number| lab.node(number));
         let (server, database) = (S3Server::start(&lab).unwrap(), Database::postgres(&lab).unwrap());

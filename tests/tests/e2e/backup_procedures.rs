@@ -83,7 +83,7 @@ fn follow_the_page(lab: &Lab, storage: &str) {
 }
 
 #[test]
-fn the_backups_page_works_as_written() {
+fn backup_docs_commands_work_as_written() {
     let lab = Lab::without_images(4).unwrap();
     let storage = lab.directory().join("buckets");
     fs::create_dir(&storage).unwrap();
@@ -96,7 +96,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn the_backups_page_works_as_written_on_s3() {
+    fn backup_docs_commands_work_as_written_on_s3() {
         let lab = Lab::without_images(4).unwrap();
         let server = S3Server::start(&lab).unwrap();
         follow_the_page(&lab, &server.url);

@@ -94,7 +94,7 @@ fn restic_restores_the_backup_after_a_truncated_pack() {
 }
 
 #[test]
-fn backup_after_a_restore_of_wrong_bytes_can_be_restored() {
+fn new_backup_is_restorable_after_restore_detects_corruption() {
     let host = Host::new();
     host.skep(BACKUP).ok();
     host.damage("data");
@@ -103,7 +103,7 @@ fn backup_after_a_restore_of_wrong_bytes_can_be_restored() {
 }
 
 #[test]
-fn check_notices_that_the_last_snapshot_was_deleted() {
+fn backup_check_detects_deleted_last_snapshot() {
     let host = Host::new();
     let id = host.skep(BACKUP).ok();
     fs::remove_file(&host.objects("snapshots")[0].1).unwrap();
@@ -113,7 +113,7 @@ fn check_notices_that_the_last_snapshot_was_deleted() {
 }
 
 #[test]
-fn rm_removes_whole_sets_and_protects_the_newest_good_one() {
+fn backup_rm_removes_whole_sets_and_protects_newest_good_set() {
     let host = Host::new();
     skep(host.lab.node(1), "volume create wal").ok();
     let good = host.skep("volume backup data wal").ok();

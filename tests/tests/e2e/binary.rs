@@ -38,7 +38,7 @@ fn binary_is_statically_linked() {
 
 /// `cargo install --git` does not read `.cargo/config.toml`. A small program stands in for skep, which takes too long to compile.
 #[test]
-fn the_build_script_alone_links_statically() {
+fn build_script_alone_produces_static_binary() {
     let directory = tempfile::tempdir().unwrap();
     let package = directory.path();
     fs::create_dir(package.join("src")).unwrap();

@@ -63,7 +63,7 @@ impl Project<'_> {
 }
 
 #[test]
-fn compose_runs_an_application_with_its_proxy_and_its_data() {
+fn docker_compose_runs_application_with_proxy_and_data() {
     each_compose("shop", |compose| {
         let node = compose.lab.node(1);
         let shop = compose.project("shop");

@@ -35,7 +35,7 @@ fn apparmor_confines_containers_when_enabled_in_kernel() {
 }
 
 #[test]
-fn an_explicit_seccomp_profile_applies_to_privileged_containers() {
+fn explicit_seccomp_profile_applies_to_privileged_containers() {
     let lab = Lab::new(1).unwrap();
     let (node, profile) = (lab.node(1), lab.directory().join("profile.json"));
     let rule = r#"{"names": ["chown", "fchownat", "lchown"], "action": "SCMP_ACT_ERRNO"}"#;
@@ -51,7 +51,7 @@ fn an_explicit_seccomp_profile_applies_to_privileged_containers() {
 }
 
 #[test]
-fn the_default_profiles_refuse_af_alg() {
+fn default_seccomp_and_apparmor_profiles_deny_af_alg() {
     const LIBRARIES: &str = "/host/lib/x86_64-linux-gnu";
     let lab = Lab::new(1).unwrap();
     let loader = format!("{LIBRARIES}/ld-linux-x86-64.so.2");

@@ -41,7 +41,7 @@ fn cp_copies_files_into_and_out_of_containers() {
     node.skep(&["start", "copied"]).ok();
     assert_eq!(node.skep(&["exec", "copied", "cat", "/data/late"]).ok(), name);
 
-    // As an archive.
+    // Copy as a tar archive to stdout.
     let mut archive = node.command(&["cp", "copied:/data/deep", "-"]).output().unwrap().stdout;
     // Pad the archive as `tar` does, with more than a pipe holds.
     archive.resize(archive.len() + (1 << 20), 0);

@@ -57,7 +57,7 @@ fn signal(client: &Running, signal: Signal) {
 }
 
 #[test]
-fn a_one_off_task_has_the_services_settings_and_the_clients_streams() {
+fn service_run_uses_service_settings_and_client_streams() {
     let lab = lab_with_stack();
     let manager = lab.node(1);
     let sh = |flags: &[&str], script: &str| {
@@ -98,7 +98,7 @@ fn a_one_off_task_has_the_services_settings_and_the_clients_streams() {
 }
 
 #[test]
-fn a_one_off_task_ends_with_its_client() {
+fn service_run_task_ends_with_its_client() {
     let lab = lab_with_stack();
     let (manager, worker) = (lab.node(1), lab.node(2));
     for (cause, agent_dies) in [(Signal::SIGKILL, false), (Signal::SIGKILL, true), (Signal::SIGTERM, false)] {
@@ -120,7 +120,7 @@ fn a_one_off_task_ends_with_its_client() {
 }
 
 #[test]
-fn a_one_off_task_uses_the_admitted_spec_and_outlasts_a_secret_update() {
+fn service_run_uses_admitted_spec_and_survives_secret_update() {
     let lab = lab_with_stack();
     let manager = lab.node(1);
     let script = "until test -e /data/go; do sleep 0.1; done";
@@ -136,7 +136,7 @@ fn a_one_off_task_uses_the_admitted_spec_and_outlasts_a_secret_update() {
 }
 
 #[test]
-fn a_build_reaches_every_spelling_of_its_name_and_no_other_stack() {
+fn stack_build_applies_to_all_spellings_of_image_name_and_no_other_stack() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -172,7 +172,7 @@ fn a_build_reaches_every_spelling_of_its_name_and_no_other_stack() {
 }
 
 #[test]
-fn a_rollback_names_the_job_that_run_jobs_leaves_out() {
+fn stack_rollback_reports_job_skipped_by_run_jobs() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -215,7 +215,7 @@ fn node_drain_wait_waits_for_replacements_and_reports_unmovable_tasks() {
 }
 
 #[test]
-fn a_host_name_selects_the_node_that_has_joined_again() {
+fn hostname_resolves_to_rejoined_node_not_its_old_entry() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);

@@ -102,15 +102,16 @@ fn dashboard_socket_accepts_changes_with_allow_changes() {
     serving.until("http://localhost:8080");
     let socket = node.run_root.join("dashboard.sock");
     let by_socket = ["--unix-socket", socket.to_str().unwrap()];
-    let ask = |arguments: &[&str]| curl_request(node, &[&by_socket[..], arguments].concat()).0;
-    wait_until(Duration::from_secs(60), "the socket", || match ask(&["http://localhost:8080/"]).as_str() {
+    let request_status = |arguments: &[&str]| curl_request(node, &[&by_socket[..], arguments].concat()).0;
+    wait_until(Duration::from_secs(60), "the socket", || match request_status(&["http://localhost:8080/"]).as_str() {
         "200" => Ok(()),
         status => Err(status.to_owned()),
     });
     // Other host names are rejected: anyone can point a DNS name at the user's machine.
-    assert_eq!(ask(&["http://example.com:8080/"]), "403");
+    assert_eq!(request_status(&["http://example.com:8080/"]), "403");
     let json = ["-H", "Content-Type: application/json", "-d"];
-    let change = |body: &str, path: &str| ask(&[&json[..], &[body, &format!("http://localhost/{path}")]].concat());
+    let change =
+        |body: &str, path: &str| request_status(&[&json[..], &[body, &format!("http://localhost/{path}")]].concat());
     assert_eq!(change("{\"replicas\":2}", "services/web/scale"), "200");
     wait_running(node, "web", 2);
     assert_eq!(change("{\"step\":\"roll_back\"}", "services/web/step"), "200");
@@ -144,7 +145,7 @@ fn with_volume_problems() -> Lab {
 }
 
 #[test]
-fn volumes_and_their_problems_are_served() {
+fn dashboard_serves_volumes_and_their_problems() {
     let lab = with_volume_problems();
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
@@ -180,7 +181,7 @@ fn with_routes() -> Lab {
 }
 
 #[test]
-fn routes_and_their_errors_are_served() {
+fn dashboard_serves_routes_and_their_errors() {
     let lab = with_routes();
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
@@ -224,7 +225,7 @@ fn with_stack() -> Lab {
 }
 
 #[test]
-fn variables_are_sent_only_on_request_and_never_when_read_only() {
+fn dashboard_reveals_env_values_only_on_request_and_never_when_read_only() {
     let lab = with_stack();
     let node = lab.node(1);
     for may_change in [false, true] {
@@ -244,7 +245,7 @@ fn variables_are_sent_only_on_request_and_never_when_read_only() {
 }
 
 #[test]
-fn problems_and_log_searches_are_served() {
+fn dashboard_serves_problems_and_log_searches() {
     let lab = with_stack();
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
@@ -275,12 +276,12 @@ mod extended {
     use super::*;
 
     #[test]
-    fn a_browser_shows_volumes_and_their_problems() {
+    fn dashboard_in_browser_shows_volumes_and_their_problems() {
         check_view(&with_volume_problems(), "volumes");
     }
 
     #[test]
-    fn a_browser_shows_routes_and_their_errors_as_text() {
+    fn dashboard_in_browser_shows_routes_and_their_errors_as_text() {
         check_view(&with_routes(), "routes");
     }
 
@@ -290,12 +291,12 @@ mod extended {
     }
 
     #[test]
-    fn a_browser_shows_specs_releases_charts_and_log_searches() {
+    fn dashboard_in_browser_shows_specs_releases_charts_and_log_searches() {
         check_view(&with_stack(), "stack");
     }
 
     #[test]
-    fn a_browser_shows_nothing_in_green_while_the_agent_hangs() {
+    fn dashboard_in_browser_shows_nothing_green_while_agent_hangs() {
         check_view(&with_web(), "stale");
     }
 

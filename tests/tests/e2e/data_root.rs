@@ -6,7 +6,7 @@ use skep_tests::Lab;
 use skep_tests::host::Host;
 
 #[test]
-fn roots_commands_read_the_settings_file_unless_overridden() {
+fn root_commands_read_data_root_from_settings_file_unless_overridden() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     host.sh("mount -t tmpfs lib /var/lib && mkdir -p /etc/skep").ok();
@@ -29,7 +29,7 @@ fn roots_commands_read_the_settings_file_unless_overridden() {
 }
 
 #[test]
-fn a_run_directory_refuses_another_data_root_until_it_is_released() {
+fn run_directory_rejects_other_data_root_until_released() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let (node, mut other) = (&host.node, host.node.clone());
@@ -45,7 +45,7 @@ fn a_run_directory_refuses_another_data_root_until_it_is_released() {
         }
     };
     assert_refused();
-    // As version 0.2.0 leaves it.
+    // Version 0.2.0 leaves the run directory without a `data-root` file.
     fs::remove_file(node.run_root.join("data-root")).unwrap();
     assert_refused();
     std::os::unix::fs::symlink(&node.root, &other.root).unwrap();
@@ -58,7 +58,7 @@ fn a_run_directory_refuses_another_data_root_until_it_is_released() {
 }
 
 #[test]
-fn a_data_root_is_refused_if_it_is_not_mounted_or_is_dockers() {
+fn unmounted_or_docker_owned_data_root_is_rejected() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let mut node = host.node.clone();
@@ -91,7 +91,7 @@ fn a_data_root_is_refused_if_it_is_not_mounted_or_is_dockers() {
 }
 
 #[test]
-fn other_users_cannot_change_or_lock_the_state_whatever_the_umask() {
+fn other_users_cannot_write_or_lock_state_files_regardless_of_umask() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let exposed = host.sh(&format!(

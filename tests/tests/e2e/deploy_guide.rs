@@ -161,7 +161,7 @@ impl Guide {
 }
 
 #[test]
-fn the_guide_deploys_fails_and_rolls_back_as_written() {
+fn deploy_guide_deploys_fails_and_rolls_back_as_written() {
     let it = Guide::new(Lab::new(2).unwrap(), "busybox", MOCK_DATABASE);
     let tested: String = PRODUCTION.iter().chain(&PREVIEWS).map(|title| it.section(title)).collect();
     assert_eq!(manual::count_commands(&tested).unwrap(), manual::count_commands(&it.page).unwrap());
@@ -180,7 +180,7 @@ fn the_guide_deploys_fails_and_rolls_back_as_written() {
 }
 
 #[test]
-fn the_guide_creates_and_removes_a_preview_as_written() {
+fn deploy_guide_creates_and_removes_preview_as_written() {
     let it = Guide::new(Lab::new(2).unwrap(), "busybox", MOCK_DATABASE);
     let [create, remove] = PREVIEWS;
     it.run_section(create, 0);
@@ -231,7 +231,7 @@ exec start-stop-daemon -S -c someone -p /nonexistent -x /bin/sh -- -ec '
     }
 
     #[test]
-    fn no_request_fails_in_a_failed_migration_or_a_rollback_by_three_releases_after_a_prune() {
+    fn deploy_drops_no_request_in_failed_migration_or_rollback_after_prune() {
         let it = deploy_with_postgres();
         without_failed_requests(&it, || {
             for version in 2..=4 {
@@ -278,7 +278,7 @@ exec start-stop-daemon -S -c someone -p /nonexistent -x /bin/sh -- -ec '
 
     /// `stack_build` cuts the earlier phases: the build and the transfer.
     #[test]
-    fn a_release_ends_cleanly_after_a_cut_during_its_migration_update_or_rollback() {
+    fn release_ends_cleanly_after_disconnect_in_migration_update_or_rollback() {
         let it = deploy_with_postgres();
         it.sh("mkdir ~/tmp").ok();
         without_failed_requests(&it, || {

@@ -18,7 +18,7 @@ fn one_node() -> Lab {
 }
 
 #[test]
-fn a_change_through_a_config_reruns_the_job_before_its_dependent() {
+fn stack_config_change_reruns_job_before_dependent_service() {
     let lab = one_node();
     let file = |sql: u8, settings: u8, pause: u8| {
         format!(

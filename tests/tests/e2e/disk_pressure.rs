@@ -85,7 +85,7 @@ fn wait_until_empty(node: &Node, line: &str) {
 }
 
 #[test]
-fn the_least_recently_used_image_goes_but_only_with_a_leader() {
+fn image_gc_removes_least_recently_used_image_only_with_leader() {
     let lab = Lab::without_images(2).unwrap();
     let (manager, worker, _disk) = form_with_small_worker(&lab, &[]);
     push_and_pull(&lab, worker, &["first", "second", "third"], 3);
@@ -103,7 +103,7 @@ fn the_least_recently_used_image_goes_but_only_with_a_leader() {
 }
 
 #[test]
-fn a_full_disk_loses_no_image_that_is_needed_or_cannot_be_pulled_again() {
+fn image_gc_on_full_disk_keeps_needed_and_unpullable_images() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker, disk) = form_with_small_worker(&lab, &[]);
     // The worker gets an image from its peer, and ends up with the only copy.
@@ -133,7 +133,7 @@ fn a_full_disk_loses_no_image_that_is_needed_or_cannot_be_pulled_again() {
 }
 
 #[test]
-fn a_sole_manager_collects_on_a_full_disk() {
+fn image_gc_runs_on_sole_manager_with_full_disk() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     let disk = SmallDisk::under(node);
@@ -144,7 +144,7 @@ fn a_sole_manager_collects_on_a_full_disk() {
 }
 
 #[test]
-fn images_go_when_no_inode_is_left() {
+fn image_gc_runs_when_inodes_are_exhausted() {
     let lab = Lab::without_images(2).unwrap();
     let (_, worker, _disk) = form_with_small_worker(&lab, &[]);
     push_and_pull(&lab, worker, &["first", "second"], 0);
@@ -162,7 +162,7 @@ fn deploy_large_image(lab: &Lab) {
 }
 
 #[test]
-fn a_pull_that_runs_out_of_space_collects_and_is_repeated() {
+fn pull_out_of_space_triggers_image_gc_and_retries() {
     let lab = Lab::without_images(2).unwrap();
     let (_, worker, _disk) = form_with_small_worker(&lab, &[]);
     deploy_large_image(&lab);
@@ -171,7 +171,7 @@ fn a_pull_that_runs_out_of_space_collects_and_is_repeated() {
 }
 
 #[test]
-fn nothing_goes_if_collection_is_off_or_the_image_is_recent() {
+fn image_gc_removes_nothing_if_disabled_or_image_is_recent() {
     for setting in [("SKEP_NO_IMAGE_GC", "1"), ("SKEP_IMAGE_GC_MIN_AGE", "1h")] {
         let lab = Lab::without_images(2).unwrap();
         let (manager, worker, _disk) = form_with_small_worker(&lab, &[setting]);
@@ -185,7 +185,7 @@ fn nothing_goes_if_collection_is_off_or_the_image_is_recent() {
 }
 
 #[test]
-fn bad_collection_settings_are_refused() {
+fn invalid_image_gc_settings_are_rejected() {
     let lab = Lab::without_images(1).unwrap();
     for (name, value) in
         [("SKEP_IMAGE_GC_LOW", "half"), ("SKEP_IMAGE_GC_MIN_AGE", "-1s"), ("SKEP_NO_IMAGE_GC", "perhaps")]

@@ -170,7 +170,7 @@ fn service_with_image_id_runs_where_image_exists_without_pulling() {
 }
 
 #[test]
-fn the_only_source_of_an_image_is_named_while_unreachable_and_used_once_it_is_back() {
+fn sole_image_peer_is_reported_while_unreachable_and_used_after_recovery() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);

@@ -307,8 +307,8 @@ fn api_build_without_output_is_cancelled_when_client_disconnects() {
     fs::write(context.join("Dockerfile"), format!("FROM busybox\nRUN exec sleep {seconds}\n")).unwrap();
     let mut build = api.command(&api.client);
     let client = start(build.env("DOCKER_BUILDKIT", "0").args(["build", "-q", "."]).current_dir(&context)).unwrap();
-    let words = [String::from("sleep"), seconds.to_string()];
-    let sleeps = || sweep::pids().into_iter().any(|pid| lab::words(pid, "cmdline") == words);
+    let argv = [String::from("sleep"), seconds.to_string()];
+    let sleeps = || sweep::pids().into_iter().any(|pid| lab::words(pid, "cmdline") == argv);
     wait_until(Duration::from_secs(60), "the build's step", || sleeps().then_some(()).ok_or_else(String::new));
     kill(Pid::from_raw(i32::try_from(client.pid()).unwrap()), Signal::SIGKILL).unwrap();
     wait_until(Duration::from_secs(60), "its end", || (!sleeps()).then_some(()).ok_or_else(String::new));

@@ -10,7 +10,7 @@ fn skep(node: &Node, line: &str) -> Finished {
 }
 
 #[test]
-fn a_stopped_container_leaves_and_rejoins_any_network_by_name_or_id() {
+fn stopped_container_leaves_and_rejoins_any_network_by_name_or_id() {
     let lab = Lab::new(1).unwrap();
     let run = |line: &str| skep(lab.node(1), line);
     for network in ["host", "none", "bridge"] {
@@ -30,7 +30,7 @@ fn a_stopped_container_leaves_and_rejoins_any_network_by_name_or_id() {
 }
 
 #[test]
-fn links_outlast_a_disconnect() {
+fn container_links_survive_network_disconnect() {
     let lab = Lab::new(1).unwrap();
     let run = |line: &str| skep(lab.node(1), line);
     run("run -d --name db busybox sleep 1000").ok();
@@ -48,7 +48,7 @@ fn links_outlast_a_disconnect() {
 }
 
 #[test]
-fn an_unspecified_subnet_requests_a_size() {
+fn network_create_with_unspecified_subnet_allocates_requested_size() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -62,7 +62,7 @@ fn an_unspecified_subnet_requests_a_size() {
 }
 
 #[test]
-fn a_swarm_networks_name_wins_over_local_ids_that_begin_with_it() {
+fn swarm_network_name_takes_precedence_over_local_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -80,7 +80,7 @@ fn a_swarm_networks_name_wins_over_local_ids_that_begin_with_it() {
 }
 
 #[test]
-fn a_hosts_entry_may_have_aliases() {
+fn service_hosts_entry_supports_aliases() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -103,7 +103,7 @@ fn a_hosts_entry_may_have_aliases() {
 }
 
 #[test]
-fn the_local_log_driver_records_attributes() {
+fn local_log_driver_records_attributes() {
     let lab = Lab::new(1).unwrap();
     let run = |line: &str| skep(lab.node(1), line);
     run("run --name box -e A=b --log-driver local --log-opt env=A --log-opt tag={{.Name}} busybox echo text").ok();
@@ -112,7 +112,7 @@ fn the_local_log_driver_records_attributes() {
 }
 
 #[test]
-fn login_takes_a_path_and_a_dash_for_the_password() {
+fn login_accepts_registry_path_and_dash_for_password() {
     let lab = Lab::new(1).unwrap();
     let (node, server) = (lab.node(1), format!("{}:5004", lab.gateway()));
     let _registry =

@@ -40,7 +40,7 @@ fn on_own_host(node: &Node, prepare: &str, arguments: &[&str]) -> Finished {
 }
 
 #[test]
-fn a_container_gets_an_api_socket_that_outlives_every_api_process() {
+fn mounted_docker_socket_outlives_every_api_process() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "docker").unwrap();
@@ -68,7 +68,7 @@ fn a_container_gets_an_api_socket_that_outlives_every_api_process() {
 }
 
 #[test]
-fn a_task_on_a_worker_keeps_its_socket_when_the_agent_is_killed() {
+fn worker_task_keeps_docker_socket_when_agent_is_killed() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let mount = "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
@@ -83,7 +83,7 @@ fn a_task_on_a_worker_keeps_its_socket_when_the_agent_is_killed() {
 }
 
 #[test]
-fn no_directory_is_created_for_a_missing_socket() {
+fn bind_mount_of_missing_socket_creates_no_directory() {
     let lab = Lab::shared(1);
     let socket = lab.directory().join("absent.sock");
     let mount = format!("{}:/a.sock", socket.display());
@@ -92,7 +92,7 @@ fn no_directory_is_created_for_a_missing_socket() {
 }
 
 #[test]
-fn dockers_volume_directory_is_skeps_unless_docker_uses_it() {
+fn docker_volumes_path_maps_to_skep_volumes_unless_used_by_docker() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["volume", "create", "ours"]).ok();
@@ -104,7 +104,7 @@ fn dockers_volume_directory_is_skeps_unless_docker_uses_it() {
 }
 
 #[test]
-fn a_stopped_programs_socket_is_replaced_with_a_warning_and_without_its_mode() {
+fn stale_docker_socket_is_replaced_with_warning_and_default_mode() {
     let lab = Lab::new(1).unwrap();
     let socket = lab.directory().join("proxy.sock");
     skep_tests::program::stop_listening(UnixListener::bind(&socket).unwrap()).unwrap();

@@ -183,9 +183,9 @@ fn secrets_and_configs(api: &Api) {
 
 /// Deploying again changes only what differs.
 fn stack(lab: &Lab, api: &Api) {
-    let deploy = |who_value: &str| {
+    let deploy = |env_value: &str| {
         let mut command = api.command(&api.client);
-        command.args(["stack", "deploy", "-c"]).arg(script("stack/stack.yaml")).arg("app").env("WHO", who_value);
+        command.args(["stack", "deploy", "-c"]).arg(script("stack/stack.yaml")).arg("app").env("WHO", env_value);
         finish(&mut command).ok()
     };
     let output = deploy("us");

@@ -32,8 +32,8 @@ fn directory_of(node: &Node, name: &str) -> PathBuf {
 fn keeper(node: &Node, name: &str) -> Pid {
     let id = node.skep(&["inspect", "-f", "{{.Id}}", name]).ok();
     let keeps = |pid: &i32| {
-        let words = words(*pid, "cmdline");
-        words.get(1).is_some_and(|arg| arg == "__log") && words.contains(&id)
+        let argv = words(*pid, "cmdline");
+        argv.get(1).is_some_and(|arg| arg == "__log") && argv.contains(&id)
     };
     wait_until(TIMEOUT, "somebody to keep the log", || {
         sweep::pids().into_iter().find(keeps).map(Pid::from_raw).ok_or("there is nobody".to_owned())

@@ -36,7 +36,7 @@ volumes:
 ";
 
 #[test]
-fn stack_keys_turn_settings_on_and_off_and_unprotected_volumes_get_warnings() {
+fn x_skep_keys_toggle_settings_and_unprotected_volumes_get_warnings() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let manager = lab.node(1);
@@ -90,7 +90,7 @@ secrets:
 ";
 
 #[test]
-fn a_secret_variable_reaches_every_process_and_no_file() {
+fn env_secret_reaches_every_container_process_and_no_file() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let node = lab.node(1);

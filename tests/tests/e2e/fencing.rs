@@ -48,7 +48,7 @@ impl Container {
         Self { name: name.to_owned(), id: id.to_owned(), pid: pid.parse().unwrap() }
     }
 
-    /// Its shim, its fence or both.
+    /// Signals the container's shim, its fence or both, as selected by `name_prefix`.
     fn signal_helpers(&self, name_prefix: &str, signal: Signal) {
         let pids =
             fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -23,7 +23,7 @@ fn flushed_nftables_rules_are_restored_by_any_next_command() {
     node.namespace.tool(&["nft", &format!("table ip admin {{ chain forward {{ {rule}; }}; }}")]).unwrap();
     assert!(get().is_err());
     for command in [&["ps"][..], &["logs", "web"], &["exec", "web", "true"]] {
-        // As `systemctl restart nftables` does.
+        // Flush all rules, as `systemctl restart nftables` does.
         node.namespace.tool(&["nft", "flush", "ruleset"]).unwrap();
         assert!(get().is_err(), "{command:?}");
         node.skep(command).ok();

@@ -47,7 +47,7 @@ fn any_failing_command_fails_a_parallel_run() {
 }
 
 #[test]
-fn a_filter_that_matches_no_test_fails() {
+fn ci_test_filter_matching_no_test_fails() {
     let program = std::env::current_exe().unwrap();
     let run = |filter| shell(&format!(".ci/require-tests '{}' {filter}", program.display()));
     run("gate::any_failing_command").ok();
@@ -56,7 +56,7 @@ fn a_filter_that_matches_no_test_fails() {
 }
 
 #[test]
-fn the_cache_keeps_only_current_dependencies() {
+fn ci_cache_keeps_only_current_dependencies() {
     let cache = tempfile::tempdir().unwrap();
     let run = |script| {
         let directory = "$CARGO_TARGET_DIR/$(uname -m)-unknown-linux-gnu/quick/.fingerprint";
@@ -71,7 +71,7 @@ fn the_cache_keeps_only_current_dependencies() {
 
 /// Otherwise `make unit` compiles dependencies a second time. The remedy is a dev-dependency in cli/Cargo.toml.
 #[test]
-fn the_binary_package_selects_the_features_of_the_workspace() {
+fn cli_package_selects_same_cargo_features_as_workspace() {
     let features = |selection| -> BTreeSet<String> {
         let tree = shell(&format!("cargo tree --locked --offline --prefix none --format '{{p}} {{f}}' {selection}"));
         tree.ok().lines().map(|line| line.replace("(*)", "").trim().to_owned()).collect()
@@ -80,7 +80,7 @@ fn the_binary_package_selects_the_features_of_the_workspace() {
 }
 
 #[test]
-fn every_virtual_machine_is_in_a_part_of_test_all() {
+fn make_test_all_boots_every_virtual_machine() {
     let commands = shell("ARCHES= PART= make --dry-run test-all | grep /skep-vm").ok();
     let source = fs::read_to_string(format!("{REPOSITORY}/tests/src/bin/vm/machines.rs")).unwrap();
     let (_, list) = source.split_once("fn all()").unwrap();

@@ -17,7 +17,7 @@ use skep_tests::{Lab, leaks, skep, swarm, sweep, wait_until};
 const INSTALL_SH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/install.sh");
 
 #[test]
-fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
+fn install_destdir_stages_complete_tree_and_removes_obsolete_files() {
     let directory = tempfile::tempdir().unwrap();
     let local = directory.path().join("stage/usr/local");
     let stage = |flags: &[&str]| {
@@ -53,7 +53,7 @@ fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
 }
 
 #[test]
-fn the_host_is_prepared_once_and_the_operators_settings_stay() {
+fn install_prepares_host_once_and_keeps_operator_settings() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     stub_tools(&host, &["firewall-cmd", "semanage", "restorecon"], "");
@@ -128,7 +128,7 @@ fn stub_tools(host: &Host, names: &[&str], script: &str) {
 }
 
 #[test]
-fn optional_steps_warn_with_a_remedy_and_a_dead_docker_socket_is_replaced() {
+fn install_warns_of_failed_optional_steps_and_replaces_dead_docker_socket() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let responses = r#"case $* in
@@ -170,7 +170,7 @@ fn replace_binary(host: &Host) {
 }
 
 #[test]
-fn a_process_whose_binary_was_replaced_hides_no_host_path_from_containers() {
+fn running_from_replaced_binary_hides_no_host_path_from_containers() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     replace_binary(&host);
@@ -183,7 +183,7 @@ fn a_process_whose_binary_was_replaced_hides_no_host_path_from_containers() {
 }
 
 #[test]
-fn the_installer_and_the_new_agent_restart_outdated_api_servers() {
+fn installer_and_new_agent_restart_outdated_api_servers() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     replace_binary(&host);

@@ -26,7 +26,7 @@ fn wait_until_connected(node: &Node) {
 }
 
 #[test]
-fn the_token_is_read_from_a_file_or_standard_input() {
+fn swarm_join_reads_token_from_file_or_stdin() {
     let lab = Lab::without_images(3).unwrap();
     let (one, file) = (lab.node(1), lab.directory().join("token"));
     swarm::init(one);
@@ -41,7 +41,7 @@ fn the_token_is_read_from_a_file_or_standard_input() {
 }
 
 #[test]
-fn a_closed_port_is_named_with_its_side() {
+fn swarm_join_reports_closed_port_and_blocking_side() {
     let lab = Lab::without_images(3).unwrap();
     let (one, two, three) = (lab.node(1), lab.node(2), lab.node(3));
     one.skep(&["swarm", "init", "--advertise-addr", &one.address.to_string(), "--data-path-port", "7789"]).ok();
@@ -63,7 +63,7 @@ fn a_closed_port_is_named_with_its_side() {
 }
 
 #[test]
-fn a_node_behind_nat_learns_which_address_to_advertise() {
+fn swarm_join_behind_nat_reports_address_to_advertise() {
     let lab = Lab::without_images(2).unwrap();
     let (one, two, outer) = (lab.node(1), lab.node(2), lab.gateway().to_string());
     let router =
@@ -91,7 +91,7 @@ fn a_node_behind_nat_learns_which_address_to_advertise() {
 }
 
 #[test]
-fn a_manager_with_a_closed_port_stays_out_of_the_quorum_until_it_opens() {
+fn joining_manager_stays_out_of_quorum_until_its_port_opens() {
     let lab = Lab::without_images(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::init(one);

@@ -63,7 +63,7 @@ fn selinux_containers_access_only_files_labelled_for_them() {
 }
 
 #[test]
-fn a_service_keeps_the_relabel_option_as_long_as_the_mount() {
+fn service_keeps_selinux_relabel_option_until_mount_is_removed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -112,7 +112,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_container_started_from_a_login_shell_can_reopen_its_streams() {
+    fn selinux_container_started_from_login_shell_can_reopen_stdio() {
         let lab = confined_lab();
         let node = lab.node(1);
         let check = format!("set -e; {REOPEN}");
@@ -155,7 +155,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_container_can_use_everything_that_skep_mounts() {
+    fn selinux_container_can_use_all_skep_mounts() {
         let lab = confined_lab();
         let node = lab.node(1);
         let run = |flags: &[&str], script: &str| {
@@ -202,7 +202,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_denied_bind_is_explained_by_run_compose_and_the_api() {
+    fn selinux_denied_bind_is_explained_by_run_compose_and_api() {
         let lab = confined_lab();
         let node = lab.node(1);
         let data = host_directory(&lab, "data", "var_t");
@@ -262,7 +262,7 @@ mod in_vm {
     }
 
     #[test]
-    fn volumes_are_labelled_when_mounted_unless_a_host_service_has_the_files() {
+    fn selinux_labels_volumes_on_mount_unless_host_service_owns_files() {
         let lab = confined_lab();
         let node = lab.node(1);
         node.skep(&["volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "memory"]).ok();
@@ -283,7 +283,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_shared_namespace_brings_the_label_of_its_owner() {
+    fn shared_namespace_inherits_selinux_label_of_owner() {
         let lab = confined_lab();
         let node = lab.node(1);
         let label = |flags: &[&str]| run_script(node, flags, "cat /proc/self/attr/current").ok();
@@ -298,7 +298,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_confined_container_can_use_the_api_socket_that_it_mounts() {
+    fn selinux_container_can_use_mounted_api_socket() {
         let lab = confined_lab();
         let node = lab.node(1);
         let script = "echo 'user root; pid /pid; error_log stderr; events {} http { access_log off; \
@@ -312,7 +312,7 @@ mod in_vm {
     }
 
     #[test]
-    fn the_switch_reaches_existing_containers_and_a_running_api() {
+    fn selinux_setting_applies_to_existing_containers_and_running_api() {
         const SETTINGS: &str = "/etc/docker/daemon.json";
         let lab = confined_lab();
         let node = lab.node(1);
@@ -336,7 +336,7 @@ mod in_vm {
     }
 
     #[test]
-    fn a_labelled_bundle_can_use_its_mounts_and_its_hook_reads_the_state() {
+    fn selinux_oci_bundle_can_use_mounts_and_its_hook_reads_state() {
         assert!(label_binary());
         let bench = Bench::new();
         let files = program::run(Command::new("find").arg(bench.path("rootfs"))).unwrap().ok();

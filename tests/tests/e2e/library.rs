@@ -53,7 +53,7 @@ fn engine_library_example_runs_containers_and_services() {
 }
 
 #[test]
-fn the_manual_shows_the_tested_example() {
+fn library_manual_matches_tested_example() {
     let page = include_str!("../../../docs/library.md");
     let (documented, _) = page.split_once("```rust\n").unwrap().1.split_once("```").unwrap();
     let (_header, source) = include_str!("../../../cli/engine/examples/embedded.rs").split_once("\n\n").unwrap();
@@ -62,7 +62,7 @@ fn the_manual_shows_the_tested_example() {
 
 /// The example's `main` exits with its usage if it sees the arguments of a helper.
 #[test]
-fn dispatch_runs_the_api_the_agent_the_proxy_and_backups_of_a_library_program() {
+fn library_dispatch_runs_api_agent_proxy_and_backups() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let cli = |line: &str| node.skep(&line.split(' ').collect::<Vec<_>>()).ok();

@@ -120,7 +120,7 @@ fn logs_outlive_task_history_prunes_removal_and_a_reboot() {
 }
 
 #[test]
-fn a_followed_search_has_each_match_once_across_a_restart_of_the_leader() {
+fn followed_log_search_prints_each_match_once_across_leader_restart() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -146,7 +146,7 @@ fn a_followed_search_has_each_match_once_across_a_restart_of_the_leader() {
 }
 
 #[test]
-fn a_follower_has_the_lines_of_tasks_that_are_removed_at_once() {
+fn service_logs_follow_includes_immediately_removed_tasks() {
     let lab = Lab::new(1).unwrap();
     let (node, runs) = (lab.node(1), lab.directory().join("runs"));
     swarm::init(node);
@@ -168,7 +168,7 @@ fn a_follower_has_the_lines_of_tasks_that_are_removed_at_once() {
 }
 
 #[test]
-fn the_entry_after_the_zeros_of_a_power_cut_is_read() {
+fn log_entry_after_zero_bytes_from_power_cut_is_read() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -217,7 +217,7 @@ fn corrupt_log_archive_file_affects_only_its_service() {
 }
 
 #[test]
-fn a_name_that_is_taken_as_an_id_is_reported() {
+fn service_logs_warns_when_name_matches_as_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -229,7 +229,7 @@ fn a_name_that_is_taken_as_an_id_is_reported() {
 }
 
 #[test]
-fn the_archive_yields_to_its_limits_and_to_a_full_disk() {
+fn log_archive_respects_limits_and_full_disk() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _disk = SmallDisk::under(node);
@@ -270,7 +270,7 @@ mod during_upgrade {
         use super::super::*;
 
         #[test]
-        fn an_old_worker_or_leader_never_returns_unfiltered_lines() {
+        fn log_search_on_old_worker_or_leader_never_returns_unfiltered_lines() {
             for (old, refusal) in [(1, "the leader is too old"), (2, "node node2 is too old")] {
                 let lab = Lab::new(2).unwrap();
                 let mut nodes = lab.nodes.clone();

@@ -21,7 +21,7 @@ pub(crate) fn read_page(lab: &Lab, path: &str) -> String {
 }
 
 #[test]
-fn the_tutorial_page_works_as_written() {
+fn tutorial_page_works_as_written() {
     let lab = Lab::new(3).unwrap();
     let page = read_page(&lab, "docs/tutorial.md");
     assert!(manual::count_commands(&page).unwrap() > 20, "the page has too few commands");
@@ -67,7 +67,7 @@ fn document_command(path: &[&str], page: &mut String, seen: &mut Vec<(String, St
 }
 
 #[test]
-fn the_command_reference_is_generated_from_the_help() {
+fn command_reference_matches_help_output() {
     let mut page =
         "# Commands\n\nGenerated from `skep --help`. Every command also takes the global options.\n".to_owned();
     document_command(&[], &mut page, &mut Vec::new());
@@ -95,7 +95,7 @@ pub(crate) fn pages() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_link_has_a_target_and_every_page_a_link() {
+fn manual_has_no_broken_links_or_orphan_pages() {
     let mut linked = vec![repository().join("README.md")];
     for page in pages() {
         let text = fs::read_to_string(&page).unwrap();
@@ -124,7 +124,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn the_services_guide_works_as_written() {
+    fn services_guide_works_as_written() {
         let lab = Lab::new(2).unwrap();
         swarm::form(&lab, 1);
         run_commands(&lab, &read_page(&lab, "docs/services.md"));

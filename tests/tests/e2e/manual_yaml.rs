@@ -62,7 +62,7 @@ fn to_stack_file(example: &str) -> String {
 }
 
 #[test]
-fn a_swarm_accepts_every_compose_example() {
+fn swarm_accepts_every_compose_example_in_the_manual() {
     let mut examples = examples();
     for start in OTHER_FORMATS {
         let listed = examples.iter().position(|(_, text)| text.starts_with(start));

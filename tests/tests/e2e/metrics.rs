@@ -106,7 +106,7 @@ fn service_start_spans_are_exported_to_otlp_collector() {
         let mut command = node.command(args);
         command.env("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint).env("OTEL_EXPORTER_OTLP_HEADERS", "x-key=a-word");
         command.env("OTEL_SERVICE_NAME", "farm").env("OTEL_BSP_SCHEDULE_DELAY", "100");
-        // As on a machine that has no certificate authorities.
+        // Simulate a host that has no CA certificates.
         command.env("SSL_CERT_FILE", "/dev/null");
         command
     };

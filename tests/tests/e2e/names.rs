@@ -294,7 +294,7 @@ fn task_listening_on_its_hostname_is_reachable_through_routing_mesh() {
 }
 
 #[test]
-fn a_networks_full_id_wins_over_another_networks_name() {
+fn network_lookup_prefers_full_id_over_another_networks_name() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let id_of = |name: &str| node.skep(&["network", "inspect", "-f", "{{.Id}}", name]).ok();

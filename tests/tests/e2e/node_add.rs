@@ -26,7 +26,7 @@ fn wait_for_join_command(manager: &Node) -> String {
 }
 
 #[test]
-fn hosts_are_installed_and_joined_over_ssh() {
+fn node_add_installs_and_joins_hosts_over_ssh() {
     let lab = Lab::without_images(3).unwrap();
     let (one, key) = (lab.node(1), lab.directory().join("key").display().to_string());
     let hosts = [2, 3].map(|number| Host::new(&lab, number).unwrap());

@@ -89,7 +89,7 @@ mod extended {
     }
 
     #[test]
-    fn a_dead_tunnel_a_refused_route_and_a_full_volume_disk_are_reported_until_they_end() {
+    fn node_health_reports_dead_tunnel_refused_route_and_full_disk_until_fixed() {
         let lab = Lab::new(2).unwrap();
         let (manager, worker) = (lab.node(1), lab.node(2));
         let _disk = SmallDisk::under(worker);

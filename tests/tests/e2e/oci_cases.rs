@@ -221,7 +221,7 @@ fn oci_runc_exec_compatibility_cases_pass() {
     all_hold(include_str!("oci_cases/exec.json"));
 }
 
-/// config-linux.md: Namespaces, path.
+/// Covers the OCI runtime spec's config-linux.md, section Namespaces, field `path`.
 #[test]
 fn oci_container_joins_existing_namespaces_by_path() {
     const KINDS: [(&str, &str, &str); 6] = [
@@ -265,7 +265,7 @@ fn oci_container_joins_existing_namespaces_by_path() {
     other.wait().unwrap();
 }
 
-/// runtime.md: Operations.
+/// Covers the OCI runtime spec's runtime.md, section Operations.
 #[test]
 fn invalid_oci_operations_fail_without_changing_state() {
     const ALL: [&str; 9] = [
@@ -316,7 +316,7 @@ fn invalid_oci_operations_fail_without_changing_state() {
     }
 }
 
-/// runtime.md: Kill.
+/// Covers the OCI runtime spec's runtime.md, section Kill.
 #[test]
 fn oci_kill_delivers_signals_to_container_process() {
     let bench = Bench::new();

@@ -16,7 +16,7 @@ fn sh_in(directory: &std::path::Path, script: &str) -> Finished {
 }
 
 #[test]
-fn purge_deletes_nothing_through_a_mount() {
+fn deb_purge_deletes_nothing_through_a_mount() {
     let directory = tempfile::tempdir().unwrap();
     let sh = |script: &str| sh_in(directory.path(), script);
     // With relative paths, the script works in the temporary directory.
@@ -52,7 +52,7 @@ mod extended {
     }
 
     #[test]
-    fn lintian_and_rpmlint_find_nothing() {
+    fn packages_pass_lintian_and_rpmlint() {
         sh("lintian --allow-root --fail-on error,warning *.deb").ok();
         sh(concat!("rpmlint --strict --config ", env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/rpmlint.toml *.rpm"))
             .ok();
@@ -81,7 +81,7 @@ mod extended {
     }
 
     #[test]
-    fn the_release_is_small_static_and_can_be_debugged() {
+    fn release_binary_is_small_static_and_debuggable() {
         let unpacked = tempfile::tempdir().unwrap();
         sh("sha256sum --check --quiet SHA256SUMS").ok();
         sh(&format!("tar -xf skep-$V-linux-x86_64.tar.gz --strip-components=1 -C {0}; xz -dc skep-$V-linux-x86_64.debug.xz >{0}/bin/skep.debug", unpacked.path().display())).ok();

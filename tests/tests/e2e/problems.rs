@@ -145,7 +145,7 @@ fn scrape(node: &Node) -> Option<String> {
 }
 
 #[test]
-fn the_table_has_every_kind() {
+fn problems_toml_covers_every_alert_kind() {
     let (lab, table) = (Lab::without_images(1).unwrap(), table());
     swarm::init(lab.node(1));
     let mut covered = BTreeSet::new();
@@ -162,13 +162,13 @@ fn the_table_has_every_kind() {
 }
 
 #[test]
-fn problems_of_services_open_and_end() {
+fn service_problems_are_reported_and_resolved() {
     let lab = Lab::new(1).unwrap();
     Observed::start(&lab, 1).check("services");
 }
 
 #[test]
-fn a_rolling_update_and_a_drain_of_every_node_send_nothing_even_without_delays() {
+fn rolling_update_and_node_drains_send_no_alert_even_without_delays() {
     let lab = Lab::new(2).unwrap().patient();
     let observed = Observed::start(&lab, 1);
     observed.run(table()["maintenance"].as_str().unwrap());
@@ -183,20 +183,20 @@ mod extended {
     use super::*;
 
     #[test]
-    fn problems_of_nodes_open_and_end() {
+    fn node_problems_are_reported_and_resolved() {
         let lab = Lab::new(2).unwrap();
         let _disk = SmallDisk::under(lab.node(2));
         Observed::start(&lab, 1).check("nodes");
     }
 
     #[test]
-    fn problems_of_managers_open_and_end() {
+    fn manager_problems_are_reported_and_resolved() {
         let lab = Lab::without_images(3).unwrap();
         Observed::start(&lab, 3).check("managers");
     }
 
     #[test]
-    fn problems_of_certificates_open_and_end() {
+    fn certificate_problems_are_reported_and_resolved() {
         let lab = Lab::new(2).unwrap();
         let pebble = Pebble::start(&lab, Duration::from_hours(90 * 24)).unwrap();
         let observed = Observed::start(&lab, 1);
@@ -205,7 +205,7 @@ mod extended {
     }
 
     #[test]
-    fn problems_of_backups_and_schedules_open_and_end() {
+    fn backup_and_schedule_problems_are_reported_and_resolved() {
         let lab = Lab::new(1).unwrap();
         Observed::start(&lab, 1).check("backups");
     }

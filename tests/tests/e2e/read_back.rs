@@ -24,7 +24,7 @@ fn create(api: &Api, request: &Value) -> String {
     created["Id"].as_str().unwrap().to_owned()
 }
 
-/// As Watchtower and Portainer do.
+/// Creates a container again from its `inspect` output, as Watchtower and Portainer do.
 fn recreate(api: &Api, shown: &Value) -> String {
     let mut request = shown["Config"].clone();
     request["HostConfig"] = shown["HostConfig"].clone();
@@ -68,7 +68,7 @@ fn settings() -> Vec<(&'static str, Value)> {
 }
 
 #[test]
-fn create_inspect_and_create_again_change_nothing() {
+fn container_recreated_from_inspect_output_has_identical_config() {
     let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "read-back").unwrap();
     api.docker(&["pull", "busybox"]).ok();
@@ -120,7 +120,7 @@ fn container_cloned_from_inspect_runs_in_every_network_mode() {
 }
 
 #[test]
-fn requests_are_validated_where_docker_validates_them() {
+fn container_api_requests_are_validated_where_docker_validates_them() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "validation").unwrap();
@@ -195,7 +195,7 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
 }
 
 #[test]
-fn a_service_reads_back_as_it_was_written() {
+fn service_inspect_returns_the_spec_as_submitted() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "specs").unwrap();
@@ -253,7 +253,7 @@ fn a_service_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn links_have_names() {
+fn container_link_names_work_in_ps_inspect_and_delete() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "links").unwrap();

@@ -27,7 +27,7 @@ impl Publisher {
 }
 
 #[test]
-fn a_tag_must_match_the_version_and_the_changelog() {
+fn release_tag_must_match_version_and_changelog() {
     let publisher = Publisher::new();
     let notes = |tag: &str, changelog: &str| {
         publisher.sh(&format!(
@@ -88,7 +88,7 @@ mod extended {
     }
 
     #[test]
-    fn signing_refuses_bad_keys_and_files_and_can_be_undone() {
+    fn release_signing_rejects_bad_keys_and_files_and_can_be_undone() {
         let publisher = Publisher::new();
         let sh = |script: &str| publisher.sh(script);
         sh("make_release 1.0.0; cp -a 1.0.0 unsigned; make_key publisher rsa2048 --passphrase secret
@@ -117,7 +117,7 @@ mod extended {
     }
 
     #[test]
-    fn a_repository_signs_only_verified_releases_and_can_change_its_key() {
+    fn package_repository_signs_only_verified_releases_and_can_rotate_its_key() {
         let publisher = Publisher::new();
         let sh = |script: &str| publisher.sh(script);
         sh("make_key publisher rsa2048; make_key successor rsa2048; make_release 1.0.0").ok();
@@ -139,7 +139,7 @@ mod extended {
     }
 
     #[test]
-    fn a_revoked_subkey_is_refused_and_can_be_replaced() {
+    fn revoked_release_signing_subkey_is_rejected_and_can_be_replaced() {
         let publisher = Publisher::new();
         let sh = |script: &str| publisher.sh(script);
         sh(r#"make_key publisher rsa2048; make_release 1.0.0; source signing.sh; find_key

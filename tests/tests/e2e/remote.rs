@@ -77,7 +77,7 @@ volumes: {data: {}}
 ";
 
 #[test]
-fn files_variables_and_credentials_come_from_the_client() {
+fn ssh_remote_uses_the_clients_files_variables_and_credentials() {
     let it = Fixture::new();
     let (manager, home) = (it.lab.node(1), &it.lab.node(2).home);
     fs::write(home.join("stack.yaml"), STACK).unwrap();
@@ -122,7 +122,7 @@ fn credentials_are_read_only_on_request(it: &Fixture) {
 }
 
 #[test]
-fn sessions_behave_as_on_the_manager_and_end_with_the_connection() {
+fn ssh_remote_sessions_behave_as_local_ones_and_end_with_the_connection() {
     let it = Fixture::new();
     it.start_web();
     it.sh("head -c 5000000 /dev/urandom >data; $skep service exec -i web cat <data | cmp - data").ok();
@@ -199,7 +199,7 @@ fn ports_are_forwarded_until_a_cut(it: &Fixture) {
 fn a_cut_stores_no_partial_secret(it: &Fixture) {
     let mut client = it.shell("exec $skep secret create half -").stdin(Stdio::piped()).spawn().unwrap();
     let mut input = client.stdin.take().unwrap();
-    // More than a pipe holds, so the transfer has begun when this returns.
+    // Write more than a pipe holds, so that the transfer has started when the write returns.
     input.write_all(&vec![b'x'; 400_000]).unwrap();
     it.remote.cut();
     assert_eq!(client.wait().unwrap().code(), Some(1));
@@ -208,7 +208,7 @@ fn a_cut_stores_no_partial_secret(it: &Fixture) {
 }
 
 #[test]
-fn the_first_working_manager_is_used_and_failures_are_named() {
+fn ssh_remote_uses_first_working_manager_and_reports_failed_hosts() {
     let it = Fixture::new();
     let (host, outsider) = (&it.remote.host, Remote::start(&it.lab, 2).unwrap());
     let (other, ops) = (outsider.url("root"), it.remote.url("ops"));
@@ -239,7 +239,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn a_silent_connection_ends_on_both_sides() {
+    fn unresponsive_ssh_connection_is_closed_on_both_sides() {
         let it = Fixture::new();
         it.start_web();
         let exec = it.start_sleeping_exec();

@@ -185,7 +185,7 @@ fn rootless_bind_mounted_host_cgroups_stay_visible_after_restart() {
 }
 
 #[test]
-fn a_second_data_root_is_refused_with_a_remedy_that_needs_no_root() {
+fn rootless_second_data_root_is_rejected_with_an_unprivileged_remedy() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 9);
     let [root, run_root] = ["home/other", "run/other"].map(|path| me.directory.join(path).display().to_string());

@@ -50,7 +50,7 @@ fn wait_listed(node: &Node, flags: &str, expected: &str) {
 }
 
 #[test]
-fn flags_add_list_and_remove_routes() {
+fn service_route_flags_add_list_and_remove_routes() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     skep(node, "route ls").fails_saying(1, &["not a swarm manager"]);
@@ -201,7 +201,7 @@ fn traefik_labels_cause_warnings_only_if_the_swarm_reads_them() {
 }
 
 #[test]
-fn an_override_file_replaces_only_the_same_route_however_it_is_spelled() {
+fn stack_override_file_replaces_only_the_same_route_in_any_spelling() {
     let lab = Lab::without_images(1).unwrap();
     let merged = |base: &str, later: &str| {
         let [base, later] = [("base.yaml", base), ("later.yaml", later)].map(|(name, routes)| {

@@ -114,7 +114,7 @@ fn write_with_limit(node: &Node, option: &str) -> skep_tests::Finished {
 }
 
 #[test]
-fn a_size_limit_is_refused_without_project_quotas() {
+fn storage_size_limit_is_rejected_without_project_quotas() {
     let lab = Lab::new(1).unwrap();
     let (plain, run) = (lab.node(1), write_with_limit);
     let message = "--storage-opt is supported only for overlay over xfs with 'pquota' mount option";

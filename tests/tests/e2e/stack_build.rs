@@ -125,7 +125,7 @@ fn is_running(arguments: &[&str]) -> bool {
 }
 
 #[test]
-fn all_nodes_run_the_built_image_and_only_missing_layers_are_sent() {
+fn stack_build_reaches_all_nodes_and_sends_only_missing_layers() {
     let fixture = Fixture::new(1);
     fixture.deploy_three_times("skep");
     assert_eq!(fixture.running_version(2), "two");
@@ -139,7 +139,7 @@ fn all_nodes_run_the_built_image_and_only_missing_layers_are_sent() {
 }
 
 #[test]
-fn a_build_for_the_native_platform_prefers_a_local_base_image_to_the_registry() {
+fn native_platform_build_prefers_local_base_image_to_registry() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "busybox:1.28.3"]).ok();
@@ -151,7 +151,7 @@ fn a_build_for_the_native_platform_prefers_a_local_base_image_to_the_registry() 
 }
 
 #[test]
-fn docker_builds_and_exports_the_image() {
+fn stack_build_and_push_to_host_work_with_docker_as_builder() {
     let fixture = Fixture::new(0);
     let daemon = Dockerd::start(&fixture.lab, fixture.laptop(), &["--bridge=none", "--iptables=false"]).unwrap();
     fixture.install_docker(&format!("exec /usr/bin/docker --host {} \"$@\"", daemon.address()));
@@ -162,7 +162,7 @@ fn docker_builds_and_exports_the_image() {
 }
 
 #[test]
-fn a_refused_image_or_a_failed_build_changes_nothing() {
+fn rejected_push_to_host_or_failed_stack_build_changes_nothing() {
     let fixture = Fixture::new(0);
     let push = |name| fixture.run("skep", &["image", "push", "--to-host", "-q", name]);
     fixture.laptop().skep(&["push", "--to-host", "busybox"]).fails_saying(1, &["SKEP_HOST"]);
@@ -187,7 +187,7 @@ fn a_refused_image_or_a_failed_build_changes_nothing() {
 }
 
 #[test]
-fn a_cut_during_a_build_or_a_transfer_leaves_nothing() {
+fn interrupted_stack_build_or_image_transfer_leaves_nothing_behind() {
     let fixture = Fixture::new(0);
     // A duration that identifies this test's processes.
     let seconds = format!("600.{}", std::process::id());

@@ -53,7 +53,7 @@ configs: {{page: {{content: page{version}}}}}"
 }
 
 #[test]
-fn a_rollback_restores_services_and_configs_but_runs_no_job_and_keeps_secrets() {
+fn stack_rollback_restores_services_and_configs_but_not_jobs_or_secrets() {
     let lab = new_swarm(1);
     let node = lab.node(1);
     let files = || run(node, "service exec s_web cat /page /run/secrets/key").ok();
@@ -99,7 +99,7 @@ fn a_rollback_restores_services_and_configs_but_runs_no_job_and_keeps_secrets() 
 }
 
 #[test]
-fn local_images_survive_prunes_for_a_rollback_to_the_state_before_the_first_release() {
+fn image_prune_keeps_local_images_for_stack_rollback_before_first_release() {
     let lab = new_swarm(2);
     let node = lab.node(1);
     let build = |version: u8| {
@@ -141,7 +141,7 @@ fn local_images_survive_prunes_for_a_rollback_to_the_state_before_the_first_rele
 }
 
 #[test]
-fn stack_rm_removes_only_the_volumes_of_the_stack_and_fails_for_a_silent_node() {
+fn stack_rm_removes_only_stack_volumes_and_fails_for_unresponsive_node() {
     let lab = new_swarm(2);
     let (node, worker) = (lab.node(1), lab.node(2));
     let on = |host: &str| {
@@ -182,7 +182,7 @@ volumes: {{files: {{}}, shared: {{}}, data: {{}}, kept: {{external: true, name: 
 }
 
 #[test]
-fn the_same_file_retries_a_paused_update() {
+fn stack_deploy_of_unchanged_file_retries_paused_update() {
     let lab = new_swarm(1);
     let file = |check: &str| {
         format!(
@@ -199,7 +199,7 @@ fn the_same_file_retries_a_paused_update() {
 }
 
 #[test]
-fn a_stack_that_is_too_large_for_a_release_is_still_deployed() {
+fn stack_too_large_for_release_history_is_still_deployed() {
     let lab = new_swarm(1);
     fs::write(lab.directory().join("large"), "x".repeat(500_000)).unwrap();
     let list = |suffix: &str| Vec::from_iter((0..16).map(|index| format!("c{index}{suffix}"))).join(", ");

@@ -64,7 +64,7 @@ fn page(node: &Node) -> Result<String, String> {
 }
 
 #[test]
-fn compose_files_run_on_one_machine() {
+fn compose_files_run_on_single_host() {
     let lab = Lab::new(1).unwrap();
     let _socket = UnixListener::bind(lab.directory().join("docker.sock")).unwrap();
     shop(&lab);
@@ -763,7 +763,7 @@ fn wait_unlisted(project: &Project<'_>, stack: &str) {
 }
 
 #[test]
-fn tasks_of_a_removed_stack_are_listed_until_they_have_ended() {
+fn stack_ps_lists_tasks_of_removed_stack_until_they_exit() {
     let lab = Lab::new(1).unwrap();
     swarm::init(lab.node(1));
     let slow = "services: {db: {image: busybox, command: sleep 1000, stop_signal: SIGWINCH, stop_grace_period: 5m}}\n";

@@ -53,7 +53,7 @@ fn deploy_job(lab: &Lab, program: &str) -> Finished {
 }
 
 #[test]
-fn a_failed_job_and_a_wrong_port_are_listed_until_they_are_corrected() {
+fn status_lists_failed_job_and_wrong_route_port_until_corrected() {
     let lab = Lab::new(2).unwrap();
     let (node, remote) = (lab.node(1), Remote::start(&lab, 1).unwrap());
     let _agent = start_manager(node);
@@ -99,7 +99,7 @@ fn create_server(node: &Node, name: &str, flags: &str) {
 }
 
 #[test]
-fn a_service_that_stops_serving_without_a_failure_is_listed() {
+fn status_lists_service_that_stops_serving_without_failure() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);
@@ -131,7 +131,7 @@ fn a_service_that_stops_serving_without_a_failure_is_listed() {
 }
 
 #[test]
-fn a_cron_job_whose_runs_are_all_replaced_has_failed() {
+fn status_reports_cron_job_as_failed_when_all_runs_are_replaced() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);
@@ -151,7 +151,7 @@ fn a_cron_job_whose_runs_are_all_replaced_has_failed() {
 }
 
 #[test]
-fn a_cron_run_that_a_drain_has_stopped_is_missed() {
+fn status_reports_cron_run_stopped_by_drain_as_missed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);
@@ -166,7 +166,7 @@ fn a_cron_run_that_a_drain_has_stopped_is_missed() {
 }
 
 #[test]
-fn a_cron_job_whose_runs_pile_up_has_failed() {
+fn status_reports_cron_job_as_failed_when_runs_pile_up() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);
@@ -185,7 +185,7 @@ fn a_cron_job_whose_runs_pile_up_has_failed() {
 }
 
 #[test]
-fn an_outage_is_attributed_to_the_last_node_that_failed() {
+fn status_attributes_outage_to_last_failed_node() {
     let lab = Lab::new(3).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
@@ -204,7 +204,7 @@ fn an_outage_is_attributed_to_the_last_node_that_failed() {
 }
 
 #[test]
-fn a_node_that_cannot_check_the_swarm_never_reports_health() {
+fn status_fails_on_node_that_cannot_check_the_swarm() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     run(one, "status").fails_saying(2, &["not a swarm manager"]);
@@ -226,7 +226,7 @@ fn a_node_that_cannot_check_the_swarm_never_reports_health() {
 }
 
 #[test]
-fn the_commands_and_flags_in_remedies_exist() {
+fn commands_and_flags_in_status_remedies_exist() {
     let files = fs::read_dir(format!("{REPOSITORY}/cluster/src/problems")).unwrap().map(|entry| entry.unwrap().path());
     let source: String = files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect();
     let commands: Vec<&str> = source.split("`skep ").skip(1).filter_map(|rest| rest.split('`').next()).collect();
@@ -246,7 +246,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn the_prometheus_rules_fire_on_a_real_series_and_bridge_an_election() {
+    fn prometheus_rules_fire_on_real_series_and_across_leader_election() {
         let lab = Lab::new(1).unwrap();
         let _agent = start_manager(lab.node(1));
         deploy_job(&lab, "false").fails(1);

@@ -36,7 +36,7 @@ fn default_bridge_can_be_reconfigured_only_while_unused() {
 }
 
 #[test]
-fn a_subnet_that_another_bridge_has_taken_is_refused_and_reported() {
+fn subnet_overlapping_another_bridge_fails_run_and_shows_in_system_check() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["network", "create", "--subnet", "10.215.0.0/24", "app"]).ok();

@@ -144,7 +144,7 @@ fn swarm_tutorial_works_on_three_nodes() {
             leftovers.is_empty().then_some(()).ok_or(format!("{}: {leftovers:#?}", node.name))
         });
     }
-    // And once more, on the same machines.
+    // Form a second swarm on the same hosts.
     swarm::form(&lab, 1);
 }
 
@@ -310,7 +310,7 @@ fn service_pulls_private_image_only_with_registry_auth() {
 fn an_old_password_is_found_out(lab: &Lab, registry: &str) {
     let directory = lab.directory().join("old");
     fs::create_dir(&directory).unwrap();
-    // someone:old
+    // The `auth` value is `someone:old` in base64.
     let old = serde_json::json!({"auths": {registry: {"auth": "c29tZW9uZTpvbGQ="}}});
     fs::write(directory.join("config.json"), old.to_string()).unwrap();
     let mut update = lab.node(1).command(&["service", "update", "-d", "--with-registry-auth", "known"]);

@@ -30,7 +30,7 @@ fn runs_new_binary(host: &Host) -> bool {
 }
 
 #[test]
-fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task() {
+fn swarm_upgrade_under_load_fails_no_request_and_restarts_no_task() {
     let (hosts, lab) = form(4, 3);
     let (client_node, release) = (lab.node(2), lab.directory().join("release"));
     write_release(&release, "x86_64", &marked_binary("new").unwrap()).unwrap();
@@ -59,7 +59,7 @@ fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task()
 }
 
 #[test]
-fn a_failed_upgrade_leaves_the_old_version_running_and_can_be_run_again() {
+fn failed_swarm_upgrade_leaves_old_version_running_and_can_be_retried() {
     let (hosts, lab) = form(2, 1);
     let (manager, worker, release) = (lab.node(1), &hosts[1], lab.directory().join("release"));
     let upgrade = || manager.skep(&["swarm", "upgrade", "--from", release.to_str().unwrap()]);
@@ -84,7 +84,7 @@ fn a_failed_upgrade_leaves_the_old_version_running_and_can_be_run_again() {
     assert_eq!(worker.sh("ls -A /usr/local/bin").ok(), "skep");
     worker.sh("mount -o remount,size=2g /usr/local").ok();
 
-    // As a package manager would replace it.
+    // Replace the binary by renaming, as a package manager would.
     fs::write(worker.path("/usr/local/bin/next"), &new).unwrap();
     worker.sh(&format!("chmod 755 /usr/local/bin/next && mv /usr/local/bin/next {INSTALLED}")).ok();
     wait_until(Duration::from_secs(90), "a pending restart", || {
@@ -168,7 +168,7 @@ fn upgrade_snapshots_follow_autolock_and_stay_restorable() {
 }
 
 #[test]
-fn a_former_manager_keeps_no_upgrade_snapshot() {
+fn former_manager_deletes_its_upgrade_snapshots() {
     let lab = Lab::without_images(2).unwrap();
     swarm::form(&lab, 2);
     let (manager, demoted) = (lab.node(1), lab.node(2));

@@ -31,7 +31,7 @@ fn service_ps_shows_health_output_and_template_join() {
 }
 
 #[test]
-fn a_paused_task_leaves_the_balancer_until_it_is_unpaused() {
+fn paused_task_leaves_load_balancer_until_unpaused() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -68,7 +68,7 @@ fn a_paused_task_leaves_the_balancer_until_it_is_unpaused() {
 }
 
 #[test]
-fn a_machine_that_joins_again_keeps_its_labels_and_volumes() {
+fn rejoining_node_keeps_its_labels_and_volumes() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let (manager, worker) = (lab.node(1), lab.node(2));
@@ -90,7 +90,7 @@ fn a_machine_that_joins_again_keeps_its_labels_and_volumes() {
 }
 
 #[test]
-fn tasks_have_the_reason_of_their_real_cause() {
+fn task_reason_matches_actual_cause() {
     let lab = Lab::new(1).unwrap().patient();
     let node = lab.node(1);
     swarm::init(node);

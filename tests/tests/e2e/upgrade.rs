@@ -89,7 +89,7 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
 
     swarm::visited(&lab, 8080, || {
         let three = lab.node(3);
-        // The leader first.
+        // Upgrade the leader first.
         upgrade(one, lab.node(2));
         upgrade(lab.node(2), three);
         // The last old manager follows an upgraded leader.
@@ -155,17 +155,17 @@ fn open_stored_data(earlier: Earlier) {
 }
 
 #[test]
-fn data_stored_by_the_first_release_opens_whole() {
+fn upgrade_reads_all_data_stored_by_first_release() {
     open_stored_data(FIRST);
 }
 
 #[test]
-fn data_stored_by_the_second_release_opens_whole() {
+fn upgrade_reads_all_data_stored_by_second_release() {
     open_stored_data(SECOND);
 }
 
 #[test]
-fn data_stored_by_the_third_release_opens_whole() {
+fn upgrade_reads_all_data_stored_by_third_release() {
     open_stored_data(THIRD);
 }
 
@@ -177,7 +177,7 @@ mod extended {
     use crate::volume_moves::skep;
 
     #[test]
-    fn the_backup_commands_work_with_a_leader_of_the_third_release() {
+    fn backup_commands_work_with_leader_of_third_release() {
         let lab = Lab::without_images(1).unwrap();
         let node = lab.node(1);
         swarm::init(&node.clone().with_binary(THIRD.binary().unwrap()));
@@ -197,17 +197,17 @@ mod extended {
     }
 
     #[test]
-    fn a_running_swarm_of_the_first_release_is_upgraded() {
+    fn running_swarm_of_first_release_is_upgraded() {
         upgrade_a_running_swarm(FIRST);
     }
 
     #[test]
-    fn a_running_swarm_of_the_second_release_is_upgraded() {
+    fn running_swarm_of_second_release_is_upgraded() {
         upgrade_a_running_swarm(SECOND);
     }
 
     #[test]
-    fn a_running_swarm_of_the_third_release_is_upgraded() {
+    fn running_swarm_of_third_release_is_upgraded() {
         upgrade_a_running_swarm(THIRD);
     }
 }

@@ -9,7 +9,7 @@ use crate::volume_moves::{LIMIT, skep};
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn usage_is_summed_over_nodes_and_a_silent_node_is_named() {
+fn usage_history_sums_over_nodes_and_reports_unresponsive_node() {
     let lab = Lab::new(2).unwrap().patient();
     swarm::form(&lab, 1);
     let (manager, worker) = (lab.node(1), lab.node(2));

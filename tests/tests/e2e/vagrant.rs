@@ -10,7 +10,7 @@ use skep_tests::{Lab, program};
 const VAGRANT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../vagrant");
 
 #[test]
-fn provisioning_installs_the_rpm_even_where_dnf_fails() {
+fn vagrant_provisioning_installs_rpm_even_if_dnf_fails() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let links = "printf '2: %s    inet 10.0.%s.1/24\\n' eth0 1 br-lan 2 docker0 3 skep_gwbridge 4 br-d19d8d920e13 5";
@@ -53,7 +53,7 @@ mod extended {
     const LIBVIRT_HOST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vagrant/host");
 
     #[test]
-    fn a_box_with_another_checksum_is_refused() {
+    fn vagrant_box_with_wrong_checksum_is_rejected() {
         let lab = Lab::without_images(0).unwrap();
         let (directory, file) = (lab.directory().join("libvirt"), format!("{VAGRANT}/provision.sh"));
         fs::create_dir(&directory).unwrap();

@@ -94,7 +94,7 @@ impl Repository {
 }
 
 #[test]
-fn each_consistency_mode_gives_a_backup_that_restores() {
+fn volume_backup_is_restorable_in_each_consistency_mode() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     Repository::directory(&lab).registered(one);
@@ -130,7 +130,7 @@ fn each_consistency_mode_gives_a_backup_that_restores() {
 }
 
 #[test]
-fn retention_and_failures_show_in_lists_and_metrics() {
+fn backup_retention_and_failures_show_in_lists_and_metrics() {
     let lab = Lab::without_images(1).unwrap().patient();
     let node = lab.node(1);
     let _agent = node.spawn(&["agent", "--metrics", &node.at(9323).to_string()]).unwrap();
@@ -168,7 +168,7 @@ fn retention_and_failures_show_in_lists_and_metrics() {
     assert!(metric("skep_volume_backup_age_seconds").is_some());
     wait_output(node, "volume ls --all-nodes --format {{.Problem}}", "pre-hook");
 
-    // As when a network file system is not mounted.
+    // Simulate a repository on a network file system that is not mounted.
     fs::rename(&repository.url, lab.directory().join("unmounted")).unwrap();
     for command in [BACKUP, RESTORE] {
         skep(node, command).fails_saying(1, &[&repository.url]);
@@ -179,7 +179,7 @@ fn retention_and_failures_show_in_lists_and_metrics() {
 }
 
 #[test]
-fn a_restore_replaces_a_lost_node() {
+fn volume_restore_resumes_task_of_lost_node_on_another_node() {
     let lab = Lab::without_images(2).unwrap();
     swarm::form(&lab, 1);
     let (one, two, database) = (lab.node(1), lab.node(2), Database::sqlite(&lab).unwrap());
@@ -237,7 +237,7 @@ fn backups_without_a_swarm_are_incremental_and_restic_reads_them() {
 }
 
 #[test]
-fn a_mount_in_a_volume_is_backed_up_and_never_deleted() {
+fn mount_inside_volume_is_backed_up_and_never_deleted() {
     let lab = Lab::new(1).unwrap();
     let (node, repository) = (lab.node(1), Repository::directory(&lab));
     let [archive, project] = ["data.tar", "compose.yaml"].map(|name| lab.directory().join(name).display().to_string());
@@ -285,7 +285,7 @@ fn a_mount_in_a_volume_is_backed_up_and_never_deleted() {
 }
 
 #[test]
-fn a_snapshot_from_the_future_displaces_no_backup() {
+fn future_dated_snapshot_displaces_no_backup_in_retention() {
     let lab = Lab::without_images(1).unwrap();
     let (node, repository) = (lab.node(1), Repository::directory(&lab));
     skep(node, "volume create data").ok();
@@ -360,7 +360,7 @@ fn failed_backups_and_restores_leave_the_volume_as_it_was() {
 }
 
 #[test]
-fn a_directory_swapped_for_a_link_during_the_walk_is_not_followed() {
+fn volume_backup_does_not_follow_directory_swapped_for_symlink() {
     let lab = Lab::without_images(1).unwrap();
     let (node, repository) = (lab.node(1), Repository::directory(&lab));
     skep(node, "volume create data").ok();
@@ -387,7 +387,7 @@ fn a_directory_swapped_for_a_link_during_the_walk_is_not_followed() {
 }
 
 #[test]
-fn killing_the_agent_during_the_freeze_thaws_the_task() {
+fn killing_agent_during_backup_freeze_thaws_task() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     Repository::directory(&lab).registered(one);

@@ -65,7 +65,7 @@ fn wait_probed(node: &Node) {
 }
 
 #[test]
-fn a_task_waits_for_missing_outdated_and_emptied_data() {
+fn task_waits_if_its_volume_is_missing_outdated_or_emptied() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -110,7 +110,7 @@ fn a_task_waits_for_missing_outdated_and_emptied_data() {
 }
 
 #[test]
-fn a_task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
+fn task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -124,7 +124,7 @@ fn a_task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
     let [shim, init] = [shim, &init].map(|pid| Pid::from_raw(pid.trim().parse().unwrap()));
     node.kill_agent();
     kill(shim, Signal::SIGKILL).unwrap();
-    // It may have ended with its shim.
+    // The container's init process may already have exited with its shim.
     kill(init, Signal::SIGKILL).ok();
     fs::remove_file(data.join("starts")).unwrap();
     node.start_agent().unwrap();
@@ -134,7 +134,7 @@ fn a_task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
 }
 
 #[test]
-fn an_update_stops_the_writer_first_and_a_task_may_empty_its_volume() {
+fn service_update_stops_volume_writer_first_and_task_may_empty_its_volume() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -148,7 +148,7 @@ fn an_update_stops_the_writer_first_and_a_task_may_empty_its_volume() {
 }
 
 #[test]
-fn no_prune_takes_the_data_of_a_stopped_service_or_of_its_previous_spec() {
+fn prune_keeps_volumes_of_stopped_service_and_its_previous_spec() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -174,7 +174,7 @@ fn no_prune_takes_the_data_of_a_stopped_service_or_of_its_previous_spec() {
 }
 
 #[test]
-fn no_prune_takes_the_data_that_a_task_left_behind() {
+fn prune_keeps_volume_left_behind_by_task() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
@@ -198,7 +198,7 @@ fn no_prune_takes_the_data_that_a_task_left_behind() {
 }
 
 #[test]
-fn a_job_keeps_its_volumes_and_is_warned_when_it_leaves_them() {
+fn job_volumes_survive_prune_and_leaving_them_behind_warns() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
@@ -219,7 +219,7 @@ fn a_job_keeps_its_volumes_and_is_warned_when_it_leaves_them() {
 }
 
 #[test]
-fn a_prune_keeps_the_current_copy_after_the_source_of_a_move_has_returned() {
+fn prune_keeps_current_volume_copy_after_move_source_returns() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);

@@ -111,7 +111,7 @@ fn interrupt_move(
 }
 
 #[test]
-fn a_move_keeps_commits_and_metadata() {
+fn volume_move_keeps_database_commits_and_file_metadata() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     database.create_service(one, one, &[MONITOR, "--single", "--mount=src=files,dst=/files,volume-label=team=shop"]);
@@ -137,7 +137,7 @@ fn a_move_keeps_commits_and_metadata() {
 }
 
 #[test]
-fn a_mount_in_a_volume_refuses_a_move_or_blocks_its_cleanup() {
+fn mount_inside_volume_blocks_move_or_its_cleanup() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     database.create_service(one, one, &[MONITOR]);
@@ -163,7 +163,7 @@ fn a_mount_in_a_volume_refuses_a_move_or_blocks_its_cleanup() {
 }
 
 #[test]
-fn a_drain_moves_the_volume_once_a_node_can_take_it() {
+fn node_drain_moves_volume_once_destination_is_available() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     database.create_service(one, two, &[MONITOR, "--volume-on-drain=move"]);
@@ -177,7 +177,7 @@ fn a_drain_moves_the_volume_once_a_node_can_take_it() {
 }
 
 #[test]
-fn a_move_that_times_out_or_is_cancelled_leaves_the_task_with_its_data() {
+fn timed_out_or_cancelled_volume_move_leaves_task_with_its_data() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     database.create_service(one, one, &["--update-monitor=1h", "--restart-condition=none"]);
@@ -201,7 +201,7 @@ fn a_move_that_times_out_or_is_cancelled_leaves_the_task_with_its_data() {
 }
 
 #[test]
-fn a_move_to_a_full_disk_fails_and_frees_the_space() {
+fn volume_move_to_full_disk_fails_and_frees_space() {
     let lab = Lab::without_images(2).unwrap().patient();
     let (one, two) = (lab.node(1), lab.node(2));
     let _disk = SmallDisk::under(two);
@@ -220,7 +220,7 @@ fn a_move_to_a_full_disk_fails_and_frees_the_space() {
 }
 
 #[test]
-fn a_move_does_not_put_two_replicas_on_one_volume() {
+fn volume_move_does_not_put_two_replicas_on_same_volume() {
     let lab = Lab::new(2).unwrap().patient();
     swarm::form(&lab, 1);
     let one = lab.node(1);
@@ -239,7 +239,7 @@ fn a_move_does_not_put_two_replicas_on_one_volume() {
 }
 
 #[test]
-fn data_left_behind_is_reported_and_can_be_fetched() {
+fn volume_left_behind_by_drain_is_reported_and_can_be_fetched() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     assert_warns(
@@ -275,7 +275,7 @@ fn data_left_behind_is_reported_and_can_be_fetched() {
 }
 
 #[test]
-fn a_rollback_that_leaves_data_behind_warns() {
+fn service_rollback_warns_when_leaving_volume_behind() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let one = lab.node(1);
@@ -297,7 +297,7 @@ fn a_rollback_that_leaves_data_behind_warns() {
 }
 
 #[test]
-fn default_affinity_returns_a_redeployed_stack_to_its_data() {
+fn default_volume_affinity_returns_redeployed_stack_to_its_data() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     let file = one.home.join("stack.yaml");
@@ -323,7 +323,7 @@ fn default_affinity_returns_a_redeployed_stack_to_its_data() {
 }
 
 #[test]
-fn export_and_import_keep_metadata_and_work_with_gnu_tar() {
+fn volume_export_and_import_keep_metadata_and_work_with_gnu_tar() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     skep(node, "volume create data").ok();
@@ -419,27 +419,27 @@ mod extended {
     }
 
     #[test]
-    fn postgres_survives_a_killed_source_agent_in_each_phase() {
+    fn postgres_survives_killed_source_agent_in_each_volume_move_phase() {
         kill_in_each_phase(Victim::Source, Node::kill_agent);
     }
 
     #[test]
-    fn postgres_survives_a_crashed_source_in_each_phase() {
+    fn postgres_survives_crashed_source_in_each_volume_move_phase() {
         kill_in_each_phase(Victim::Source, |node| node.crash().unwrap());
     }
 
     #[test]
-    fn postgres_survives_a_crashed_destination_in_each_phase() {
+    fn postgres_survives_crashed_destination_in_each_volume_move_phase() {
         kill_in_each_phase(Victim::Destination, |node| node.crash().unwrap());
     }
 
     #[test]
-    fn postgres_survives_a_killed_leader_in_each_phase() {
+    fn postgres_survives_killed_leader_in_each_volume_move_phase() {
         kill_in_each_phase(Victim::Leader, Node::kill_agent);
     }
 
     #[test]
-    fn the_task_returns_to_the_source_if_the_destination_stays_down() {
+    fn volume_move_returns_task_to_source_if_destination_stays_down() {
         let (lab, database) = sqlite_swarm();
         let (one, two) = (lab.node(1), lab.node(2));
         database.create_service(one, one, &[MONITOR, "--single"]);

@@ -168,7 +168,7 @@ mod backups {
     }
 
     #[test]
-    fn new_reverted_and_foreign_copies_remove_no_snapshot_of_the_original() {
+    fn backup_of_new_reverted_or_foreign_volume_copy_keeps_original_snapshots() {
         let lab = Lab::without_images(2).unwrap();
         let (node, spare, repository) = (lab.node(1), lab.node(2), Repository::directory(&lab));
         let run = |node, line: &str| skep(node, &repository.local(line));
@@ -206,7 +206,7 @@ mod backups {
     }
 
     #[test]
-    fn a_set_is_saved_verified_checked_and_restored_together() {
+    fn volume_set_is_backed_up_verified_checked_and_restored_together() {
         let lab = Lab::new(1).unwrap();
         let (node, repository) = (lab.node(1), Repository::directory(&lab));
         let run = |line: &str| skep(node, &repository.local(line));
@@ -246,7 +246,7 @@ mod backups {
     }
 
     #[test]
-    fn a_volume_and_a_repository_of_0_2_0_keep_working() {
+    fn volume_and_backup_repository_of_0_2_0_keep_working() {
         let lab = Lab::without_images(1).unwrap();
         let (node, fixture) = (lab.node(1), concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/b8c88208.tar.gz"));
         skep(node, "volume ls").ok();
@@ -269,7 +269,7 @@ mod backups {
     }
 
     #[test]
-    fn a_full_disk_is_backed_up_and_keeps_its_origin() {
+    fn volume_on_full_disk_is_backed_up_and_keeps_its_origin() {
         let lab = Lab::without_images(1).unwrap();
         let (node, repository) = (lab.node(1), Repository::directory(&lab));
         let disk = SmallDisk::under(node);

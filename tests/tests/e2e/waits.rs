@@ -23,7 +23,7 @@ fn deploy(lab: &Lab, flags: &str, text: &str) -> Finished {
 }
 
 #[test]
-fn a_service_that_cannot_converge_ends_the_wait_with_its_cause_and_log() {
+fn wait_for_non_converging_service_fails_with_cause_and_log() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -47,12 +47,12 @@ fn a_service_that_cannot_converge_ends_the_wait_with_its_cause_and_log() {
 }
 
 #[test]
-fn a_route_that_every_task_refuses_fails_the_wait() {
+fn service_wait_fails_if_every_task_refuses_route_connections() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
     skep(node, "swarm update --proxy on").ok();
-    // It starts slowly, and the routed server listens only on the address of its host name.
+    // The task starts slowly, and the routed server listens only on the address of the task's host name.
     let servers = "sleep 6; httpd -p 127.0.0.1:81; exec httpd -f -p $(hostname -i | cut -d' ' -f1):80";
     let created = create(node, "--name web --update-monitor 1s --route a.localhost:80", servers);
     assert!(!created.stderr.contains("cannot check"), "{}", created.stderr);
@@ -73,7 +73,7 @@ fn a_route_that_every_task_refuses_fails_the_wait() {
 }
 
 #[test]
-fn a_release_that_cannot_converge_ends_the_wait_and_reports_each_service() {
+fn wait_for_non_converging_stack_release_ends_and_reports_each_service() {
     let lab = Lab::new(1).unwrap();
     swarm::init(lab.node(1));
     let file = |script: &str| {

@@ -64,7 +64,7 @@ impl Drop for Deadlock {
 }
 
 #[test]
-fn a_deadlock_stops_the_pings_and_is_named() {
+fn agent_deadlock_stops_watchdog_pings_and_is_reported() {
     let lab = Lab::without_images(1).unwrap();
     let (node, path) = (lab.node(1), lab.directory().join("notify.sock"));
     let systemd = UnixDatagram::bind(&path).unwrap();
@@ -96,7 +96,7 @@ fn a_deadlock_stops_the_pings_and_is_named() {
 }
 
 #[test]
-fn clients_name_a_suspended_agent_and_give_up() {
+fn clients_report_suspended_agent_and_time_out() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -128,7 +128,7 @@ fn clients_name_a_suspended_agent_and_give_up() {
 }
 
 #[test]
-fn a_command_names_a_suspended_lock_holder_and_gives_up() {
+fn volume_command_reports_suspended_lock_holder_and_times_out() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     node.skep(&["volume", "create", "first"]).ok();
@@ -175,7 +175,7 @@ fn logout_gives_up_on_a_suspended_lock_holder() {
 }
 
 #[test]
-fn the_agent_starts_although_its_log_is_a_pipe_without_a_reader() {
+fn agent_starts_when_log_file_is_pipe_without_reader() {
     let lab = Lab::without_images(1).unwrap();
     let (node, pipe) = (lab.node(1), lab.directory().join("pipe"));
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -186,7 +186,7 @@ fn the_agent_starts_although_its_log_is_a_pipe_without_a_reader() {
 }
 
 #[test]
-fn the_checks_fail_on_a_removed_manager() {
+fn agent_checks_fail_on_removed_manager() {
     let lab = Lab::without_images(3).unwrap();
     swarm::form(&lab, 3);
     let (manager, removed) = (lab.node(1), lab.node(3));
@@ -205,7 +205,7 @@ fn the_checks_fail_on_a_removed_manager() {
 }
 
 #[test]
-fn a_dump_has_the_loops_and_no_secrets() {
+fn agent_dump_lists_loops_and_omits_secrets() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut init = node.command(&["swarm", "init", "--autolock", "--advertise-addr", &node.address.to_string()]);
@@ -237,7 +237,7 @@ fn a_dump_has_the_loops_and_no_secrets() {
 }
 
 #[test]
-fn optional_features_are_reported_and_retried() {
+fn failed_optional_agent_features_are_reported_and_retried() {
     let lab = Lab::without_images(1).unwrap();
     let (node, later) = (lab.node(1), lab.directory().join("later"));
     let mut agent = node.command(&["agent", "--api", "--api-group=no-such-group"]);
@@ -263,7 +263,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn systemd_restarts_a_hung_agent_without_a_core_dump_and_leaves_a_locked_one_alone() {
+    fn systemd_restarts_hung_agent_without_core_dump_but_not_locked_agent() {
         let lab = Lab::new(1).unwrap();
         let server = Server::boot(&lab, 1, &[]).unwrap();
         let sh = |script: &str| server.sh(script).ok();
@@ -283,7 +283,7 @@ mod extended {
         assert!(journal.contains("result 'watchdog'") && journal.contains("code=killed"), "{journal}");
         assert_eq!(container(), task);
 
-        // It is still fed after three timeouts.
+        // The agent still pings the watchdog after three timeout periods.
         let last_ping = || property("WatchdogTimestampMonotonic").parse::<u64>().unwrap();
         let goal = last_ping() + 30_000_000;
         wait_until(LIMIT, "further pings", || (last_ping() > goal).then_some(()).ok_or_else(String::new));

@@ -27,7 +27,7 @@ enum Dialect {
 
 /// A benchmarked engine or runtime.
 pub(crate) struct Contender {
-    /// Its name.
+    /// The name of the engine or runtime.
     pub name: &'static str,
     /// The address of its node.
     pub address: String,

@@ -98,7 +98,7 @@ fn bootstrap(name: &str, options: &[&str]) -> Result<PathBuf> {
         fs::remove_dir_all(&base).ok();
         let new = base.with_extension("new");
         fs::remove_dir_all(&new).ok();
-        // Its mounts end with the namespace, however it ends.
+        // A separate mount namespace removes mmdebstrap's mounts, however mmdebstrap exits.
         let mut command = Command::new("unshare");
         command.args(["--mount", "mmdebstrap", "--quiet", "--mode=root"]).args(options).arg("bookworm").arg(&new);
         ensure!(command.status()?.success(), "mmdebstrap failed");

@@ -9,7 +9,7 @@ const NETWORK: &str = "network";
 /// This test leaves the VM unusable for other tests.
 const MODULES: &str = "missing_modules";
 
-/// What a machine prints when its power is about to be cut, so that it is booted again from the same disk.
+/// The marker that a VM prints when its power is about to be cut, so that it is booted again from the same disk.
 pub(crate) const POWER_CUT: &str = "VM-POWER-CUT";
 
 /// The container tests that are worth running on a kernel other than the host's. Join and pull authorization does not depend on the kernel.
@@ -74,7 +74,7 @@ const ABOUT_ONE_BALANCER: [&str; 10] = [
 const SMOKE: [&str; 4] = [
     "network::routing_mesh_serves_published_ports_on_every_node",
     "containers::bind_mounted_host_cgroups",
-    "confined::the_default_profiles",
+    "confined::default_seccomp_and_apparmor_profiles",
     "oci_cases::in_vm::cases_for_cgroup_v2",
 ];
 const TUTORIAL: &str = "swarm::swarm_tutorial_works";
@@ -133,7 +133,7 @@ pub(crate) fn chosen(args: &[String]) -> Vec<Machine> {
     machines
 }
 
-/// Those that take longest come first. Each belongs to a part of `make test-all`.
+/// All VMs, slowest first. Each belongs to a part of `make test-all`.
 fn all() -> Vec<Machine> {
     let skipped =
         ABOUT_BALANCING.into_iter().chain(ABOUT_ONE_BALANCER).chain(ABOUT_NO_KERNEL).flat_map(|test| ["--skip", test]);

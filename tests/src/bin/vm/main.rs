@@ -168,7 +168,7 @@ fn run_machine(kernel: &Kernel, ram_disk: &Path, tree: &Path, machine: &Machine)
     Ok(())
 }
 
-/// What SELinux needs on the root disk: a policy, and the labels that it has for containers.
+/// Installs the files that SELinux needs on the root disk: a policy, and its labels for containers.
 fn policy(tree: &Path) -> Result<()> {
     let directory = tree.join("etc/selinux");
     fs::create_dir_all(directory.join("test/contexts"))?;
@@ -255,7 +255,7 @@ impl Kernel {
     }
 }
 
-/// That of `.ci/deps`, with package lists below the target directory.
+/// The path of the apt configuration of `.ci/deps`, with package lists below the target directory.
 fn apt_configuration() -> Result<String> {
     Ok(target()?.join("tools/apt/apt.conf").display().to_string())
 }
@@ -378,7 +378,7 @@ fn root(directory: &Path, kernel: &Kernel, machines: &[Machine], programs: &[Pat
     fs::copy(&busybox, tree.join("usr/bin/busybox"))?;
     for applet in tool(&["busybox", "--list"])?.lines() {
         let other_dirs = ["usr/bin", "usr/sbin", "sbin"];
-        if !other_dirs.iter().any(|place| tree.join(place).join(applet).exists()) {
+        if !other_dirs.iter().any(|bin_dir| tree.join(bin_dir).join(applet).exists()) {
             symlink("/usr/bin/busybox", tree.join("bin").join(applet))?;
         }
     }

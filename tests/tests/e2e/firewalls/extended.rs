@@ -56,7 +56,7 @@ fn wait_for_health(server: &Server) {
 }
 
 #[test]
-fn ports_are_open_only_for_the_nodes_and_only_during_the_membership() {
+fn firewall_opens_swarm_ports_only_to_nodes_and_only_while_in_swarm() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "");
     let [first, second] = &servers;
@@ -88,7 +88,7 @@ fn ports_are_open_only_for_the_nodes_and_only_during_the_membership() {
 }
 
 #[test]
-fn the_check_prints_commands_that_open_the_ports() {
+fn system_check_prints_commands_that_open_firewall_ports() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "--no-firewall");
     let [first, second] = &servers;
@@ -152,7 +152,7 @@ fn operator_firewall_rules_are_preserved_and_reported_if_ineffective() {
 }
 
 #[test]
-fn a_zone_that_lists_the_nodes_limits_the_sources() {
+fn firewalld_zone_listing_nodes_limits_allowed_sources() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "");
     let [first, second] = &servers;
@@ -172,7 +172,7 @@ fn a_zone_that_lists_the_nodes_limits_the_sources() {
 }
 
 #[test]
-fn a_second_node_on_the_host_keeps_the_rules_of_the_first() {
+fn second_node_on_host_keeps_firewall_rules_of_first() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "");
     swarm::init(&servers[0].node);
@@ -184,7 +184,7 @@ fn a_second_node_on_the_host_keeps_the_rules_of_the_first() {
 }
 
 #[test]
-fn an_upgrade_narrows_the_ports_of_version_0_2_0_and_reopens_none() {
+fn upgrade_narrows_firewall_ports_of_version_0_2_0_and_reopens_none() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "--no-firewall");
     let [first, second] = &servers;

@@ -39,7 +39,7 @@ fn assert_held(table: &str) {
 }
 
 #[test]
-fn the_documents_name_targets_and_paths_that_exist() {
+fn make_targets_and_paths_named_in_docs_exist() {
     let makefile = read("Makefile");
     for page in crate::manual::pages() {
         let text = fs::read_to_string(&page).unwrap();

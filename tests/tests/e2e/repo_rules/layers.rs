@@ -78,7 +78,7 @@ fn architecture_map_shows_every_crate_above_its_dependencies() {
 /// `BuildKit::build`, `BuildRelay::server` and `ImageLoader` were released with the engine's error type.
 /// `BuildTarget::Directory` needs the extractor of `cp`, and no released parameter can pass it in.
 #[test]
-fn buildkit_imports_from_higher_layers_only_what_its_released_api_needs() {
+fn buildkit_imports_from_higher_layers_are_limited_to_an_allowlist() {
     let allowed = ["skep_base::blocking::run_blocking", "skep_base::error", "skep_runtime::unpack_to_host_path"];
     let import = Regex::new(r"skep_(base|runtime)(::[a-z_]+)*").unwrap();
     let code: String = sources("image/buildkit").iter().map(|path| code(path)).collect();
@@ -125,7 +125,7 @@ fn only_the_worker_implements_the_swarm_executor() {
 
 /// `make test-all PART=macos` compiles the client. This finds the usual mistakes without that toolchain.
 #[test]
-fn the_client_needs_nothing_that_only_linux_has() {
+fn client_crates_have_no_linux_only_dependencies() {
     let portable = "anyhow base64 bcrypt flate2 gotmpl http idna imbl ipnet md-5 rand regex ring rustix saphyr-parser serde \
                     serde_json sha2 signal-hook skep-common skep-compose skep-routes strsim subtle tar tempfile thiserror yaml_serde";
     let common = read("runtime/common/src/lib.rs");

@@ -53,7 +53,7 @@ fn hidden_helper_commands_are_dispatched_in_reexec() {
 }
 
 #[test]
-fn programs_are_started_only_in_listed_files() {
+fn subprocesses_are_spawned_only_in_listed_source_files() {
     assert_only_in(
         "",
         r"\WCommand::new\(",

@@ -8,7 +8,7 @@ use skep_tests::{Lab, swarm, wait_until};
 use super::fixture::{LIMIT, Site, WEB, skep};
 
 #[test]
-fn tasks_get_the_client_address_and_only_named_balancers_can_set_it() {
+fn proxy_forwards_client_address_and_only_trusted_balancers_can_set_it() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one, client) = (Site::new(&lab, 1), lab.node(1), lab.gateway());
     site.create(
@@ -40,7 +40,7 @@ fn tasks_get_the_client_address_and_only_named_balancers_can_set_it() {
 }
 
 #[test]
-fn basic_auth_follows_its_secret() {
+fn route_basic_auth_follows_updates_of_its_secret() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.run_with_file("secret create admins", &site.htpasswd("old"));

@@ -49,7 +49,7 @@ fn worker_serves_acme_http_01_and_tls_alpn_01_challenges() {
 }
 
 #[test]
-fn a_certificate_is_renewed_before_it_expires() {
+fn acme_certificate_is_renewed_before_it_expires() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.create("shop", "--route shop.example.com:80");
@@ -65,7 +65,7 @@ fn a_certificate_is_renewed_before_it_expires() {
 }
 
 #[test]
-fn three_proxies_and_a_killed_leader_order_one_certificate() {
+fn acme_orders_one_certificate_despite_three_proxies_and_killed_leader() {
     let lab = Lab::new(3).unwrap();
     let site = Site::new(&lab, 3);
     let pebble = site.start_acme(DAY);
@@ -96,7 +96,7 @@ fn three_proxies_and_a_killed_leader_order_one_certificate() {
 }
 
 #[test]
-fn an_error_and_its_back_off_survive_a_leader_change_until_route_retry() {
+fn acme_error_and_backoff_survive_leader_change_until_route_retry() {
     let lab = Lab::new(3).unwrap();
     let (site, one) = (Site::new(&lab, 3), lab.node(1));
     let pebble = site.start_acme(DAY);

@@ -12,7 +12,7 @@ const HOST: &str = "shop.example.com";
 const URL: &str = "https://shop.example.com/";
 
 #[test]
-fn a_lagging_server_issues_one_certificate_to_a_bound_account_and_staging_keeps_it() {
+fn lagging_acme_server_issues_once_to_bound_account_and_staging_keeps_cert() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one, directory) = (Site::new(&lab, 1), lab.node(1), lab.directory().join("pebble"));
     let pebble = Pebble::start(&lab, DAY).unwrap();

@@ -79,7 +79,7 @@ fn add_route(site: &Site<'_>, host: &str) {
 }
 
 #[test]
-fn no_request_fails_during_a_rolling_update_or_a_drain() {
+fn no_proxied_request_fails_during_rolling_update_or_drain() {
     let lab = Lab::new(2).unwrap().patient();
     let site = start_site(&lab);
     assert_undisturbed(&site, "a rolling update", || {
@@ -100,7 +100,7 @@ fn no_request_fails_during_a_rolling_update_or_a_drain() {
 }
 
 #[test]
-fn no_request_fails_when_agents_are_killed() {
+fn no_proxied_request_fails_when_agents_are_killed() {
     let lab = Lab::new(2).unwrap().patient();
     let site = start_site(&lab);
     let proxies = || lab.nodes.iter().map(Node::proxies).collect::<Vec<_>>();
@@ -147,7 +147,7 @@ mod extended {
     use crate::routes::fixture::route_field;
 
     #[test]
-    fn idempotent_requests_to_a_lost_node_go_to_other_tasks() {
+    fn proxy_retries_idempotent_requests_to_lost_node_on_other_tasks() {
         let lab = Lab::new(3).unwrap();
         let (site, one) = (Site::new(&lab, 1), lab.node(1));
         site.create("web", "--mode global --route web.internal:80");

@@ -32,7 +32,7 @@ fn wait_txt_names(knot: &Knot, expected: &[&str]) {
 }
 
 #[test]
-fn a_wildcard_its_domain_and_a_delegated_name_wait_for_the_secondary() {
+fn dns01_waits_for_secondary_for_wildcard_apex_and_delegated_names() {
     let lab = Lab::new(1).unwrap().patient();
     let site = Site::new(&lab, 1);
     let records = "_acme-challenge TXT foreign\n_acme-challenge.shop.eu CNAME delegated\n*.us CNAME ns1";
@@ -74,7 +74,7 @@ mod extended {
     }
 
     #[test]
-    fn errors_name_their_cause_and_no_worker_gets_the_credentials() {
+    fn dns01_errors_name_their_cause_and_workers_get_no_credentials() {
         let lab = Lab::new(2).unwrap().patient();
         let (site, knot, one) = (Site::new(&lab, 1), Knot::start(&lab, "").unwrap(), lab.node(1));
         knot.set_lagging(true).unwrap();
@@ -97,7 +97,7 @@ mod extended {
     }
 
     #[test]
-    fn the_next_leader_finishes_the_order_and_removes_the_records() {
+    fn new_leader_finishes_dns01_order_and_removes_txt_records() {
         let lab = Lab::new(3).unwrap();
         let (site, knot) = (Site::new(&lab, 3), Knot::start(&lab, "").unwrap());
         knot.set_lagging(true).unwrap();

@@ -126,7 +126,7 @@ impl<'a> Site<'a> {
         skep(self.lab.node(1), line).ok()
     }
 
-    /// As [`Self::run`], with a file as the last argument.
+    /// Like [`Self::run`], with a file as the last argument.
     #[track_caller]
     pub(super) fn run_with_file(&self, line: &str, file: &Path) -> String {
         let args: Vec<&str> = line.split(' ').chain(file.to_str()).collect();

@@ -73,7 +73,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn swarm_init_stores_the_settings_for_fronts_or_creates_no_swarm() {
+    fn swarm_init_stores_trusted_proxy_settings_and_rejects_invalid_ones() {
         let lab = Lab::new(1).unwrap();
         let node = lab.node(1);
         let init = |flags| skep(node, &format!("swarm init --advertise-addr {} --proxy on {flags}", node.address));

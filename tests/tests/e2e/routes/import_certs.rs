@@ -42,7 +42,7 @@ mod extended {
     }
 
     #[test]
-    fn traefiks_certificates_are_served_without_an_order_and_can_be_renewed() {
+    fn imported_traefik_certificates_are_served_without_order_and_renewable() {
         let lab = Lab::new(1).unwrap().patient();
         let site = Site::without_proxy(&lab, 1);
         let pebble = site.start_acme(DAY);

@@ -101,7 +101,7 @@ mod extended {
     use super::*;
     use crate::routes::availability::failures_during;
 
-    /// As in docs/traefik.md.
+    /// The nftables rules from docs/traefik.md that hold back new connections to ports 80 and 443.
     const HOLD: &str = "add table inet hold; add chain inet hold syn { type filter hook prerouting priority raw; }; \
                         add rule inet hold syn fib daddr type local tcp dport { 80, 443 } tcp flags syn / syn,ack drop";
 

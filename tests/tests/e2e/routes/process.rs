@@ -108,7 +108,7 @@ fn the_proxy_has_no_privileges_and_comes_back_when_killed() {
 }
 
 #[test]
-fn a_port_in_use_is_reported_and_taken_once_it_is_free() {
+fn proxy_port_in_use_is_reported_and_bound_once_free() {
     let lab = Lab::new(1).unwrap().patient();
     let one = lab.node(1);
     let occupant = one.namespace.inside(|| Ok(TcpListener::bind("0.0.0.0:443")?)).unwrap();
@@ -128,7 +128,7 @@ fn a_port_in_use_is_reported_and_taken_once_it_is_free() {
 }
 
 #[test]
-fn a_full_disk_stops_no_request_and_no_restart() {
+fn proxy_serves_requests_and_restarts_with_a_full_disk() {
     let lab = Lab::new(2).unwrap().patient();
     let worker = lab.node(2);
     let disk = SmallDisk::under(worker);
@@ -148,7 +148,7 @@ fn a_full_disk_stops_no_request_and_no_restart() {
 }
 
 #[test]
-fn requests_are_logged_and_counted() {
+fn proxy_requests_appear_in_access_log_and_metrics() {
     let lab = Lab::new(1).unwrap().patient();
     let one = lab.node(1);
     let _agent = one.spawn(&["agent", "--metrics", "0.0.0.0:9323"]).unwrap();

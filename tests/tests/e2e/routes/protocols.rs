@@ -23,7 +23,7 @@ fn upload(site: &Site<'_>, host: &str, mebibytes: u32, flags: &str) {
 }
 
 #[test]
-fn curl_and_h2load_are_served_over_http_1_and_2() {
+fn proxy_serves_curl_and_h2load_over_http_1_and_2() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.create("web", "--route web.internal:80");
@@ -44,7 +44,7 @@ fn curl_and_h2load_are_served_over_http_1_and_2() {
 }
 
 #[test]
-fn events_are_not_buffered_and_uploads_arrive_whole() {
+fn proxy_streams_server_sent_events_unbuffered_and_uploads_intact() {
     let lab = Lab::new(2).unwrap().patient();
     let (site, two) = (Site::new(&lab, 1), lab.node(2));
     site.create_streams();
@@ -70,7 +70,7 @@ mod extended {
     use crate::routes::fixture::LIMIT;
 
     #[test]
-    fn an_upload_may_take_longer_than_a_minute_and_than_the_idle_timeout() {
+    fn proxied_upload_may_outlast_a_minute_and_the_idle_timeout() {
         let lab = Lab::new(1).unwrap().patient();
         let site = Site::new(&lab, 1);
         site.create_python("uploads", "streams_server.py", "--route uploads.internal:8000,idle-timeout=20s");
@@ -79,7 +79,7 @@ mod extended {
     }
 
     #[test]
-    fn grpc_calls_stream_in_both_directions_and_survive_goaway() {
+    fn proxied_grpc_calls_stream_in_both_directions_and_survive_goaway() {
         let lab = Lab::new(2).unwrap().patient();
         let site = Site::new(&lab, 1);
         site.create_python("grpc", "grpc_echo.py", "--route grpc.internal:9000,protocol=h2c");

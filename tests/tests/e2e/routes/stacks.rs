@@ -104,7 +104,7 @@ fn a_route_is_never_served_without_its_middleware() {
 }
 
 #[test]
-fn no_spelling_host_pattern_or_http_router_avoids_a_password() {
+fn basic_auth_is_not_bypassed_by_url_spelling_host_pattern_or_http_router() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     let labels = [

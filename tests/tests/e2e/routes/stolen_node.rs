@@ -74,7 +74,7 @@ fn replace_credentials(site: &Site<'_>, role: &str, assert_refused: impl Fn(&Nod
 }
 
 #[test]
-fn the_procedure_for_a_stolen_worker_invalidates_its_credentials() {
+fn stolen_worker_procedure_invalidates_its_credentials() {
     let lab = Lab::new(3).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     replace_credentials(&site, "worker", |stolen| wait_info(stolen, "was removed"));
@@ -100,7 +100,7 @@ fn the_procedure_for_a_stolen_worker_invalidates_its_credentials() {
 }
 
 #[test]
-fn the_procedure_for_a_stolen_manager_invalidates_its_credentials() {
+fn stolen_manager_procedure_invalidates_its_credentials() {
     let lab = Lab::new(3).unwrap().patient();
     let (site, two) = (Site::new(&lab, 3), lab.node(2));
     swarm::wait_leader(&lab);

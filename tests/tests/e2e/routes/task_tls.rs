@@ -6,7 +6,7 @@ use skep_tests::program::tool;
 use super::fixture::{Site, WEB, skep, wait_route_error};
 
 #[test]
-fn a_task_is_verified_against_the_current_ca_and_a_failure_gets_the_error_page() {
+fn route_verifies_task_tls_against_current_ca_or_serves_error_page() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     let [identity, other] = ["identity", "other"].map(|name| {

@@ -40,7 +40,7 @@ fn volume(project: &Project<'_>, service: &str) -> String {
 }
 
 #[test]
-fn the_output_of_stack_config_keeps_each_stack_on_its_volumes() {
+fn deploying_stack_config_output_keeps_each_stack_on_its_volumes() {
     let lab = Lab::new(1).unwrap();
     let project = start(&lab);
     project.run(&["stack", "deploy", "-c", "compose.yaml", "prod"]).ok();
@@ -53,10 +53,10 @@ fn the_output_of_stack_config_keeps_each_stack_on_its_volumes() {
 }
 
 #[test]
-fn a_stack_on_volumes_named_after_its_directory_does_not_lose_them() {
+fn stack_deploy_keeps_volumes_named_after_project_directory() {
     let lab = Lab::new(1).unwrap();
     let project = start(&lab);
-    // It prints the same names as `stack config` of 0.2.0.
+    // `compose config` prints the same names as `stack config` of 0.2.0.
     deploy_output(&project, "compose config", "prod").ok();
     let exec = |program| {
         swarm::wait_running(project.node, "prod_db", 1);

@@ -23,7 +23,7 @@ impl Project<'_> {
 }
 
 #[test]
-fn a_project_is_managed_without_its_files() {
+fn compose_manages_project_without_its_files() {
     let lab = Lab::shared(1);
     let text = format!(
         "services:\n  app: {{{IDLE}, env_file: a.env, depends_on: [db]}}\n  db: {{{IDLE}, volumes: ['data:/data']}}\nvolumes: {{data: }}"
@@ -60,7 +60,7 @@ fn a_project_is_managed_without_its_files() {
 }
 
 #[test]
-fn every_start_honours_conditions_hooks_and_secrets() {
+fn compose_honours_conditions_hooks_and_secrets_on_every_start() {
     let lab = Lab::shared(1);
     let text = format!(
         "services:
@@ -94,7 +94,7 @@ secrets: {{key: {{environment: KEY}}}}"
 }
 
 #[test]
-fn up_recreates_exactly_the_containers_that_differ() {
+fn compose_up_recreates_only_changed_containers() {
     let lab = Lab::shared(1);
     let text = format!(
         "services:\n  db: {{{IDLE}}}\n  app: {{{IDLE}, depends_on: [db], configs: [{{source: c, mode: 0400}}]}}\nconfigs: {{c: {{content: a}}}}"
@@ -118,7 +118,7 @@ fn up_recreates_exactly_the_containers_that_differ() {
 }
 
 #[test]
-fn a_changed_network_is_recreated_or_restored() {
+fn compose_up_recreates_or_restores_changed_network() {
     let lab = Lab::shared(1);
     let text = |subnet: &str| {
         format!(

@@ -36,7 +36,7 @@ fn upgrade(lab: &Lab, binary: &[u8], flags: &[&str]) -> Finished {
 }
 
 #[test]
-fn a_worker_returns_to_its_old_binary_and_no_further_node_is_touched() {
+fn swarm_upgrade_rolls_back_failed_worker_and_touches_no_further_node() {
     let (hosts, lab) = form(2, 1);
     lab.node(1).skep(&["service", "create", "-d", "--name", "web", "--mode", "global", "nginx"]).ok();
     wait_running(lab.node(1), "web", 2);
@@ -55,7 +55,7 @@ fn a_worker_returns_to_its_old_binary_and_no_further_node_is_touched() {
 }
 
 #[test]
-fn the_only_manager_returns_from_an_agent_that_hangs() {
+fn swarm_upgrade_rolls_back_sole_manager_when_new_agent_hangs() {
     let (_hosts, lab) = form(1, 1);
     upgrade(&lab, &broken_binary(&lab, "AGENT_HANGS"), &["--timeout", "10s"])
         .fails_saying(1, &["stopped at node1: rolled back", "did not connect to the swarm within 10 s"]);
@@ -95,7 +95,7 @@ mod extended {
     }
 
     #[test]
-    fn under_systemd_a_rollback_survives_a_killed_watchdog_and_a_reboot() {
+    fn upgrade_rollback_under_systemd_survives_killed_watchdog_and_reboot() {
         let (server, _host, lab) = form_with_server();
         let hangs = broken_binary(&lab, "AGENT_HANGS");
         let start_hanging = || {
@@ -126,7 +126,7 @@ mod extended {
     }
 
     #[test]
-    fn a_package_that_replaced_a_local_installation_is_restarted_into_and_rolled_back() {
+    fn swarm_upgrade_activates_and_rolls_back_package_replacing_local_install() {
         let (server, _host, lab) = form_with_server();
         // What a package does on a manager.
         server.sh("/srv/skep system install --destdir / --prefix /usr; touch /usr/share/skep/packaged").ok();

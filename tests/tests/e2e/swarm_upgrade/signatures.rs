@@ -58,7 +58,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_configured_key_must_have_signed_the_release() {
+fn upgrade_and_install_require_release_signed_by_configured_key() {
     let fixture = Fixture::new();
     let (publisher, other_signer, release) =
         (fixture.signer("publisher"), fixture.signer("stranger"), &fixture.release);
@@ -89,7 +89,7 @@ fn a_configured_key_must_have_signed_the_release() {
 }
 
 #[test]
-fn an_installation_that_fails_late_keeps_the_key() {
+fn install_script_keeps_release_key_after_late_failure() {
     let fixture = Fixture::new();
     let publisher = fixture.signer("publisher");
     write_release(&fixture.release, "x86_64", b"#!/bin/sh\n[ $1 = --version ] || exit 7\n").unwrap();
@@ -101,7 +101,7 @@ fn an_installation_that_fails_late_keeps_the_key() {
 }
 
 #[test]
-fn a_key_file_may_be_binary_or_hold_several_public_keys() {
+fn release_key_file_may_be_binary_or_hold_several_public_keys() {
     let fixture = Fixture::new();
     let (signers, key) = (["old", "new"].map(|name| fixture.signer(name)), fixture.lab.directory().join("key"));
     signers[1].sign(&fixture.release).unwrap();
@@ -120,7 +120,7 @@ fn a_key_file_may_be_binary_or_hold_several_public_keys() {
 }
 
 #[test]
-fn an_update_that_is_appended_to_the_key_file_is_refused() {
+fn release_key_file_with_appended_key_update_is_rejected() {
     let fixture = Fixture::new();
     let (publisher, key) = (fixture.signer("publisher"), fixture.lab.directory().join("key"));
     let export = || {
