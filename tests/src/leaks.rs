@@ -111,10 +111,10 @@ pub fn none_of_services(lab: &Lab, count: usize) {
             (tasks.len() == 3).then_some(()).ok_or(format!("{tasks:?}"))
         });
     }
-    let told = || lab.nodes.iter().map(told).collect::<Vec<BTreeSet<String>>>();
-    let mut before = told();
+    let snapshot = || lab.nodes.iter().map(told).collect::<Vec<BTreeSet<String>>>();
+    let mut before = snapshot();
     wait_until(Duration::from_secs(30), "the nodes to know each other", || {
-        let previous = std::mem::replace(&mut before, told());
+        let previous = std::mem::replace(&mut before, snapshot());
         (previous == before).then_some(()).ok_or("it changes still".to_owned())
     });
     let names: Vec<String> = (0..count).map(|number| format!("s{number}")).collect();
@@ -125,7 +125,7 @@ pub fn none_of_services(lab: &Lab, count: usize) {
     for name in &names {
         swarm::wait_running(one, name, 3);
     }
-    assert!(told().iter().zip(&before).all(|(now, before)| now.difference(before).count() > count));
+    assert!(snapshot().iter().zip(&before).all(|(now, before)| now.difference(before).count() > count));
     one.skep(&names.iter().fold(vec!["service", "rm"], |mut args, name| {
         args.push(name);
         args
@@ -137,7 +137,7 @@ pub fn none_of_services(lab: &Lab, count: usize) {
         counts.iter().all(|counts| *counts == 1).then_some(()).ok_or(format!("{counts:?}"))
     });
     wait_until(Duration::from_secs(60), "everything to be gone", || {
-        let differences: Vec<String> = told()
+        let differences: Vec<String> = snapshot()
             .iter()
             .zip(&before)
             .flat_map(|(now, before)| now.symmetric_difference(before).cloned().collect::<Vec<_>>())

@@ -65,3 +65,15 @@ fn http_clients_and_dns_resolver_come_from_skep_http() {
 fn only_the_client_reads_archives_with_the_tar_crate() {
     assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &["cli/client/src/images/archive.rs"]);
 }
+
+/// These words say nothing about a value. Use `request`, `response`, `output`, `event`, `timeout`, `env` and the like.
+#[test]
+fn local_variables_avoid_vague_words() {
+    let vague = "asked|told|said|heard|news|wanted|given|begun|patience|surroundings|brain|anew";
+    let binding = Regex::new(&format!(r"(?-u)(let (mut )?|\(\|)(\w+_)?({vague})(_\w+)?( =|:|\|)")).unwrap();
+    // tests/compat holds unchanged programs of earlier releases.
+    let paths = members().into_iter().filter(|member| member != "tests/compat").flat_map(|member| sources(&member));
+    let found: Vec<_> =
+        paths.filter_map(|path| Some(format!("{path}: {}", binding.find(&read(&path))?.as_str()))).collect();
+    assert!(found.is_empty(), "{found:#?}");
+}
