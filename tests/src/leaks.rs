@@ -64,7 +64,7 @@ pub fn of(node: &Node) -> Vec<String> {
 /// The kernel's network configuration in each of a node's namespaces: links, addresses, routes, neighbours, forwarding entries for other
 /// nodes, rules and virtual servers. Dynamically learned entries are excluded.
 #[must_use]
-pub fn told(node: &Node) -> BTreeSet<String> {
+pub fn kernel_state(node: &Node) -> BTreeSet<String> {
     const QUESTIONS: [&[&str]; 8] = [
         &["ip", "-br", "link"],
         &["ip", "-br", "addr"],
@@ -111,7 +111,7 @@ pub fn none_of_services(lab: &Lab, count: usize) {
             (tasks.len() == 3).then_some(()).ok_or(format!("{tasks:?}"))
         });
     }
-    let snapshot = || lab.nodes.iter().map(told).collect::<Vec<BTreeSet<String>>>();
+    let snapshot = || lab.nodes.iter().map(kernel_state).collect::<Vec<BTreeSet<String>>>();
     let mut before = snapshot();
     wait_until(Duration::from_secs(30), "the nodes to know each other", || {
         let previous = std::mem::replace(&mut before, snapshot());

@@ -195,7 +195,7 @@ fn drill_swarm_backups_stay_separate_and_replacement_swarm_takes_over() {
 }
 
 #[test]
-fn running_original_swarm_keeps_its_backups_after_replacement() {
+fn original_and_replacement_swarms_each_select_their_latest_backup() {
     let (mut repository, mut original) = (Repository::default(), Host::new("original", "a"));
     repository.back_up(&mut original);
     let mut replacement = original.restored_swarm("next", false);

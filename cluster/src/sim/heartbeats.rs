@@ -210,7 +210,7 @@ async fn nodes_register_again_after_the_schema_level_rises() {
 }
 
 /// The sizes of the messages that a node receives in the first seconds after it registers.
-async fn told(dispatcher: &Dispatcher, clock: &VirtualClock, number: usize) -> Vec<usize> {
+async fn run_session(dispatcher: &Dispatcher, clock: &VirtualClock, number: usize) -> Vec<usize> {
     let mut session = dispatcher.session(from_node(number, SessionRequest::default())).await.unwrap().into_inner();
     let first = session.next().await.unwrap().unwrap();
     let request = AssignmentsRequest { session_id: first.session_id.clone() };
@@ -238,7 +238,7 @@ async fn thousand_nodes_registering_at_once_need_few_commits_and_messages() {
     for _ in 0..2 {
         let before = store.view().version();
         let dispatcher = dispatcher(&store, &CancellationToken::new());
-        let all = join_all((0..NODES).map(|number| told(&dispatcher, &clock, number)));
+        let all = join_all((0..NODES).map(|number| run_session(&dispatcher, &clock, number)));
         let received = tokio::select! {
             () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
             told = all => told,

@@ -170,13 +170,13 @@ mod tests {
         BuildInputs::from_request(&request, Box::new(io::Cursor::new(input.to_vec())))
     }
 
-    fn told(inputs: &BuildInputs, name: &str) -> Option<String> {
+    fn frontend_option(inputs: &BuildInputs, name: &str) -> Option<String> {
         inputs.attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
     }
 
     fn dockerfile(inputs: &BuildInputs) -> String {
         let mut text = String::new();
-        let name = told(inputs, "filename").unwrap_or_else(|| "Dockerfile".to_owned());
+        let name = frontend_option(inputs, "filename").unwrap_or_else(|| "Dockerfile".to_owned());
         inputs.directories[DOCKERFILE].open(&name).unwrap().read_to_string(&mut text).unwrap();
         text
     }
@@ -204,16 +204,16 @@ mod tests {
     #[test]
     fn archive_remote_and_named_build_contexts_are_passed_to_buildkit() {
         let archive = inputs("-", &[("file", "x/Dockerfile")], b"\x1f\x8b rest").unwrap();
-        assert_eq!((told(&archive, CONTEXT).as_deref(), archive.directories.len()), (Some(UPLOAD), 0));
+        assert_eq!((frontend_option(&archive, CONTEXT).as_deref(), archive.directories.len()), (Some(UPLOAD), 0));
         let mut sent = Vec::new();
         archive.upload.unwrap().read_to_end(&mut sent).unwrap();
         assert_eq!(sent, b"\x1f\x8b rest");
         let remote =
             inputs("https://example.org/x.git#main", &[("build-context", "base=docker-image://a")], b"").unwrap();
-        assert_eq!(told(&remote, CONTEXT).as_deref(), Some("https://example.org/x.git#main"));
-        assert_eq!(told(&remote, "context:base").as_deref(), Some("docker-image://a"));
+        assert_eq!(frontend_option(&remote, CONTEXT).as_deref(), Some("https://example.org/x.git#main"));
+        assert_eq!(frontend_option(&remote, "context:base").as_deref(), Some("docker-image://a"));
         let with_docs = inputs("git@example.org:x", &[("build-context", "docs=/tmp")], b"").unwrap();
-        assert_eq!(told(&with_docs, "context:docs").as_deref(), Some("local:named-docs"));
+        assert_eq!(frontend_option(&with_docs, "context:docs").as_deref(), Some("local:named-docs"));
         assert!(with_docs.directories.contains_key("named-docs"));
     }
 }

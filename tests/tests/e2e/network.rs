@@ -729,7 +729,7 @@ fn tasks_stay_reachable_after_their_node_changes_address() {
     wait_running(&one, "client", 3);
     let before = format!(" dst {} ", lab.node(3).address);
     let old_address_entries =
-        |node: &Node| leaks::told(node).into_iter().filter(|line| line.contains(&before)).collect::<Vec<_>>();
+        |node: &Node| leaks::kernel_state(node).into_iter().filter(|line| line.contains(&before)).collect::<Vec<_>>();
     wait_until(Duration::from_secs(20), "ways to the node", || {
         (!old_address_entries(&one).is_empty()).then_some(()).ok_or("none".to_owned())
     });

@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn node_intent_skips_invalid_networks_and_keeps_valid_ones() {
+    fn node_intent_skips_invalid_networks_and_endpoints_and_keeps_valid_ones() {
         let overlay = |id: &str, options: &[(&str, &str)]| AssignedNetwork {
             id: id.into(),
             subnet: "10.0.1.0/24".to_owned(),
