@@ -271,7 +271,7 @@ fn random_actions(view: &View, (operation, number, random): (u8, u8, u8)) -> Vec
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Each node gets updates only when it is affected, and some see only every third view. All must always have the same assignments as
+    /// Nodes get updates only when affected, and sessions skip views. After each update, the assignments must be the same as
     /// after a full sync.
     #[test]
     fn incremental_assignment_updates_equal_full_sync(

@@ -74,7 +74,7 @@ impl Message {
      remove those that are gone (node rm)"
 )]
 pub(crate) struct UnsupportedByManagers {
-    /// The protobuf field, as `MESSAGE.FIELD`.
+    /// The protobuf field, as `MESSAGE.FIELD`, or the name of a feature that has no field.
     part: String,
 }
 

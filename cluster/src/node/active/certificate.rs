@@ -129,7 +129,7 @@ impl ActiveNode {
         let roots = &message.root_ca_pem;
         let roots_changed = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;
         if roots_changed {
-            // Verify this node's certificate against the new roots first: otherwise other nodes would reject it.
+            // Reject new roots that do not validate this node's certificate, because nodes that trust them would reject this node.
             crate::transport::verify_pem_chain(roots, &self.files.read_node_certificate_pem()?, self.clock().now())?;
             self.files.save_root_ca_pem(roots)?;
             self.reload_credentials()?;
