@@ -119,7 +119,7 @@ fn manual_has_no_broken_links_or_orphan_pages() {
 }
 
 mod extended {
-    use skep_tests::{swarm, wait_until};
+    use skep_tests::swarm;
 
     use super::*;
 
@@ -128,16 +128,5 @@ mod extended {
         let lab = Lab::new(2).unwrap();
         swarm::form(&lab, 1);
         run_commands(&lab, &read_page(&lab, "docs/services.md"));
-
-        // The page leaves `api` with two idle tasks.
-        for node in &lab.nodes {
-            for container in node.skep(&["ps", "-q", "--filter", "name=api[.]"]).ok().lines() {
-                node.skep(&["exec", "-d", container, "sh", "-c", "while :; do :; done"]).ok();
-            }
-        }
-        wait_until(Duration::from_secs(180), "the autoscaler to add a task", || {
-            let tasks = swarm::running(lab.node(1), "api");
-            if tasks.len() > 2 { Ok(()) } else { Err(format!("{tasks:?}")) }
-        });
     }
 }

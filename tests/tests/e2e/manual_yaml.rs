@@ -22,7 +22,6 @@ const SETUP: &str = r#"```console
 node1# printf swordfish | skep secret create password -
 node1# echo 'admin:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=' | skep secret create admins -
 node1# skep backup target create offsite --url "$PWD/backups" --password password
-node1# skep swarm update --proxy on
 ```"#;
 const TRAEFIK_FILE: &str = "http: {middlewares: {staff: {ipAllowList: {sourceRange: [10.0.0.0/8]}}}}";
 
