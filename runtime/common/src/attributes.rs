@@ -18,13 +18,14 @@ pub enum Target<'a> {
     Open(BorrowedFd<'a>),
     /// Any descriptor, including `O_PATH`. It needs /proc.
     Handle(BorrowedFd<'a>),
-    /// A name in a directory, which is never followed if it is a symlink. The mode needs /proc. Extended attributes give `EINVAL`.
+    /// A name in a directory, which is never followed if it is a symlink. Setting the mode requires `/proc`, and setting extended
+    /// attributes fails with `EINVAL`.
     Entry(BorrowedFd<'a>, &'a [u8]),
     /// As `Entry`, but the mode is set by name, without /proc. No other process may be able to put a symlink there.
     PrivateEntry(BorrowedFd<'a>, &'a [u8]),
 }
 
-/// What to set. The default changes nothing.
+/// The file attributes to set. The default changes nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Changes<'a> {
     /// The user and group ID. As in chown(2), `u32::MAX` keeps the present one.
@@ -70,7 +71,8 @@ impl From<ApplyError> for io::Error {
 }
 
 impl Changes<'_> {
-    /// Call it after the last write to the file, because writing clears capabilities and changes the modification time.
+    /// Applies the changes. Call it after the last write to the file, because writing clears capabilities and changes the modification
+    /// time.
     ///
     /// # Errors
     /// A system call failed. The earlier steps remain in effect.

@@ -34,7 +34,7 @@ pub enum Links {
 /// What to create if the path does not exist. Missing parents become directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {
-    /// Nothing: it is an error.
+    /// Create nothing, and return an error.
     Fail,
     /// A directory with mode 0755, less the umask.
     MakeDirectory,
@@ -89,7 +89,7 @@ pub fn resolve(root: BorrowedFd<'_>, path: &[u8], links: Links, missing: Missing
     let mut resolver = Resolver::new(links, Access::Path, usize::MAX);
     resolver.descend(root, components(path), missing)?;
     match resolver.descriptors.pop() {
-        Some(found) => Ok(found.into()),
+        Some(file) => Ok(file.into()),
         None => root.try_clone_to_owned().map_err(ResolveError::Io),
     }
 }
@@ -133,11 +133,13 @@ impl Cursor {
     pub fn open_directory(&mut self, path: &[u8], create: bool) -> Result<&File, ResolveError> {
         let resolver = &mut self.resolver;
         let path: Vec<&[u8]> = components(path).collect();
-        let common = path.iter().zip(&resolver.names).take_while(|(name, open)| **name == open.as_slice()).count();
-        let reused = if resolver.keeps_ancestors || common == resolver.names.len() { common } else { 0 };
-        resolver.truncate(reused);
+        let shared_depth =
+            path.iter().zip(&resolver.names).take_while(|(name, open_name)| **name == open_name.as_slice()).count();
+        let reused_depth =
+            if resolver.keeps_ancestors || shared_depth == resolver.names.len() { shared_depth } else { 0 };
+        resolver.truncate(reused_depth);
         let missing = if create { Missing::MakeDirectory } else { Missing::Fail };
-        let result = resolver.descend(self.root.as_fd(), path[reused..].iter().copied(), missing);
+        let result = resolver.descend(self.root.as_fd(), path[reused_depth..].iter().copied(), missing);
         // The cause may be an open directory that was removed, so the next path starts at the root.
         result.inspect_err(|_| resolver.truncate(0))?;
         Ok(resolver.descriptors.last().unwrap_or(&self.root))
@@ -147,9 +149,9 @@ impl Cursor {
 /// How components are opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// With `O_PATH`. The last one may have any type.
+    /// Open components with `O_PATH`. The last one may have any file type.
     Path,
-    /// For reading. All must be directories.
+    /// Open components for reading. All must be directories.
     ReadDirectory,
 }
 
@@ -167,7 +169,7 @@ struct Resolver {
     keeps_ancestors: bool,
     /// The path from the root. It contains no symlink.
     names: Vec<Vec<u8>>,
-    /// One for each name, or without `keeps_ancestors` only for the last.
+    /// An open descriptor for each entry of `names`, or only for the last one if `keeps_ancestors` is false.
     descriptors: Vec<File>,
 }
 

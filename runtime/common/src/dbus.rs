@@ -196,18 +196,18 @@ impl Reply {
         Some(bytes)
     }
 
-    /// `u` or `b`
+    /// Reads a value of D-Bus type `u` (32-bit integer) or `b` (boolean).
     pub fn read_u32(&mut self) -> Option<u32> {
         Some(u32::from_le_bytes(self.take(4, 4)?.try_into().ok()?))
     }
 
-    /// `s` or `o`
+    /// Reads a value of D-Bus type `s` (string) or `o` (object path).
     pub fn read_string(&mut self) -> Option<String> {
         let length = self.read_u32()? as usize;
         String::from_utf8(self.take(1, length.checked_add(1)?)?.strip_suffix(b"\0")?.to_vec()).ok()
     }
 
-    /// `as`
+    /// Reads a value of D-Bus type `as` (array of strings).
     pub fn read_strings(&mut self) -> Option<Vec<String>> {
         self.read_array(4, Self::read_string)
     }
@@ -288,7 +288,7 @@ impl Bus {
         self.exchange(target, method, &"s".repeat(arguments.len()), body)
     }
 
-    /// Whether a program is connected under this name. Unlike a call to it, this never starts it.
+    /// Whether a process owns this bus name. Unlike a method call to the name, this never activates its service.
     ///
     /// # Errors
     /// The bus does not reply.
@@ -300,17 +300,20 @@ impl Bus {
         self.serial += 1;
         self.stream.write_all(&encode_call(self.serial, target, method, signature, body))?;
         loop {
-            let mut head = [0; 16];
-            self.stream.read_exact(&mut head)?;
-            let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize;
-            let (body_length, fields_length) = (number(4), number(12));
-            if head[0] != b'l' || body_length.max(fields_length) > REPLY_LEN_MAX {
+            let mut header = [0; 16];
+            self.stream.read_exact(&mut header)?;
+            let u32_at = |offset: usize| {
+                u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
+                    as usize
+            };
+            let (body_length, fields_length) = (u32_at(4), u32_at(12));
+            if header[0] != b'l' || body_length.max(fields_length) > REPLY_LEN_MAX {
                 return Err(io::Error::from(io::ErrorKind::InvalidData).into());
             }
-            let mut rest = vec![0; fields_length.next_multiple_of(8) + body_length];
-            self.stream.read_exact(&mut rest)?;
-            let (fields, body) = rest.split_at(fields_length.next_multiple_of(8));
-            match head[1] {
+            let mut fields_and_body = vec![0; fields_length.next_multiple_of(8) + body_length];
+            self.stream.read_exact(&mut fields_and_body)?;
+            let (fields, body) = fields_and_body.split_at(fields_length.next_multiple_of(8));
+            match header[1] {
                 RETURN => return Ok(Reply { body: body.to_vec(), position: 0 }),
                 ERROR => return Err(parse_error_reply(fields, body)),
                 // Ignore broadcast signals.

@@ -50,7 +50,7 @@ pub enum DurationError {
 /// # Errors
 /// The text is not a valid duration.
 pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
-    let invalid = || DurationError::Invalid(text.to_owned());
+    let invalid_error = || DurationError::Invalid(text.to_owned());
     let (sign, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
@@ -59,29 +59,29 @@ pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
         return Ok(0);
     }
     if rest.is_empty() {
-        return Err(invalid());
+        return Err(invalid_error());
     }
-    let mut total: i64 = 0;
+    let mut total_ns: i64 = 0;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, after) = rest.split_at(end);
-        let number: f64 = number.parse().map_err(|_| invalid())?;
+        let number: f64 = number.parse().map_err(|_| invalid_error())?;
         let end = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
         let (unit, after) = after.split_at(end);
         if unit.is_empty() {
             return Err(DurationError::MissingUnit(text.to_owned()));
         }
         let entry = UNITS.iter().find(|(name, _)| *name == unit);
-        let unknown = || DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() };
-        let (_, factor) = entry.ok_or_else(unknown)?;
+        let unknown_unit_error = || DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() };
+        let (_, factor) = entry.ok_or_else(unknown_unit_error)?;
         let term = (number * factor).round();
         if term >= i64::MAX as f64 {
-            return Err(invalid());
+            return Err(invalid_error());
         }
-        total = total.checked_add(term as i64).ok_or_else(invalid)?;
+        total_ns = total_ns.checked_add(term as i64).ok_or_else(invalid_error)?;
         rest = after;
     }
-    Ok(sign * total)
+    Ok(sign * total_ns)
 }
 
 /// Parses a duration into nanoseconds, rejecting negative values.
@@ -102,18 +102,18 @@ pub fn display(nanoseconds: i64) -> String {
     if nanos == 0 {
         return "0s".to_owned();
     }
-    let small = |divisor: u64, unit: &str| format!("{sign}{}{unit}", nanos as f64 / divisor as f64);
+    let format_subsecond = |divisor: u64, unit: &str| format!("{sign}{}{unit}", nanos as f64 / divisor as f64);
     if nanos < 1_000 {
-        return small(1, "ns");
+        return format_subsecond(1, "ns");
     }
     if nanos < 1_000_000 {
-        return small(1_000, "µs");
+        return format_subsecond(1_000, "µs");
     }
     if nanos < 1_000_000_000 {
-        return small(1_000_000, "ms");
+        return format_subsecond(1_000_000, "ms");
     }
-    let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
-    let seconds = format!("{}s", rest as f64 / 1e9);
+    let (minutes, remaining_ns) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+    let seconds = format!("{}s", remaining_ns as f64 / 1e9);
     match (minutes / 60, minutes % 60) {
         (0, 0) => format!("{sign}{seconds}"),
         (0, minutes) => format!("{sign}{minutes}m{seconds}"),

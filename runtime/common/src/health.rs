@@ -14,16 +14,16 @@ pub struct HealthCheck {
     /// The interval between probes (default 30 s).
     #[serde(rename = "Interval", alias = "interval_ns", deserialize_with = "null_as_default")]
     pub interval_ns: i64,
-    /// The timeout of a probe (30 s).
+    /// The timeout of a probe; 30 seconds by default.
     #[serde(rename = "Timeout", alias = "timeout_ns", deserialize_with = "null_as_default")]
     pub timeout_ns: i64,
-    /// Failures this soon after the start do not count (0 s).
+    /// Failures within this time after the start do not count; 0 by default.
     #[serde(rename = "StartPeriod", alias = "start_period_ns", deserialize_with = "null_as_default")]
     pub start_period_ns: i64,
     /// The interval between probes during the start period (default 5 s).
     #[serde(rename = "StartInterval", alias = "start_interval_ns", deserialize_with = "null_as_default")]
     pub start_interval_ns: i64,
-    /// Failures in a row until unhealthy (3).
+    /// The number of consecutive failures after which the container is unhealthy; 3 by default.
     #[serde(rename = "Retries", alias = "retries", deserialize_with = "null_as_default")]
     pub retries: i64,
 }

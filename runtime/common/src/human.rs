@@ -73,12 +73,12 @@ pub enum SizeError {
 /// # Errors
 /// The text is not a valid size.
 pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
-    let invalid = || SizeError::Invalid(text.to_owned());
-    let last = text.rfind(|c: char| c.is_ascii_digit() || c == '.' || c == ' ').ok_or_else(invalid)?;
-    let (number, suffix) = text.split_at(last + 1);
-    let number: f64 = number.trim_end().parse().map_err(|_| invalid())?;
+    let invalid_error = || SizeError::Invalid(text.to_owned());
+    let number_end = text.rfind(|c: char| c.is_ascii_digit() || c == '.' || c == ' ').ok_or_else(invalid_error)?;
+    let (number, suffix) = text.split_at(number_end + 1);
+    let number: f64 = number.trim_end().parse().map_err(|_| invalid_error())?;
     if !number.is_finite() || number < 0.0 {
-        return Err(invalid());
+        return Err(invalid_error());
     }
     let power = match suffix.to_ascii_lowercase().as_str() {
         "" | "b" => 0,
@@ -90,7 +90,7 @@ pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
         _ => return Err(SizeError::Suffix(suffix.to_owned())),
     };
     let size = number * 1024_f64.powi(power);
-    if size >= i64::MAX as f64 { Err(invalid()) } else { Ok(size as i64) }
+    if size >= i64::MAX as f64 { Err(invalid_error()) } else { Ok(size as i64) }
 }
 
 /// Truncates to the given number of characters, ending in `…` if anything was cut.

@@ -43,12 +43,12 @@ impl IdMap {
     }
 
     fn parse(text: &str) -> Self {
-        let range = |line: &str| {
+        let parse_range = |line: &str| {
             let mut numbers = line.split_ascii_whitespace().map(str::parse::<u32>);
-            let mut next = || numbers.next()?.ok();
-            Some(Range { inside: next()?, outside: next()?, count: next()? })
+            let mut next_number = || numbers.next()?.ok();
+            Some(Range { inside: next_number()?, outside: next_number()?, count: next_number()? })
         };
-        Self(text.lines().filter_map(range).collect())
+        Self(text.lines().filter_map(parse_range).collect())
     }
 
     fn mapped_id_count(&self) -> u64 {
@@ -82,13 +82,13 @@ impl IdMap {
     pub fn last(&self) -> u32 {
         let mut ranges: Vec<Range> = self.0.clone();
         ranges.sort_by_key(|range| range.inside);
-        let mut next = 0_u32;
+        let mut next_id = 0_u32;
         for range in ranges {
-            if range.inside == next {
-                next = next.saturating_add(range.count);
+            if range.inside == next_id {
+                next_id = next_id.saturating_add(range.count);
             }
         }
-        next.saturating_sub(1)
+        next_id.saturating_sub(1)
     }
 }
 

@@ -143,9 +143,9 @@ impl<T: Keyed, I: Into<Arc<T>>> Extend<I> for KeyedSet<T> {
 }
 
 impl<T: Keyed, I: Into<Arc<T>>> FromIterator<I> for KeyedSet<T> {
-    fn from_iter<All: IntoIterator<Item = I>>(all: All) -> Self {
+    fn from_iter<All: IntoIterator<Item = I>>(items: All) -> Self {
         let mut set = Self::default();
-        set.extend(all);
+        set.extend(items);
         set
     }
 }

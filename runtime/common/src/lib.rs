@@ -1,8 +1,8 @@
 //! Utilities shared by all of skep's crates.
 //!
-//! Used by all crates; uses none of them. Nothing here knows of containers, networks or swarms as such: it is files,
-//! names, the system's text formats, and docker's rules and words for values. The modules that only a node needs are compiled
-//! for Linux alone, because the client also runs on macOS.
+//! Used by all crates, and depends on none of them. It has no container, network or swarm logic, only files, names, the system's text
+//! formats, and Docker's validation rules and messages. The modules that only a node needs are compiled for Linux alone, because the client
+//! also runs on macOS.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 

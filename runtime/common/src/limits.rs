@@ -171,8 +171,8 @@ fn check_cpuset_list(
     flag: &'static str,
 ) -> Result<(), LimitError> {
     let Some(requested) = requested.filter(|requested| !requested.is_empty()) else { return Ok(()) };
-    let invalid = || LimitError::InvalidSet { value: requested.to_owned(), flag };
-    let ranges = parse_set(requested).ok_or_else(invalid)?;
+    let invalid_error = || LimitError::InvalidSet { value: requested.to_owned(), flag };
+    let ranges = parse_set(requested).ok_or_else(invalid_error)?;
     let Some(available_ranges) = parse_set(available).filter(|available_ranges| !available_ranges.is_empty()) else {
         return Ok(());
     };
@@ -189,12 +189,12 @@ fn check_cpuset_list(
 
 /// Parses a list of CPUs or memory nodes such as `0-3,7` into ranges, as the kernel does; `None` if invalid.
 pub fn parse_set(text: &str) -> Option<Vec<(u32, u32)>> {
-    let range = |part: &str| {
+    let parse_range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.parse::<u32>().ok()?, last.parse::<u32>().ok()?);
         (first <= last && last <= SET_NUMBER_MAX).then_some((first, last))
     };
-    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(range).collect()
+    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse_range).collect()
 }
 
 /// The online devices of a kind under `/sys/devices/system` (`cpu` or `node`), such as `0-3`; empty if unknown.

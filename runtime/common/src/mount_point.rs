@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 /// An absolute path without `.`, `..` and doubled slashes, as the kernel would walk it if nothing on it were a link;
 /// `..` stays below the root.
 pub fn normalised(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
+    let mut components: Vec<&str> = Vec::new();
+    for component in path.split('/') {
+        match component {
             "" | "." => {}
-            ".." => _ = parts.pop(),
-            part => parts.push(part),
+            ".." => _ = components.pop(),
+            component => components.push(component),
         }
     }
-    format!("/{}", parts.join("/"))
+    format!("/{}", components.join("/"))
 }
 
 /// The [normalised] mount target, which must be an absolute path other than the root.

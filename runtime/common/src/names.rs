@@ -69,9 +69,9 @@ pub fn check_swarm_name(name: &str) -> Result<(), SwarmNameError> {
     if name.is_empty() {
         return Err(SwarmNameError::Missing);
     }
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let inner = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    if !inner || !edge(name.chars().next()) || !edge(name.chars().next_back()) {
+    let is_valid_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let has_valid_chars = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    if !has_valid_chars || !is_valid_end(name.chars().next()) || !is_valid_end(name.chars().next_back()) {
         return Err(SwarmNameError::Invalid(name.to_owned()));
     }
     if name.len() > SWARM_NAME_LENGTH_MAX {
@@ -100,14 +100,14 @@ pub fn is_cdi_device(text: &str) -> bool {
         text.ends_with(|c: char| c.is_ascii_alphanumeric())
             && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.') || extra.contains(&c))
     };
-    let begins = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
+    let starts_with_letter = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
     let Some(((vendor, class), name)) =
         text.split_once('=').and_then(|(kind, name)| Some((kind.split_once('/')?, name)))
     else {
         return false;
     };
     let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_valid_part(name, &[':']);
-    [vendor, class].into_iter().all(|part| begins(part) && is_valid_part(part, &[])) && is_name
+    [vendor, class].into_iter().all(|part| starts_with_letter(part) && is_valid_part(part, &[])) && is_name
 }
 
 /// A random id of 64 hexadecimal digits.
@@ -115,7 +115,7 @@ pub fn random_id() -> String {
     loop {
         let bytes: [u8; ID_LENGTH / 2] = rand::random();
         let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        // Docker avoids short ids that read as numbers: they would be valid host names of another kind.
+        // As in Docker, avoid all-digit short IDs, which would be read as numbers when used as host names.
         if !short_id(&id).bytes().all(|byte| byte.is_ascii_digit()) {
             return id;
         }
@@ -152,8 +152,11 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
 /// Splits a name into digit and non-digit runs, each with a sort rank: shorter numbers first, non-digits last.
 fn natural_sort_keys(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
     name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(|run| {
-        let (_, rest) = run.split_at(run.iter().take_while(|byte| **byte == b'0').count());
-        (if run.iter().all(u8::is_ascii_digit) { rest.len() } else { usize::MAX }, rest)
+        let (_, without_leading_zeros) = run.split_at(run.iter().take_while(|byte| **byte == b'0').count());
+        (
+            if run.iter().all(u8::is_ascii_digit) { without_leading_zeros.len() } else { usize::MAX },
+            without_leading_zeros,
+        )
     })
 }
 

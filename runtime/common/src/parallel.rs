@@ -5,17 +5,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-/// Runs `work` on each item, up to `max_threads` in parallel, and passes the results to `done` in item order, each as early as
+/// Runs `work` on each item, up to `max_threads` in parallel, and passes the results to `on_result` in item order, each as early as
 /// possible.
-pub fn each<T: Sync, R: Send>(items: &[T], max_threads: usize, work: impl Fn(&T) -> R + Sync, mut done: impl FnMut(R)) {
+pub fn each<T: Sync, R: Send>(
+    items: &[T],
+    max_threads: usize,
+    work: impl Fn(&T) -> R + Sync,
+    mut on_result: impl FnMut(R),
+) {
     let threads = max_threads.min(items.len());
     if threads < 2 {
-        return items.iter().map(work).for_each(done);
+        return items.iter().map(work).for_each(on_result);
     }
-    let next = AtomicUsize::new(0);
+    let next_item = AtomicUsize::new(0);
     let (sender, results) = mpsc::channel();
     let go_on = &|sender: &mpsc::Sender<(usize, R)>| loop {
-        let number = next.fetch_add(1, Ordering::Relaxed);
+        let number = next_item.fetch_add(1, Ordering::Relaxed);
         let Some(item) = items.get(number) else { break };
         if sender.send((number, work(item))).is_err() {
             break;
@@ -34,11 +39,11 @@ pub fn each<T: Sync, R: Send>(items: &[T], max_threads: usize, work: impl Fn(&T)
             }
         }
         drop(sender);
-        let (mut early, mut next_index) = (BTreeMap::new(), 0);
+        let (mut out_of_order, mut next_index) = (BTreeMap::new(), 0);
         for (number, result) in results {
-            early.insert(number, result);
-            while let Some(result) = early.remove(&next_index) {
-                done(result);
+            out_of_order.insert(number, result);
+            while let Some(result) = out_of_order.remove(&next_index) {
+                on_result(result);
                 next_index += 1;
             }
         }

@@ -64,9 +64,10 @@ impl FromStr for PortProtocol {
 
 /// First and last port of `80` or `8000-8010`.
 pub fn parse_range(text: &str) -> Option<(u16, u16)> {
-    let port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u16>().ok()).flatten();
+    let parse_port =
+        |text: &str| text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u16>().ok()).flatten();
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
+    let (first, last) = (parse_port(first)?, parse_port(last)?);
     (first <= last).then_some((first, last))
 }
 

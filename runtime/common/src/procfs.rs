@@ -26,9 +26,9 @@ impl<'a> Mapping<'a> {
     pub fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
-        let address = |text| usize::from_str_radix(text, 16).ok();
+        let parse_address = |text| usize::from_str_radix(text, 16).ok();
         Some(Self {
-            range: address(start)?..address(end)?,
+            range: parse_address(start)?..parse_address(end)?,
             permissions: fields.next()?,
             offset: u64::from_str_radix(fields.next()?, 16).ok()?,
             path: fields.nth(2).unwrap_or_default(),
@@ -70,18 +70,18 @@ impl ProcessStat {
     /// Parses the `stat` file of a process or a thread.
     pub fn parse(text: &str) -> Option<Self> {
         // The name may contain spaces and parentheses, so the fields start after the last `)`.
-        let (_, rest) = text.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+        let (_, after_comm) = text.rsplit_once(')')?;
+        let fields: Vec<&str> = after_comm.split_ascii_whitespace().collect();
         // The first field here is the third of proc(5).
-        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
+        let numeric_field = |index: usize| fields.get(index)?.parse::<u64>().ok();
         Some(Self {
             state: fields.first()?.chars().next()?,
             parent: fields.get(1)?.parse().ok()?,
-            // Written as a signed number.
+            // The kernel prints the terminal's device number as a signed integer.
             terminal: fields.get(4)?.parse::<i32>().ok()?.cast_unsigned(),
-            user_ticks: number(11)?,
-            system_ticks: number(12)?,
-            start_ticks: number(19)?,
+            user_ticks: numeric_field(11)?,
+            system_ticks: numeric_field(12)?,
+            start_ticks: numeric_field(19)?,
         })
     }
 }
@@ -108,7 +108,7 @@ pub fn processor_count() -> usize {
     text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
 }
 
-/// The one-minute load average per CPU, in quarters.
+/// The one-minute load average per CPU, in units of 0.25.
 pub fn busy_quarters() -> u32 {
     parse_load_quarters(&fs::read_to_string("/proc/loadavg").unwrap_or_default(), processor_count())
 }

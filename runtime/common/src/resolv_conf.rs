@@ -22,7 +22,7 @@ pub struct ResolvConf {
     pub search: Vec<String>,
     /// Options as they are written, as in `ndots:2`.
     pub options: Vec<String>,
-    /// A name with fewer dots is tried with the search domains first.
+    /// The `ndots` option: a name with fewer dots than this is tried with the search domains first.
     pub dots_min: usize,
 }
 

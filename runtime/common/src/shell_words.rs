@@ -9,7 +9,7 @@ pub fn split(text: &str) -> Result<Vec<String>, String> {
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match (quote, character) {
-            (Some(open), character) if character == open => quote = None,
+            (Some(open_quote), character) if character == open_quote => quote = None,
             (None, '"' | '\'') => {
                 quote = Some(character);
                 word.get_or_insert_default();
@@ -28,7 +28,7 @@ pub fn split(text: &str) -> Result<Vec<String>, String> {
     }
     words.extend(word);
     match quote {
-        Some(open) => Err(format!("invalid command line string: {open} is not closed")),
+        Some(open_quote) => Err(format!("invalid command line string: {open_quote} is not closed")),
         None => Ok(words),
     }
 }

@@ -17,9 +17,9 @@ pub struct SignalError(pub String);
 /// # Errors
 /// The text is not a valid signal.
 pub fn parse(text: &str) -> Result<i32, SignalError> {
-    let invalid = || SignalError(text.to_owned());
+    let invalid_error = || SignalError(text.to_owned());
     if let Ok(number) = text.parse::<i32>() {
-        return if (1..=64).contains(&number) { Ok(number) } else { Err(invalid()) };
+        return if (1..=64).contains(&number) { Ok(number) } else { Err(invalid_error()) };
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
@@ -28,14 +28,14 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
         return offset
             .filter(|offset| (0..=30).contains(offset))
             .map(|offset| REAL_TIME.0 + offset)
-            .ok_or_else(invalid);
+            .ok_or_else(invalid_error);
     }
     if let Some(rest) = name.strip_prefix("RTMAX") {
         let offset = if rest.is_empty() { Some(0) } else { rest.strip_prefix('-').and_then(|n| n.parse::<i32>().ok()) };
         return offset
             .filter(|offset| (0..=30).contains(offset))
             .map(|offset| REAL_TIME.1 - offset)
-            .ok_or_else(invalid);
+            .ok_or_else(invalid_error);
     }
     let alias = match name {
         "CLD" => "CHLD",
@@ -43,7 +43,7 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
         "POLL" => "IO",
         other => other,
     };
-    NAMES.split(' ').zip(1..).find_map(|(name, number)| (name == alias).then_some(number)).ok_or_else(invalid)
+    NAMES.split(' ').zip(1..).find_map(|(name, number)| (name == alias).then_some(number)).ok_or_else(invalid_error)
 }
 
 #[cfg(test)]

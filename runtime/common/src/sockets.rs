@@ -67,17 +67,17 @@ fn parse_socket_table(text: &str) -> impl Iterator<Item = Socket> {
 /// Parses a table of /proc/net/sctp (net/sctp/proc.c): `eps` lists listeners and `assocs` associations. A terminated
 /// association stays listed until its server accepts it, in the state `SCTP_STATE_CLOSED`.
 fn parse_sctp_table(text: &str, state: u8) -> Vec<Socket> {
-    let column = |name| text.lines().next()?.split_ascii_whitespace().position(|title| title == name);
-    let socket = |line: &str| {
+    let column_index = |name| text.lines().next()?.split_ascii_whitespace().position(|title| title == name);
+    let parse_row = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let addresses = fields.get(column("LADDRS")?..)?.iter().map(|address| address.trim_start_matches('*'));
+        let addresses = fields.get(column_index("LADDRS")?..)?.iter().map(|address| address.trim_start_matches('*'));
         let primary = fields.iter().rev().find_map(|field| field.strip_prefix('*'));
         let is_loopback = |address: &str| address.parse().is_ok_and(|address: IpAddr| address.is_loopback());
         let on_loopback = primary.map_or_else(|| addresses.clone().all(is_loopback), is_loopback);
-        let state = if column("ST").is_some_and(|at| fields.get(at) == Some(&"0")) { CLOSED } else { state };
-        Some(Socket { port: fields.get(column("LPORT")?)?.parse().ok()?, on_loopback, state, unsent: 0 })
+        let state = if column_index("ST").is_some_and(|at| fields.get(at) == Some(&"0")) { CLOSED } else { state };
+        Some(Socket { port: fields.get(column_index("LPORT")?)?.parse().ok()?, on_loopback, state, unsent: 0 })
     };
-    text.lines().skip(1).filter_map(socket).collect()
+    text.lines().skip(1).filter_map(parse_row).collect()
 }
 
 /// Whether the kernel currently supports SCTP, which is usually a module.
@@ -94,25 +94,25 @@ fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
 
 /// The number of inbound connections in this process's network namespace, excluding loopback ones.
 pub fn inbound_connection_count(pid: i32) -> usize {
-    let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
+    let read_table = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)]
-        .map(|(name, state)| parse_sctp_table(&read(name), state));
+        .map(|(name, state)| parse_sctp_table(&read_table(name), state));
     let associations = count_inbound_connections(&sctp.concat());
     // Avoid listing TCP sockets: the kernel scans one table for all namespaces, which takes ten milliseconds even when it is empty.
-    if parse_tcp_passive_opens(&read("snmp")) == Some(0) {
+    if parse_tcp_passive_opens(&read_table("snmp")) == Some(0) {
         return associations;
     }
     associations
         + count_inbound_connections(
-            &["tcp", "tcp6"].map(|name| parse_socket_table(&read(name)).collect::<Vec<_>>()).concat(),
+            &["tcp", "tcp6"].map(|name| parse_socket_table(&read_table(name)).collect::<Vec<_>>()).concat(),
         )
 }
 
-fn count_inbound_connections(all: &[Socket]) -> usize {
+fn count_inbound_connections(sockets: &[Socket]) -> usize {
     let listening: BTreeSet<u16> =
-        all.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
-    let is_served = |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening.contains(&socket.port);
-    all.iter().filter(is_served).count()
+        sockets.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
+    let is_inbound = |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening.contains(&socket.port);
+    sockets.iter().filter(is_inbound).count()
 }
 
 /// The ports on which host processes accept external traffic; none for a protocol that the kernel does not list.
@@ -121,7 +121,7 @@ pub fn listened_ports(protocol: PortProtocol) -> BTreeSet<u16> {
 }
 
 fn read_listening_sockets(protocol: PortProtocol) -> Vec<Socket> {
-    let (files, taking) = match protocol {
+    let (files, listen_state) = match protocol {
         PortProtocol::Tcp => (["tcp", "tcp6"], LISTENING),
         PortProtocol::Udp => (["udp", "udp6"], CLOSED),
         PortProtocol::Sctp => {
@@ -131,15 +131,15 @@ fn read_listening_sockets(protocol: PortProtocol) -> Vec<Socket> {
             );
         }
     };
-    let mut found = Vec::new();
+    let mut listeners = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
         // For TCP, listeners come first, so a busy host's connections are not read.
         let sockets = lines.filter_map(|line| parse_socket_line(&line));
         let sockets = sockets.take_while(|socket| protocol != PortProtocol::Tcp || socket.state == LISTENING);
-        found.extend(sockets.filter(|socket| socket.state == taking));
+        listeners.extend(sockets.filter(|socket| socket.state == listen_state));
     }
-    found
+    listeners
 }
 
 /// Whether a socket listens on the port; with `on_loopback`, loopback-only listeners count too.

@@ -16,12 +16,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Waiting for the child or killing it fails.
 pub fn wait_or_kill(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
     // A deadline that overflows the clock means no limit.
-    let end = Instant::now().checked_add(limit);
+    let deadline = Instant::now().checked_add(limit);
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        if end.is_some_and(|end| Instant::now() > end) {
+        if deadline.is_some_and(|deadline| Instant::now() > deadline) {
             child.kill()?;
             child.wait()?;
             return Ok(None);

@@ -3,17 +3,17 @@
 #[allow(deprecated)]
 pub use crate::compat::closest;
 
-/// The candidate that `typed` most likely is a misspelling or the beginning of.
-pub fn closest_match<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let typed = typed.to_lowercase().replace('-', "_");
-    let limit = (typed.chars().count() / 3).clamp(1, 3);
+/// The candidate of which `input` is most likely a misspelling or a prefix.
+pub fn closest_match<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let input = input.to_lowercase().replace('-', "_");
+    let limit = (input.chars().count() / 3).clamp(1, 3);
     let rank = |candidate: &'a str| {
-        let spelled = candidate.to_lowercase().replace('-', "_");
-        let distance = strsim::osa_distance(&typed, &spelled);
-        (distance <= limit || (typed.len() >= 4 && spelled.starts_with(&typed))).then_some((distance, candidate))
+        let normalized = candidate.to_lowercase().replace('-', "_");
+        let distance = strsim::osa_distance(&input, &normalized);
+        (distance <= limit || (input.len() >= 4 && normalized.starts_with(&input))).then_some((distance, candidate))
     };
-    // A word from a file may have any length.
-    candidates.into_iter().filter(|_| typed.len() <= 64).filter_map(rank).min().map(|(_, candidate)| candidate)
+    // Skip long input, because a word read from a file may have any length.
+    candidates.into_iter().filter(|_| input.len() <= 64).filter_map(rank).min().map(|(_, candidate)| candidate)
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ use std::time::Duration;
 static PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 static TIME_SCALE: OnceLock<f64> = OnceLock::new();
 
-/// Declares that a user waits for this process, and how notices reach them. Only the first call has an effect.
+/// Marks this process as interactive, and sets the function that prints wait notices for the user. Only the first call has an effect.
 pub fn set_printer(print: fn(&str)) {
     PRINTER.get_or_init(|| print);
 }
 
-/// Multiplies the time limits of such waits, if `factor` is a positive number. Only the first call has an effect.
+/// Multiplies the timeouts of waits for other processes, if `factor` is a positive number. Only the first call has an effect.
 pub fn set_time_scale(factor: f64) {
     if factor.is_finite() && factor > 0.0 {
         TIME_SCALE.get_or_init(|| factor.clamp(0.01, 1000.0));
@@ -23,7 +23,7 @@ pub fn scaled(limit: Duration) -> Duration {
     limit.mul_f64(TIME_SCALE.get().copied().unwrap_or(1.0))
 }
 
-/// Tells the user, if there is one, for whom this process waits.
+/// Prints a notice that this process is waiting for `subject`, if a printer is set.
 pub fn announce(subject: &str) {
     if let Some(print) = PRINTER.get() {
         print(subject);

@@ -29,7 +29,7 @@ const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
 struct DirectoryStamp {
     device: u64,
     inode: u64,
-    /// Seconds and nanoseconds since 1970.
+    /// The directory's ctime, in seconds and nanoseconds since 1970.
     changed: (i64, i64),
 }
 
@@ -37,15 +37,15 @@ impl DirectoryStamp {
     /// `None` unless the next change is sure to alter the stamp. Call it before reading the directory, so that a change
     /// in between causes a re-read.
     fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
-        let found = fstatat(parent, path, AtFlags::empty()).ok()?;
-        let stamp = Self { device: found.st_dev, inode: found.st_ino, changed: (found.st_ctime, found.st_ctime_nsec) };
+        let stat = fstatat(parent, path, AtFlags::empty()).ok()?;
+        let stamp = Self { device: stat.st_dev, inode: stat.st_ino, changed: (stat.st_ctime, stat.st_ctime_nsec) };
         stamp.is_stable_at(now()).then_some(stamp)
     }
 
     fn is_stable_at(&self, now: Duration) -> bool {
-        let changed = Duration::new(self.changed.0.try_into().unwrap_or(0), self.changed.1.try_into().unwrap_or(0));
+        let ctime = Duration::new(self.changed.0.try_into().unwrap_or(0), self.changed.1.try_into().unwrap_or(0));
         let min_age = if self.changed.1 == 0 { MIN_STAMP_AGE_COARSE } else { MIN_STAMP_AGE };
-        now.checked_sub(changed).is_some_and(|age| age > min_age)
+        now.checked_sub(ctime).is_some_and(|age| age > min_age)
     }
 }
 
@@ -85,7 +85,7 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T> Cache<T> {
-    /// Loads the cache that another process [saved](Self::leave) in a file, if this one is still empty. Returns whether
+    /// Loads the cache that another process [saved](Self::save_to_file) in a file, if this one is still empty. Returns whether
     /// it was empty.
     pub fn load_from_file(&self, file: &Path) -> bool
     where
@@ -96,9 +96,9 @@ impl<T> Cache<T> {
             return false;
         }
         // Ignore a cache file that is corrupt or from another release.
-        if let Ok(Some((release, at, saved))) = load::<SavedCache<T>>(file)
+        if let Ok(Some((release, saved_boot_time, saved))) = load::<SavedCache<T>>(file)
             && release == RELEASE
-            && at.abs_diff(boot_time()) < MIN_STAMP_AGE
+            && saved_boot_time.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
             cached.extend(saved.into_iter().map(|(directory, device, inode, changed, value)| {
                 (directory.into(), (DirectoryStamp { device, inode, changed }, Arc::new(value), true))
@@ -131,9 +131,9 @@ impl<T> Cache<T> {
     /// Any error that `read` returns.
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut *cached);
+        let mut old_entries = std::mem::take(&mut *cached);
         reuse_or_read(
-            &mut before,
+            &mut old_entries,
             &mut cached,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
@@ -148,12 +148,12 @@ impl<T> Cache<T> {
     /// Any error that `read` returns.
     pub fn get_one_of_many<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before: CacheEntries<T> = cached.remove_entry(directory.as_os_str()).into_iter().collect();
-        if before.is_empty() && cached.len() == cached.capacity() {
+        let mut old_entries: CacheEntries<T> = cached.remove_entry(directory.as_os_str()).into_iter().collect();
+        if old_entries.is_empty() && cached.len() == cached.capacity() {
             cached.retain(|directory, _| Path::new(directory).exists());
         }
         reuse_or_read(
-            &mut before,
+            &mut old_entries,
             &mut cached,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
@@ -170,14 +170,14 @@ impl<T> Cache<T> {
         read: impl Fn(&Path) -> Result<T, E>,
     ) -> Vec<Result<Arc<T>, E>> {
         let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut *cached);
-        cached.reserve(before.len());
+        let mut old_entries = std::mem::take(&mut *cached);
+        cached.reserve(old_entries.len());
         // Looking a name up in the open parent takes half as long as resolving the whole path.
-        let opened = File::open(parent).ok();
-        let stamp = |name: &String| DirectoryStamp::read_if_stable(opened.as_ref()?, name.as_ref());
+        let parent_dir = File::open(parent).ok();
+        let read_stamp = |name: &String| DirectoryStamp::read_if_stable(parent_dir.as_ref()?, name.as_ref());
         names
             .iter()
-            .map(|name| reuse_or_read(&mut before, &mut cached, parent.join(name), stamp(name), &read))
+            .map(|name| reuse_or_read(&mut old_entries, &mut cached, parent.join(name), read_stamp(name), &read))
             .collect()
     }
 }

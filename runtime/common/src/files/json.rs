@@ -96,17 +96,17 @@ pub fn load_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>, LoadErr
 
 /// The files that [`load_all`] reads, in the order of their names.
 fn list_json_files(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
-    let failed = || FileError::context("read", directory);
+    let read_error = || FileError::context("read", directory);
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(failure) if failure.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(source) => return Err(failed()(source)),
+        Err(source) => return Err(read_error()(source)),
     };
     let mut paths = Vec::new();
     for entry in entries {
-        let path = entry.map_err(failed())?.path();
-        let hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-        if !hidden && path.extension().is_some_and(|extension| extension == "json") {
+        let path = entry.map_err(read_error())?.path();
+        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        if !is_hidden && path.extension().is_some_and(|extension| extension == "json") {
             paths.push(path);
         }
     }

@@ -23,9 +23,9 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 /// How many times the lock list is read to find a holder: an entry is skipped if an earlier lock is released during the
 /// read.
 const HOLDER_READ_ATTEMPTS: usize = 5;
-/// How often a command that waits looks at the holder.
+/// How often a command that waits for a lock checks the state of the holding process.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// After this many checks, it gives up on a suspended holder.
+/// A waiting command gives up after this many checks have found the holder suspended.
 const SUSPENDED_CHECKS_MAX: u32 = 6;
 /// After this many checks, a waiting command gives up on a running holder, which may be unpacking an image or copying a volume.
 const HOLDER_CHECKS_MAX: u32 = 720;
@@ -46,7 +46,7 @@ impl FileLock {
         Self::lock_exclusive(path, waiting::has_user())
     }
 
-    /// Locks an existing directory exclusively, for a short change. It gives up even in a process without a user.
+    /// Locks an existing directory exclusively, for a short change. It gives up on a stuck holder even in a non-interactive process.
     ///
     /// # Errors
     /// The directory cannot be opened or locked, or the holder is suspended or keeps the lock for an hour.
@@ -59,8 +59,8 @@ impl FileLock {
     fn lock_exclusive(path: &Path, has_user: bool) -> Result<Self, FileError> {
         loop {
             let lock = Self { file: open_lock_file(path, true)? };
-            let locked = if has_user { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
-            locked.map_err(FileError::context("lock", path))?;
+            let lock_result = if has_user { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
+            lock_result.map_err(FileError::context("lock", path))?;
             if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
@@ -80,19 +80,19 @@ impl FileLock {
             return Ok(Some(lock));
         }
         // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
-        let (sender, outcome) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let lock_path = path.to_owned();
         let wait = move || drop(sender.send(Self::lock_exclusive(&lock_path, false)));
-        let waiting = std::thread::Builder::new().spawn(wait).map_err(FileError::context("lock", path))?;
+        let waiter_thread = std::thread::Builder::new().spawn(wait).map_err(FileError::context("lock", path))?;
         let lock = loop {
-            match outcome.recv_timeout(timeout) {
+            match receiver.recv_timeout(timeout) {
                 Ok(lock) => break lock,
                 Err(RecvTimeoutError::Timeout) if !is_stuck() => {}
                 Err(_) => return Ok(None),
             }
         };
         // Join the thread: some callers go on to do things that require a single-threaded process.
-        waiting.join().ok();
+        waiter_thread.join().ok();
         lock.map(Some)
     }
 
@@ -111,11 +111,11 @@ impl FileLock {
         loop {
             // Open an existing file read-only: the file system may be read-only or frozen.
             let lock = Self { file: File::open(path).or_else(|_| open_lock_file(path, true))? };
-            let locked = match waiting::has_user() {
+            let lock_result = match waiting::has_user() {
                 true => wait_for_holder(path, || lock.file.try_lock_shared()),
                 false => lock.file.lock_shared(),
             };
-            locked.map_err(FileError::context("lock", path))?;
+            lock_result.map_err(FileError::context("lock", path))?;
             if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
@@ -198,13 +198,13 @@ impl AsFd for FileLock {
 /// Repeats `attempt`, and names the holder to the user. It polls, because some callers must stay single-threaded.
 fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) -> io::Result<()> {
     let start = Instant::now();
-    let (mut checked, mut holder, mut checks, mut suspended_checks) = (start, None, 0, 0);
+    let (mut last_check, mut holder, mut checks, mut suspended_checks) = (start, None, 0, 0);
     loop {
         match attempt() {
             Err(TryLockError::WouldBlock) => std::thread::sleep(ATTEMPT_INTERVAL.min(start.elapsed() / 8)),
             result => return Ok(result?),
         }
-        if checked.elapsed() < waiting::scaled(HOLDER_CHECK_INTERVAL) {
+        if last_check.elapsed() < waiting::scaled(HOLDER_CHECK_INTERVAL) {
             continue;
         }
         if std::mem::replace(&mut holder, FileLock::holder(path)) != holder {
@@ -216,7 +216,7 @@ fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) 
         }
         let state = holder.and_then(|pid| ProcessStat::of(pid.cast_signed())).map(|stat| stat.state);
         suspended_checks = if state == Some('T') { suspended_checks + 1 } else { 0 };
-        (checked, checks) = (Instant::now(), checks + 1);
+        (last_check, checks) = (Instant::now(), checks + 1);
         let reason = match (suspended_checks, checks) {
             (SUSPENDED_CHECKS_MAX.., _) => "is suspended: continue it with `kill -CONT`, or end it",
             (_, HOLDER_CHECKS_MAX..) => "does not release it: try again later, or end that process",
@@ -232,15 +232,15 @@ fn parse_lock_holder_pid(file: &str, locks: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         match fields.as_slice() {
-            [_, "FLOCK", _, _, process, locked, ..] if *locked == file => process.parse().ok(),
+            [_, "FLOCK", _, _, pid, locked_file, ..] if *locked_file == file => pid.parse().ok(),
             _ => None,
         }
     })
 }
 
 fn open_lock_file(path: &Path, create: bool) -> Result<File, FileError> {
-    let options = || File::options().create(create).truncate(false).write(true).mode(0o600).open(path);
-    options().map_err(FileError::context("open lock", path))
+    let open_file = || File::options().create(create).truncate(false).write(true).mode(0o600).open(path);
+    open_file().map_err(FileError::context("open lock", path))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Recursive deletion, for all of skep. It never enters a mount and never follows a symbolic link.
 //!
-//! Entries are opened by name in an open directory, so replacing one during the deletion leads nowhere else. Only the current
-//! directory stays open, so neither descriptors nor the stack limit the depth.
+//! Entries are opened by name in an open directory, so replacing one during the deletion cannot redirect it outside the tree. Only the
+//! current directory stays open, so neither descriptors nor the stack limit the depth.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
@@ -72,7 +72,7 @@ struct Level {
 /// One attempt to remove a tree.
 struct Removal<'a> {
     parent: BorrowedFd<'a>,
-    /// For messages.
+    /// The path of the parent directory, for error messages.
     parent_path: &'a Path,
     levels: Vec<Level>,
     /// The directory of the last level.
@@ -104,7 +104,7 @@ impl<'a> Removal<'a> {
         let entry = open_unless_mounted(self.directory(), name)?.ok_or_else(|| self.mount_error(name))?;
         let status = fstat(&entry)?;
         if status.st_mode & SFlag::S_IFMT.bits() != SFlag::S_IFDIR.bits() {
-            // NFS renames an open file instead of removing it.
+            // Close the entry first, because NFS renames an open file instead of removing it.
             drop(entry);
             return Ok(unlinkat(self.directory(), name, UnlinkatFlags::NoRemoveDir)?);
         }
@@ -126,7 +126,7 @@ impl<'a> Removal<'a> {
         ignore_missing(unlinkat(self.directory(), &*emptied.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
     }
 
-    /// Asks for a new attempt if `..` is no longer that level, because of a rename or a new mount.
+    /// Opens `..`. If it is no longer the directory of `level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger a retry.
     fn reopen_parent(&self, level: &Level) -> io::Result<OwnedFd> {
         match open_unless_mounted(self.directory(), OsStr::new("..")) {
             Ok(Some(parent)) if fstat(&parent).map(|it| (it.st_dev, it.st_ino))? == level.identity => Ok(parent),

@@ -61,9 +61,9 @@ fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Resul
 
 /// Like [`replace`], but also works on a full disk: the temporary file remains, with space reserved for the next content.
 ///
-/// For records that must be written before anything can be removed, and for one-time events that must be known later.
-/// The next content may be one block longer than this one. If another process takes the space freed by the old content
-/// first, there is no reserve until the next write.
+/// Replaces a file and reserves disk space for its next write, so that it can be written on a full disk. Use it for records that must be
+/// written before anything can be removed, and for one-time events that must be known later. The next content may be one block longer than
+/// this one. If another process first takes the space freed by the old content, there is no reserve until the next write.
 ///
 /// # Errors
 /// The same errors as [`replace`].
@@ -77,16 +77,17 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// full disk.
 pub fn reserve(path: &Path, length: usize) {
     // If the lock is held, its holder is writing the next content.
-    let (Ok(Some(next)), Ok(capacity)) = (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
+    let (Ok(Some(temporary_lock)), Ok(capacity)) =
+        (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
     else {
         return;
     };
     // Allocate beyond the end of the file, so that it need not be truncated when it is written.
-    if fallocate(next.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, capacity).is_err() {
+    if fallocate(temporary_lock.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, capacity).is_err() {
         // The current file still has space reserved beyond its end: release that and retry.
-        let present = File::options().write(true).open(path);
-        present.and_then(|file| file.set_len(file.metadata()?.len())).ok();
-        posix_fallocate(next.file(), 0, capacity).ok();
+        let current_file = File::options().write(true).open(path);
+        current_file.and_then(|file| file.set_len(file.metadata()?.len())).ok();
+        posix_fallocate(temporary_lock.file(), 0, capacity).ok();
     }
 }
 
@@ -129,14 +130,14 @@ fn replace_locked<E: From<FileError>>(
 ) -> Result<(), E> {
     let (temporary, file) = (temporary_path(path), guard.file());
     let attempt = || -> Result<(), E> {
-        let failed = |source| E::from(FileError::context("write", path)(source));
+        let write_error = |source| E::from(FileError::context("write", path)(source));
         // Set the mode here and not at creation, where the umask would apply.
-        file.set_permissions(fs::Permissions::from_mode(mode)).map_err(failed)?;
+        file.set_permissions(fs::Permissions::from_mode(mode)).map_err(write_error)?;
         write(file)?;
         if durability != Durability::Volatile {
-            file.sync_all().map_err(failed)?;
+            file.sync_all().map_err(write_error)?;
         }
-        fs::rename(&temporary, path).map_err(failed)
+        fs::rename(&temporary, path).map_err(write_error)
     };
     if let Err(error) = attempt() {
         fs::remove_file(&temporary).ok();

@@ -29,12 +29,12 @@ pub struct DirectorySize {
 /// The size of a directory tree, within one file system. Hard-linked files count once. Files that are unreadable, or
 /// are removed or moved meanwhile, may be skipped.
 pub fn directory_size(directory: &Path) -> DirectorySize {
-    let top = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty());
-    let Ok((top, status)) = top.and_then(|top| fstat(&top).map(|status| (top, status))) else {
+    let root_fd = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty());
+    let Ok((root_fd, stat)) = root_fd.and_then(|root_fd| fstat(&root_fd).map(|stat| (root_fd, stat))) else {
         return DirectorySize::default();
     };
-    let mut count = SizeCounter { device: status.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
-    count.measure_directory_tree(&top, status.st_ino);
+    let mut count = SizeCounter { device: stat.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
+    count.measure_directory_tree(&root_fd, stat.st_ino);
     count.size
 }
 
@@ -54,12 +54,12 @@ struct SizeCounter {
 }
 
 impl SizeCounter {
-    fn measure_directory_tree(&mut self, top: &OwnedFd, inode: u64) {
-        let mut levels = vec![Level { inode, waiting: self.measure_directory_entries(top.as_fd()) }];
-        // The current directory; `None` while the walk is at `top`.
+    fn measure_directory_tree(&mut self, root_fd: &OwnedFd, inode: u64) {
+        let mut levels = vec![Level { inode, waiting: self.measure_directory_entries(root_fd.as_fd()) }];
+        // The current directory; `None` while the walk is at `root_fd`.
         let mut current: Option<OwnedFd> = None;
         while let Some(level) = levels.last_mut() {
-            let dir_fd = current.as_ref().unwrap_or(top).as_fd();
+            let dir_fd = current.as_ref().unwrap_or(root_fd).as_fd();
             if let Some(name) = level.waiting.pop() {
                 if let Some((child, inode)) = self.open_on_same_device(dir_fd, &name) {
                     levels.push(Level { inode, waiting: self.measure_directory_entries(child.as_fd()) });

@@ -24,20 +24,20 @@ pub fn make_directory(path: &Path) -> Result<(), FileError> {
 /// Creates a directory and its parents with mode 0755, regardless of the umask.
 ///
 /// # Errors
-/// One of them cannot be made.
+/// One of the directories cannot be created.
 pub fn make_directory_for_all(path: &Path) -> Result<(), FileError> {
-    let failed = || FileError::context("create directory", path);
-    let missing: Vec<&Path> = path.ancestors().take_while(|parent| !parent.exists()).collect();
-    fs::create_dir_all(path).map_err(failed())?;
-    for directory in missing {
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).map_err(failed())?;
+    let create_error = || FileError::context("create directory", path);
+    let missing_directories: Vec<&Path> = path.ancestors().take_while(|parent| !parent.exists()).collect();
+    fs::create_dir_all(path).map_err(create_error())?;
+    for directory in missing_directories {
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).map_err(create_error())?;
     }
     Ok(())
 }
 
 /// Whether a file or directory exists and belongs to this process's user.
 pub fn is_own(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw())
+    fs::metadata(path).is_ok_and(|metadata| metadata.uid() == geteuid().as_raw())
 }
 
 /// Removes a file; a missing file is not an error.
@@ -54,7 +54,7 @@ pub fn remove_file(path: &Path) -> Result<(), FileError> {
 /// Removes a file written by [`replace`](super::replace), and any temporary file left by a killed writer.
 ///
 /// # Errors
-/// One of them cannot be removed.
+/// The file or its temporary file cannot be removed.
 pub fn remove_replaced(path: &Path) -> Result<(), FileError> {
     remove_file(&temporary_path(path))?;
     remove_file(path)

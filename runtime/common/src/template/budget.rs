@@ -23,8 +23,8 @@ const CHAINED_MAX: usize = 500;
 /// Limits `else if` and `else with` chains, which bypass the library's depth limit and can overflow the stack.
 pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
     let actions = text.split("{{").map(|action| action.trim_start_matches('-').trim_start());
-    let others = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
-    if others.filter(|rest| rest.starts_with("if") || rest.starts_with("with")).count() > CHAINED_MAX {
+    let else_clauses = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
+    if else_clauses.filter(|rest| rest.starts_with("if") || rest.starts_with("with")).count() > CHAINED_MAX {
         return functions::execution_error(format!("it has more than {CHAINED_MAX} else if and else with clauses"));
     }
     Ok(())
@@ -66,8 +66,8 @@ fn add_cost_counting_to_pipe(pipe: &mut PipeNode) {
                 *argument = Expr::Pipe(argument.pos(), wrap_in_cost_counter(argument.clone()));
             }
         }
-        let after = cost_counter_command(command.pos);
-        pipe.commands.extend([command, after]);
+        let counter_command = cost_counter_command(command.pos);
+        pipe.commands.extend([command, counter_command]);
     }
 }
 
@@ -133,14 +133,14 @@ fn max_printf_output_growth(items: &[Item]) -> usize {
     let total_size = total_size_in_bytes(items);
     let width_argument = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
     let width_argument = usize::try_from(width_argument).unwrap_or(WIDTH_MAX);
-    let of_verb = |rest: &str| {
-        let flags = rest.split(|letter: char| !"0123456789+-# .*[]".contains(letter)).next().unwrap_or_default();
-        let numbers = flags.split(|letter: char| !letter.is_ascii_digit()).filter(|number| !number.is_empty());
+    let verb_growth = |rest: &str| {
+        let flags = rest.split(|character: char| !"0123456789+-# .*[]".contains(character)).next().unwrap_or_default();
+        let numbers = flags.split(|character: char| !character.is_ascii_digit()).filter(|number| !number.is_empty());
         let widest = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
         let width = if flags.contains('*') { widest.max(width_argument) } else { widest };
         width.min(WIDTH_MAX) + if flags.contains('[') { total_size } else { 0 }
     };
-    format.split('%').skip(1).map(of_verb).fold(0, usize::saturating_add)
+    format.split('%').skip(1).map(verb_growth).fold(0, usize::saturating_add)
 }
 
 fn total_size_in_bytes(items: &[Item]) -> usize {

@@ -60,8 +60,8 @@ struct LookupSite {
 impl Fields {
     /// Creates the lookup state for a template's text.
     pub(super) fn new(source: &str, data: Data, extra_functions: Vec<&'static str>) -> Self {
-        let lines = source.match_indices('\n').map(|(end, _)| end + 1).collect();
-        Self { lines, data, extra_functions, sites: Vec::new() }
+        let line_starts = source.match_indices('\n').map(|(end, _)| end + 1).collect();
+        Self { lines: line_starts, data, extra_functions, sites: Vec::new() }
     }
 
     /// Registers the functions that the template's parse trees refer to.
@@ -84,8 +84,8 @@ impl Fields {
                 Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
                     self.rewrite_pipe(&mut branch.pipe, LookupUse::Test)?;
                     self.rewrite_list(&mut branch.body)?;
-                    if let Some(otherwise) = &mut branch.else_body {
-                        self.rewrite_list(otherwise)?;
+                    if let Some(else_branch) = &mut branch.else_body {
+                        self.rewrite_list(else_branch)?;
                     }
                 }
                 Node::Template(call) => {
@@ -107,27 +107,27 @@ impl Fields {
         Ok(())
     }
 
-    fn rewrite_command(&mut self, command: &mut CommandNode, used: LookupUse) -> std::result::Result<(), String> {
-        let argument = match command.args.first() {
-            _ if used == LookupUse::Test => LookupUse::Test,
+    fn rewrite_command(&mut self, command: &mut CommandNode, usage: LookupUse) -> std::result::Result<(), String> {
+        let argument_usage = match command.args.first() {
+            _ if usage == LookupUse::Test => LookupUse::Test,
             Some(Expr::Identifier(_, name)) if name.as_str() == "printf" => LookupUse::Format,
             _ => LookupUse::Argument,
         };
         for (index, expression) in command.args.iter_mut().enumerate() {
             if index > 0 {
-                self.rewrite_expression(expression, argument)?;
+                self.rewrite_expression(expression, argument_usage)?;
             }
         }
         let Some(first) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.rewrite_lookup_as_call(first, used)? {
+        if let Some(mut call) = self.rewrite_lookup_as_call(first, usage)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }
         Ok(())
     }
 
-    fn rewrite_expression(&mut self, expression: &mut Expr, used: LookupUse) -> std::result::Result<(), String> {
-        if let Some(args) = self.rewrite_lookup_as_call(expression, used)? {
+    fn rewrite_expression(&mut self, expression: &mut Expr, usage: LookupUse) -> std::result::Result<(), String> {
+        if let Some(args) = self.rewrite_lookup_as_call(expression, usage)? {
             let pos = expression.pos();
             let commands = vec![CommandNode { pos, args }];
             *expression = Expr::Pipe(pos, PipeNode { pos, decl: Vec::new(), commands, is_assign: false });
@@ -139,9 +139,9 @@ impl Fields {
     fn rewrite_lookup_as_call(
         &mut self,
         expression: &mut Expr,
-        used: LookupUse,
+        usage: LookupUse,
     ) -> std::result::Result<Option<Vec<Expr>>, String> {
-        let argument = if used == LookupUse::Test { LookupUse::Test } else { LookupUse::Argument };
+        let argument_usage = if usage == LookupUse::Test { LookupUse::Test } else { LookupUse::Argument };
         let (pos, receiver_text, path, receiver) = match expression {
             Expr::Field(pos, path) => (*pos, String::new(), path, Expr::Dot(*pos)),
             Expr::Variable(pos, name, path) if !path.is_empty() => {
@@ -152,7 +152,7 @@ impl Fields {
                 (*pos, "(...)".to_owned(), path, (**inner).clone())
             }
             Expr::Pipe(_, pipe) => {
-                self.rewrite_pipe(pipe, argument)?;
+                self.rewrite_pipe(pipe, argument_usage)?;
                 return Ok(None);
             }
             Expr::Identifier(pos, name)
@@ -169,19 +169,19 @@ impl Fields {
         let path: Vec<String> = path.iter().map(ToString::to_string).collect();
         let position = self.error_position(pos, &receiver_text, &path);
         let function = Expr::Identifier(pos, lookup_function_name(self.sites.len()).into());
-        self.sites.push(LookupSite { data: self.data, used, position, path });
+        self.sites.push(LookupSite { data: self.data, used: usage, position, path });
         Ok(Some(vec![function, receiver]))
     }
 
     /// Formats a position as Go does: columns count from 0, and a field chain is reported at its second element.
     fn error_position(&self, pos: Pos, receiver_text: &str, path: &[String]) -> String {
-        let before = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
-        let link = match path {
+        let line_starts = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
+        let chain_offset = match path {
             [first, _, ..] if receiver_text.is_empty() => first.len() + 1,
             _ if receiver_text.starts_with('$') => receiver_text.len(),
             _ => 0,
         };
-        let column = pos.offset - before.last().copied().unwrap_or(0) + link;
+        let column = pos.offset - line_starts.last().copied().unwrap_or(0) + chain_offset;
         format!("template: :{}:{column}: executing \"\" at <{receiver_text}.{}>", pos.line, path.join("."))
     }
 }
@@ -194,34 +194,34 @@ fn lookup_function_name(index: usize) -> String {
 impl LookupSite {
     fn resolve_field_path(&self, arguments: &[Item]) -> Result<Item> {
         let [receiver, arguments @ ..] = arguments else { return Ok(Item::Nil) };
-        let mut found = receiver.clone();
-        let mut called = false;
+        let mut current = receiver.clone();
+        let mut was_called = false;
         for (index, name) in self.path.iter().enumerate() {
-            let last = index + 1 == self.path.len();
+            let is_last = index + 1 == self.path.len();
             let parent = index.checked_sub(1).and_then(|before| self.path.get(before)).map(String::as_str);
-            let typed = self.typed_field_value(&found, name, parent);
-            let field = match &found {
-                Item::Map(fields) => typed.as_ref().or_else(|| fields.get(name.as_str())),
+            let typed_value = self.typed_field_value(&current, name, parent);
+            let field = match &current {
+                Item::Map(fields) => typed_value.as_ref().or_else(|| fields.get(name.as_str())),
                 Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
                 other => {
                     return self
                         .fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
                 }
             };
-            found = match field {
+            current = match field {
                 Some(Item::Function(method)) => {
-                    called = last;
-                    match method(if last { arguments } else { &[] }) {
+                    was_called = is_last;
+                    match method(if is_last { arguments } else { &[] }) {
                         Err(gotmpl::TemplateError::Exec(message)) => return self.fail_at_position(&message),
                         result => result?,
                     }
                 }
                 Some(field) => field.clone(),
-                None => self.missing_field_value(&found, name, parent, last)?,
+                None => self.missing_field_value(&current, name, parent, is_last)?,
             };
         }
-        match found {
-            _ if !arguments.is_empty() && !called => {
+        match current {
+            _ if !arguments.is_empty() && !was_called => {
                 let name = self.path.last().map_or("", String::as_str);
                 self.fail_at_position(&format!("{name} is not a method but has arguments"))
             }
@@ -231,7 +231,7 @@ impl LookupSite {
             Item::String(text) if self.used == LookupUse::Format && self.path == ["Spec", "Data"] => {
                 self.decode_config_data(&text)
             }
-            found => Ok(found),
+            current => Ok(current),
         }
     }
 
@@ -252,13 +252,13 @@ impl LookupSite {
         }
     }
 
-    fn missing_field_value(&self, map: &Item, name: &str, parent: Option<&str>, last: bool) -> Result<Item> {
-        let missing = || self.fail_at_position(&format!("map has no entry for key {name:?}"));
+    fn missing_field_value(&self, map: &Item, name: &str, parent: Option<&str>, is_last: bool) -> Result<Item> {
+        let missing_key_error = || self.fail_at_position(&format!("map has no entry for key {name:?}"));
         if self.data == Data::Headers {
             return Ok(Item::String("<no value>".into()));
         }
-        if !last {
-            return missing();
+        if !is_last {
+            return missing_key_error();
         }
         if self.data == Data::Row {
             return self.fail_at_position(&format!("can't evaluate field {name} in type interface {{}}"));
@@ -269,7 +269,7 @@ impl LookupSite {
         match zero::zero_value(map, name, self.used == LookupUse::Print) {
             Some(item) => Ok(item),
             None if self.used == LookupUse::Test => Ok(Item::Nil),
-            None => missing(),
+            None => missing_key_error(),
         }
     }
 

@@ -54,7 +54,7 @@ pub(super) fn wrap_lookup_function(lookup: Lookup) -> impl Fn(&[Item]) -> Result
     }
 }
 
-/// The column's header of one label: the last part of its name.
+/// The `Label` method for a header row: it returns the last part of the label's name as the column header.
 pub(super) fn label_header_method() -> Item {
     Item::Function(std::sync::Arc::new(|arguments| {
         let name = string_argument(arguments, 0)?;
@@ -108,26 +108,26 @@ fn return_first_argument(items: &[Item]) -> Result<Item> {
 
 /// Go's `index`. A missing map key yields the zero value: the empty string for a map of strings.
 pub(super) fn index(items: &[Item]) -> Result<Item> {
-    let mut found = required_argument(items, 0)?.clone();
+    let mut current = required_argument(items, 0)?.clone();
     for key in &items[1..] {
-        found = match (&found, key) {
+        current = match (&current, key) {
             (Item::Nil, Item::String(_)) => Item::String("".into()),
             (Item::Map(fields), Item::String(key)) => match fields.get(key) {
                 Some(field) => field.clone(),
                 None if fields.values().all(|field| matches!(field, Item::String(_))) => Item::String("".into()),
                 None => Item::Nil,
             },
-            (Item::Nil, Item::Int(at)) => {
-                return execution_error(format!("error calling index: index out of range: {at}"));
+            (Item::Nil, Item::Int(position)) => {
+                return execution_error(format!("error calling index: index out of range: {position}"));
             }
-            _ => match found.index(key) {
+            _ => match current.index(key) {
                 Ok(item) => item,
                 Err(TemplateError::Exec(message)) => return execution_error(format!("error calling index: {message}")),
                 Err(failure) => return execution_error(format!("error calling index: {failure}")),
             },
         };
     }
-    Ok(found)
+    Ok(current)
 }
 
 fn len(items: &[Item]) -> Result<Item> {
@@ -178,14 +178,14 @@ fn upper(items: &[Item]) -> Result<Item> {
 
 fn title(items: &[Item]) -> Result<Item> {
     let mut titled = String::new();
-    let mut start = true;
+    let mut at_word_start = true;
     for character in string_argument(items, 0)?.chars() {
-        if start {
+        if at_word_start {
             titled.extend(character.to_uppercase());
         } else {
             titled.push(character);
         }
-        start = character.is_whitespace();
+        at_word_start = character.is_whitespace();
     }
     Ok(string_item(titled))
 }

@@ -56,7 +56,7 @@ pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, print
     let nanoseconds = match fields.get(name) {
         Some(Item::Int(nanoseconds)) => *nanoseconds,
         Some(_) => return None,
-        // These hold pointers.
+        // In these Go structures the durations are pointers, so a missing one is nil.
         None if matches!(*structure, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
         None => 0,
     };
