@@ -18,15 +18,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     println!("cargo:rerun-if-changed=../proto");
     let mut descriptors = protox::compile(files, ["../proto"])?;
-    // The same on the wire, but with parts that are encoded once for all nodes (`src/spliced.rs`).
-    let calls = descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
-    for call in calls.filter(|call| call.output_type() == ".skep.v1.AssignmentsMessage") {
-        call.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
+    // `SplicedAssignments` has the same wire format as `AssignmentsMessage`, but has parts that are encoded once for all nodes
+    // (`src/spliced.rs`).
+    let methods =
+        descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
+    for method in methods.filter(|method| method.output_type() == ".skep.v1.AssignmentsMessage") {
+        method.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
     }
     // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/redact.rs`).
-    let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
+    let secret_messages = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
         .map(|name| format!(".skep.v1.{name}"));
-    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
+    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret_messages).skip_debug([
         ".skep.v1.ImportCertificateRequest",
         ".skep.v1.NetworkKey",
         ".skep.v1.ProxyEntry",
@@ -36,12 +38,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".skep.v1.TraefikConfig",
         ".skep.v1.VolumeStep",
     ]);
-    let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
+    let builder = secret_messages.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
     // Layer data is large, so it is not copied.
     let builder = builder.bytes(".skep.v1.LayerPart.data").bytes(".skep.v1.TransferChunk.data");
     // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
     // endpoints.
-    let large = [
+    let large_fields = [
         "Assignment.item.task",
         "Object.object.service",
         "Object.object.task",
@@ -49,7 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Object.object.volume_operation",
         "Object.object.route_certificate",
     ];
-    let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
+    let builder = large_fields.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
     builder.codec_path("crate::codec::Protobuf").compile_fds(descriptors)?;
     Ok(())
 }

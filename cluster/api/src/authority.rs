@@ -24,25 +24,25 @@ impl RootCa {
 
     /// The root certificates that every node must trust now (PEM).
     pub fn trusted_pem(&self) -> Vec<u8> {
-        let next = self.next().map(|next| next.cert_pem.as_slice()).unwrap_or_default();
-        [&self.cert_pem, next].concat()
+        let next_root = self.next().map(|next_root| next_root.cert_pem.as_slice()).unwrap_or_default();
+        [&self.cert_pem, next_root].concat()
     }
 
     /// The signer and the trusted roots that every node should have now.
     pub fn desired_node_authority(&self) -> NodeAuthority {
-        let trusted = [Some(self), self.next()].into_iter().flatten();
+        let trusted_roots = [Some(self), self.next()].into_iter().flatten();
         NodeAuthority {
             signer: self.signer().cert_digest.clone(),
-            trusted: trusted.map(|root| root.cert_digest.clone()).collect(),
+            trusted: trusted_roots.map(|root| root.cert_digest.clone()).collect(),
         }
     }
 
     /// A copy without the secrets that only managers may see.
     pub fn without_keys(mut self) -> Self {
         self.key_pem.clear();
-        if let Some(next) = self.rotation.as_mut().and_then(|rotation| rotation.next.as_mut()) {
-            next.key_pem.clear();
-            next.join_tokens = None;
+        if let Some(next_root) = self.rotation.as_mut().and_then(|rotation| rotation.next.as_mut()) {
+            next_root.key_pem.clear();
+            next_root.join_tokens = None;
         }
         self
     }

@@ -1,6 +1,7 @@
 //! The swarm's protobuf messages and gRPC services, generated from `cluster/proto`, and the methods of those messages.
 //!
-//! `skep-cluster` re-exports this crate as `api`. It is separate so that an edit there does not compile the generated code again.
+//! `skep-cluster` re-exports this crate as `api`. It is a separate crate so that an edit in `skep-cluster` does not recompile the generated
+//! code.
 
 mod authority;
 mod certificate;

@@ -24,8 +24,8 @@ impl NetworkKey {
         let mut esp_key = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());
         let (from, to) = (from.octets(), to.octets());
-        let filled = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut esp_key));
-        debug_assert!(filled.is_ok(), "the length is far below what HKDF can give");
+        let fill_result = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut esp_key));
+        debug_assert!(fill_result.is_ok(), "the length is far below what HKDF can give");
         esp_key
     }
 }

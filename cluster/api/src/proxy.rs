@@ -25,7 +25,7 @@ impl ProxySpec {
         let [http_port, https_port] = self
             .ports()
             .map(|port| u16::try_from(port).map_err(|_| format!("invalid proxy port {port}: ports are 1 to 65535")));
-        let network = |text: &String| {
+        let parse_network = |text: &String| {
             text.parse::<IpNet>()
                 .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
                 .map_err(|_| format!("invalid --proxy-protocol-from {text:?}: give a network such as 10.0.0.0/8"))
@@ -33,7 +33,7 @@ impl ProxySpec {
         Ok(Settings {
             http_port: http_port?,
             https_port: https_port?,
-            proxy_protocol_from: self.proxy_protocol_from.iter().map(network).collect::<Result<_, _>>()?,
+            proxy_protocol_from: self.proxy_protocol_from.iter().map(parse_network).collect::<Result<_, _>>()?,
             access_log: !self.no_access_log,
             is_acme_on: Some(!self.acme_email.is_empty()),
             ..Settings::default()
@@ -42,15 +42,15 @@ impl ProxySpec {
 }
 
 impl ProxyOptions {
-    /// The part that the proxies receive in their settings.
+    /// The subset of these options that the proxies receive in their settings.
     ///
     /// # Errors
-    /// The invalid option, and the remedy.
+    /// An option is invalid. The message names the option and the remedy.
     pub fn front_settings(&self) -> Result<FrontSettings, String> {
         FrontSettings::parse(&self.trusted_from, &self.client_ip_header, &self.health_path)
     }
 
-    /// Whether one is set that the proxies apply, rather than the leader.
+    /// Whether any option is set that the proxies apply, as opposed to options that the leader applies.
     pub fn affect_proxies(&self) -> bool {
         !(self.trusted_from.is_empty() && self.health_path.is_empty() && self.fallback_cert_secret.is_empty())
     }
@@ -68,7 +68,7 @@ impl ProxyOptionsChange {
     /// The options after this change. Their secrets are not looked up.
     ///
     /// # Errors
-    /// The invalid option, and the remedy.
+    /// An option is invalid. The message names the option and the remedy.
     pub fn apply_to(&self, current: &ProxyOptions) -> Result<ProxyOptions, String> {
         let (change, current) = (self.clone(), current.clone());
         let options = ProxyOptions {
@@ -84,7 +84,7 @@ impl ProxyOptionsChange {
     }
 }
 
-/// No error quotes a value, which may be a token that was passed by mistake.
+/// Parses the values of `--acme-dns`. Errors never quote a value, because it may be a token that was passed by mistake.
 fn parse_solvers(values: &[String]) -> Result<Vec<DnsSolver>, String> {
     if values.len() > DNS_SOLVERS_MAX {
         return Err(format!("--acme-dns takes at most {DNS_SOLVERS_MAX} values: name common parent domains"));

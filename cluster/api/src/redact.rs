@@ -1,6 +1,6 @@
 //! `Debug` for the messages that hold secrets.
 
-/// Omits the data wherever such a message is printed, including inside another message.
+/// Implements `Debug` so that a message's secret data is omitted wherever the message is printed, including inside another message.
 macro_rules! hide_data {
     ($($name:ident { $($field:ident)* })*) => {$(
         impl std::fmt::Debug for crate::$name {

@@ -2,7 +2,8 @@
 
 use crate::AssignmentsMessage;
 
-/// An [`AssignmentsMessage`] that has nothing but changes, encoded. Not `Arc<[u8]>`, whose memory a `Weak` would hold.
+/// An encoded [`AssignmentsMessage`] that contains only changes. It is not an `Arc<[u8]>`, because a `Weak` would keep those bytes
+/// allocated.
 pub type EncodedChanges = std::sync::Arc<Vec<u8>>;
 
 /// An [`AssignmentsMessage`] whose trailing changes are already encoded. Protobuf merges concatenated messages,

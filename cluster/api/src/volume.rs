@@ -65,7 +65,7 @@ impl VolumeCopy {
 }
 
 impl VolumeOperation {
-    /// An otherwise empty operation.
+    /// Creates an operation with this purpose and all other fields empty.
     pub fn with_purpose(purpose: OperationPurpose) -> Self {
         let (kind, series) = match purpose {
             OperationPurpose::Move => (VolumeOperationKind::Move, ""),
@@ -92,7 +92,7 @@ impl VolumeOperation {
         }
     }
 
-    /// Whether it is complete or has failed. Nodes may still have to clean up.
+    /// Whether the operation has completed or failed. Nodes may still have to clean up.
     pub fn has_ended(&self) -> bool {
         self.phase() >= VolumePhase::Complete
     }
@@ -107,12 +107,12 @@ impl VolumeOperation {
         matches!(self.kind(), VolumeOperationKind::Backup | VolumeOperationKind::SwarmBackup)
     }
 
-    /// Equal for the successive runs of one backup.
+    /// A key that is equal for the successive runs of one backup.
     pub fn history_key(&self) -> (VolumeOperationKind, &[String], &str, &str) {
         (self.kind(), &self.volumes, &self.series, self.target())
     }
 
-    /// What it does, as a noun.
+    /// The kind of the operation, as a noun.
     pub fn kind_name(&self) -> &'static str {
         self.purpose().name()
     }
@@ -127,7 +127,7 @@ impl VolumeOperation {
         self.phase() != VolumePhase::Scheduled && !self.has_ended()
     }
 
-    /// Whether a schedule has created it.
+    /// Whether a schedule created this operation.
     pub fn is_recurring(&self) -> bool {
         self.backup.as_ref().is_some_and(|policy| !policy.schedule.is_empty())
     }
@@ -137,7 +137,7 @@ impl VolumeOperation {
         matches!(self.phase(), VolumePhase::Stopping | VolumePhase::Finalizing)
     }
 
-    /// A restore in this phase may have replaced the volume already, so it must go on.
+    /// Whether this is a restore in its install phase. It may have replaced the volume already, so it must run to completion.
     pub fn is_installing_restore(&self) -> bool {
         self.kind() == VolumeOperationKind::Restore && self.phase() == VolumePhase::Finalizing
     }
@@ -147,7 +147,7 @@ impl VolumeOperation {
         [self.source.as_str(), &self.destination].into_iter().filter(|node| !node.is_empty())
     }
 
-    /// The nodes that execute its steps. The source of a restore is a lost node.
+    /// The nodes that execute the operation's steps. The source node of a restore is excluded, because it is a lost node.
     pub fn working_nodes(&self) -> impl Iterator<Item = &str> {
         self.nodes().filter(|node| self.kind() != VolumeOperationKind::Restore || *node == self.destination)
     }
