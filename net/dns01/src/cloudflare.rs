@@ -28,7 +28,7 @@ const DETAIL_CHARS_MAX: usize = 200;
 pub(crate) struct Cloudflare {
     url: Url,
     token: String,
-    /// For tokens that may not list zones.
+    /// An explicit zone ID, for API tokens that may not list zones.
     zone_id: Option<String>,
 }
 
@@ -106,7 +106,7 @@ struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Uses the API instead of DNS, where a private view may have other zones.
+    /// Finds the zone's ID through the API instead of DNS, because a private DNS view may have different zones.
     async fn find_zone(&self, name: &Name) -> Result<String> {
         for candidate in ancestors(name) {
             let candidate = display_name(&candidate);
@@ -137,7 +137,7 @@ impl Api<'_> {
         Ok(())
     }
 
-    /// The value is a unique digest, so one page holds all matches.
+    /// Removes the TXT records with this value. The value is a unique digest, so one page of results holds all matches.
     async fn remove(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
         // The prefix also finds a record to which the API has appended the zone's name.
         let filters = [("type", "TXT"), ("name.startswith", name), ("content.contains", value)];
@@ -168,7 +168,7 @@ impl Api<'_> {
         let detail = match error {
             Some(error) => error.describe().replace(self.token, "TOKEN"),
             None if !errors.is_empty() => return Ok(Value::Null),
-            // The reference gives a deletion's response without `success`.
+            // According to Cloudflare's API reference, the response to a deletion has no `success` field.
             None if status.is_success() && (success || result["id"].is_string()) => return Ok(result),
             None => "without a result".to_owned(),
         };

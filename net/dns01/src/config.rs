@@ -13,7 +13,7 @@ use crate::rfc2136::Rfc2136;
 use crate::{DNS_PORT, Error, Result};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
-/// Cloudflare's name servers are anycast, so the check sees only the nearest of many.
+/// The default delay before validation with Cloudflare. Its name servers are anycast, so the propagation check sees only the nearest one.
 const CLOUDFLARE_DELAY: Duration = Duration::from_secs(10);
 const ADDRESSES_MAX: usize = 16;
 
@@ -21,10 +21,10 @@ const ADDRESSES_MAX: usize = 16;
 pub struct Solver {
     /// How long [`Solver::check`] may keep failing.
     pub timeout: Duration,
-    /// The pause between its success and the validation.
+    /// The delay between a successful propagation check and the ACME validation.
     pub delay: Duration,
     pub(crate) provider: Provider,
-    /// `None` for the host's.
+    /// The recursive resolvers to use; `None` means the host's resolvers.
     pub(crate) resolvers: Option<Vec<SocketAddr>>,
     pub(crate) check: Check,
     pub(crate) follow_cname: FollowCname,

@@ -27,8 +27,10 @@ impl<'a> Fields<'a> {
             let Some((key, value)) = line.split_once('=') else {
                 return Err(Error::new(format!("line {number} is not KEY=VALUE, as in provider=cloudflare")));
             };
-            if let Some((first, _)) = unread.insert(key.trim(), (number, unquote(value.trim()))) {
-                return Err(Error::new(format!("line {number} repeats the key of line {first}: remove one of them")));
+            if let Some((first_line, _)) = unread.insert(key.trim(), (number, unquote(value.trim()))) {
+                return Err(Error::new(format!(
+                    "line {number} repeats the key of line {first_line}: remove one of them"
+                )));
             }
         }
         Ok(Self { unread, known: Vec::new() })

@@ -14,7 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Endpoint<'a> {
-    /// What errors call it.
+    /// The endpoint's name in error messages.
     title: &'static str,
     base: &'a Url,
     client: Client,
@@ -45,15 +45,16 @@ impl<'a> Endpoint<'a> {
     }
 
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<(StatusCode, Vec<u8>)> {
-        let fail = |error: reqwest::Error| connection_error(self.title, self.base, &root_cause(&error.without_url()));
-        let mut response = request.send().await.map_err(fail)?;
+        let to_error =
+            |error: reqwest::Error| connection_error(self.title, self.base, &root_cause(&error.without_url()));
+        let mut response = request.send().await.map_err(to_error)?;
         let (title, status, mut body) = (self.title, response.status(), Vec::new());
         if status.is_redirection() {
             return Err(Error::new(format!(
                 "{title} answers {status}, and skep follows no redirect: correct the secret's url"
             )));
         }
-        while let Some(chunk) = response.chunk().await.map_err(fail)? {
+        while let Some(chunk) = response.chunk().await.map_err(to_error)? {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                 let limit = RESPONSE_BYTES_MAX >> 20;
                 return Err(Error::new(format!("{title} sends over {limit} MiB: check the secret's url")));

@@ -56,7 +56,7 @@ impl Solver {
         Ok(display_name(&target))
     }
 
-    /// Adds a value beside the name's other values. It may be repeated.
+    /// Adds a TXT value, keeping the name's other values. Idempotent.
     pub async fn add(&self, settings: &ClientSettings, name: &str, value: &str) -> Result<()> {
         with_timeout(self.apply(settings, Change::Add, &parse_name(name)?, value)).await
     }
@@ -106,7 +106,7 @@ fn parse_name(text: &str) -> Result<Name> {
     Ok(name.to_lowercase())
 }
 
-/// In ASCII and lower case, without the final dot.
+/// Formats a name in lower-case ASCII, without the final dot.
 fn display_name(name: &Name) -> String {
     name.to_lowercase().to_ascii().trim_end_matches('.').to_owned()
 }

@@ -66,13 +66,13 @@ async fn query_all(addresses: &[SocketAddr], name: &Name) -> Vec<io::Result<Repl
 
 fn find_problem(reply: &io::Result<Reply>, name: &Name, value: &str) -> Option<String> {
     let is_value = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == value.as_bytes());
-    let shown = display_name(name);
+    let name_text = display_name(name);
     Some(match reply {
         Err(error) => format!("does not answer: {error}"),
-        Ok(reply) if !reply.is_conclusive() => format!("answers {} for {shown}", reply.code()),
+        Ok(reply) if !reply.is_conclusive() => format!("answers {} for {name_text}", reply.code()),
         // A cache that intercepts port 53 proves nothing about the server behind it.
-        Ok(reply) if !reply.message.authoritative => format!("is not authoritative for {shown}"),
+        Ok(reply) if !reply.message.authoritative => format!("is not authoritative for {name_text}"),
         Ok(reply) if reply.answers(name).any(is_value) => return None,
-        Ok(_) => format!("does not have the new TXT record of {shown}"),
+        Ok(_) => format!("does not have the new TXT record of {name_text}"),
     })
 }

@@ -15,7 +15,8 @@ const CNAMES_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FollowCname {
-    /// All but those that a wildcard produces. `*.example.com CNAME lb.example.net` is meant for traffic, not as a delegation.
+    /// Follow all CNAMEs except those that a wildcard produces. `*.example.com CNAME lb.example.net` is meant for traffic, not as a
+    /// delegation.
     Auto,
     Always,
     Never,
@@ -93,7 +94,7 @@ impl Resolver {
         }))
     }
 
-    /// The CNAME of a sibling that does not exist.
+    /// Detects a wildcard CNAME by looking up a sibling name that does not exist.
     async fn wildcard_cname(&self, name: &Name) -> Result<Option<Name>> {
         match name.base_name().prepend_label(format!("skep-{:08x}", rand::random::<u32>())) {
             Ok(sibling) => self.cname(&sibling).await,

@@ -18,12 +18,12 @@ use crate::transport::{Reply, exchange, query};
 use crate::{Change, DNS_PORT, Error, Result, display_name, parse_name};
 
 const TTL_SECONDS: u32 = 60;
-/// How far the clocks may differ.
+/// The allowed clock difference between this host and the DNS server.
 const FUDGE_SECONDS: u16 = 300;
 
 pub(crate) struct Rfc2136 {
     server: Server,
-    /// `None` to look it up at the server.
+    /// The zone to update; `None` means that it is looked up at the server.
     zone: Option<Name>,
     signer: TSigner,
 }
@@ -63,26 +63,27 @@ impl Rfc2136 {
             Some(zone) => zone.clone(),
             None => Resolver::for_primary(addresses.clone()).zone(name).await?,
         };
-        let fail = |problem: &str| {
+        let update_error = |problem: &str| {
             Error::new(format!("cannot update {} in the zone {}: {problem}", display_name(name), display_name(&zone)))
         };
         if !zone.zone_of(name) {
-            return Err(fail("the name is outside it; delegate it with a CNAME, or correct the secret's zone"));
+            return Err(update_error("the name is outside it; delegate it with a CNAME, or correct the secret's zone"));
         }
         let mut request = update_message(&zone, change, name, value);
         #[allow(clippy::disallowed_methods, reason = "the server compares it with the real time")]
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let verifier = request.finalize(&self.signer, now).map_err(|error| fail(&error.to_string()))?;
+        let verifier = request.finalize(&self.signer, now).map_err(|error| update_error(&error.to_string()))?;
         let mut failures = Vec::new();
         for address in addresses {
             match exchange(address, &request).await {
                 Ok(reply) => {
-                    return check_reply(&reply, verifier).map_err(|problem| fail(&format!("{address} {problem}")));
+                    return check_reply(&reply, verifier)
+                        .map_err(|problem| update_error(&format!("{address} {problem}")));
                 }
                 Err(error) => failures.push(format!("{address} does not answer: {error}")),
             }
         }
-        Err(fail(&format!("{}; check the secret's server", failures.join(", "))))
+        Err(update_error(&format!("{}; check the secret's server", failures.join(", "))))
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    /// Whether it says what a name has, which may be nothing.
+    /// Whether the reply is a definite answer about the name's records, including that there are none.
     pub(crate) fn is_conclusive(&self) -> bool {
         matches!(self.message.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
@@ -57,8 +57,8 @@ pub(crate) async fn exchange(server: SocketAddr, request: &Message) -> io::Resul
 }
 
 async fn over_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Reply> {
-    let local: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((local, 0)).await?;
+    let bind_ip: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((bind_ip, 0)).await?;
     socket.connect(server).await?;
     for _ in 0..UDP_ATTEMPTS {
         socket.send(bytes).await?;
