@@ -24,11 +24,11 @@ impl Proxies {
     }
 
     fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let value = |name: &str| {
+        let read_variable = |name: &str| {
             [name.to_owned(), name.to_lowercase()].iter().find_map(|name| variable(name).filter(|it| !it.is_empty()))
         };
-        let proxy = |name: &str| {
-            let Some(text) = value(name) else { return Ok(None) };
+        let parse_proxy = |name: &str| {
+            let Some(text) = read_variable(name) else { return Ok(None) };
             // In Go, socks5 lets the proxy resolve names.
             let text = text.trim().replacen("socks5://", "socks5h://", 1);
             let url = Url::parse(&if text.contains("://") { text } else { format!("http://{text}") });
@@ -36,9 +36,9 @@ impl Proxies {
             let url = url.ok().filter(|url| matches!(url.scheme(), "http" | "https" | "socks5h") && url.has_host());
             url.map(Some).ok_or_else(|| format!("{name} is not an http://, https:// or socks5:// URL"))
         };
-        let exceptions = value("NO_PROXY").unwrap_or_default().to_lowercase();
+        let exceptions = read_variable("NO_PROXY").unwrap_or_default().to_lowercase();
         let exceptions = exceptions.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
-        Ok(Self { http: proxy("HTTP_PROXY")?, https: proxy("HTTPS_PROXY")?, exceptions })
+        Ok(Self { http: parse_proxy("HTTP_PROXY")?, https: parse_proxy("HTTPS_PROXY")?, exceptions })
     }
 
     /// The proxy for a request; `None` for a direct connection.
@@ -72,8 +72,10 @@ fn no_proxy_matches(exception: &str, url: &Url) -> bool {
     }
     // `a.io` covers itself and its subdomains, `.a.io` and `*.a.io` only the subdomains.
     let domain = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
-    let before = url.domain().and_then(|name| name.strip_suffix(domain));
-    before.is_some_and(|before| domain.starts_with('.') || before.is_empty() || before.ends_with('.'))
+    let subdomain_prefix = url.domain().and_then(|name| name.strip_suffix(domain));
+    subdomain_prefix.is_some_and(|subdomain_prefix| {
+        domain.starts_with('.') || subdomain_prefix.is_empty() || subdomain_prefix.ends_with('.')
+    })
 }
 
 #[cfg(test)]

@@ -108,8 +108,9 @@ pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(resolve_host_name(name))
     };
-    let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, lookup).ok()?.join().ok());
-    done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
+    let lookup_result =
+        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, lookup).ok()?.join().ok());
+    lookup_result.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
 type LookupError = Box<dyn StdError + Send + Sync>;
@@ -149,58 +150,58 @@ impl Resolver {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
-        let plain = name.trim_end_matches('.').to_ascii_lowercase();
+        let normalized_name = name.trim_end_matches('.').to_ascii_lowercase();
         let hosts = fs::read_to_string(&self.hosts).unwrap_or_default();
-        let listed = addresses_in_hosts(&hosts, &plain);
-        if !listed.is_empty() {
-            return Ok(listed);
+        let hosts_addresses = addresses_in_hosts(&hosts, &normalized_name);
+        if !hosts_addresses.is_empty() {
+            return Ok(hosts_addresses);
         }
-        if plain == "localhost" || plain.ends_with(".localhost") {
+        if normalized_name == "localhost" || normalized_name.ends_with(".localhost") {
             return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
         let text = fs::read_to_string(&self.configuration).unwrap_or_default();
         let configuration = ResolvConf::parse(&text);
         let servers = configuration.socket_addresses();
-        let mut last: LookupError = format!("no such host: {name}").into();
+        let mut last_error: LookupError = format!("no such host: {name}").into();
         for candidate in configuration.candidates(name) {
             match query_a_and_aaaa(&servers, &candidate).await {
                 Ok(addresses) if !addresses.is_empty() => return Ok(addresses),
                 Ok(_) => {}
-                Err(error) => last = format!("cannot resolve {name}: {error}").into(),
+                Err(error) => last_error = format!("cannot resolve {name}: {error}").into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
-    let mut found = Vec::new();
+    let mut addresses = Vec::new();
     for line in hosts.lines() {
         let mut fields = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
         let Some(Ok(address)) = fields.next().map(str::parse) else { continue };
-        if fields.any(|alias| alias.eq_ignore_ascii_case(name)) && !found.contains(&address) {
-            found.push(address);
+        if fields.any(|alias| alias.eq_ignore_ascii_case(name)) && !addresses.contains(&address) {
+            addresses.push(address);
         }
     }
-    found
+    addresses
 }
 
 /// Queries all addresses of a name, IPv4 first. An empty result is not an error.
 async fn query_a_and_aaaa(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
-    let (four, six) = (
+    let (ipv4, ipv6) = (
         pin!(query_name_servers(servers, name, RecordType::A)),
         pin!(query_name_servers(servers, name, RecordType::AAAA)),
     );
-    let (four, six) = match select(four, six).await {
-        Either::Left((four, six)) => {
-            let six = await_aaaa_response(&four, six).await;
-            (four, six)
+    let (ipv4, ipv6) = match select(ipv4, ipv6).await {
+        Either::Left((ipv4, ipv6)) => {
+            let ipv6 = await_aaaa_response(&ipv4, ipv6).await;
+            (ipv4, ipv6)
         }
-        Either::Right((six, four)) => (four.await, six),
+        Either::Right((ipv6, ipv4)) => (ipv4.await, ipv6),
     };
-    match (four, six) {
+    match (ipv4, ipv6) {
         (Err(error), Err(_)) => Err(error),
-        (four, six) => Ok(four.unwrap_or_default().into_iter().chain(six.unwrap_or_default()).collect()),
+        (ipv4, ipv6) => Ok(ipv4.unwrap_or_default().into_iter().chain(ipv6.unwrap_or_default()).collect()),
     }
 }
 
@@ -216,16 +217,18 @@ async fn await_aaaa_response(
 }
 
 async fn query_name_servers(servers: &[SocketAddr], name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
-    let mut last = io::Error::other("no name server");
+    let mut last_error = io::Error::other("no name server");
     for _ in 0..ATTEMPTS {
         for server in servers {
             match query_server(*server, name, kind).await {
                 Ok(addresses) => return Ok(addresses),
-                Err(error) => last = io::Error::new(error.kind(), format!("name server {}: {error}", server.ip())),
+                Err(error) => {
+                    last_error = io::Error::new(error.kind(), format!("name server {}: {error}", server.ip()))
+                }
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
@@ -264,11 +267,11 @@ async fn with_answer_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io
 }
 
 async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) -> io::Result<Message> {
-    let local: SocketAddr = match server {
+    let bind_address: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let socket = UdpSocket::bind(local).await?;
+    let socket = UdpSocket::bind(bind_address).await?;
     // Connected, so that only the server's answers arrive.
     socket.connect(server).await?;
     socket.send(request).await?;

@@ -50,7 +50,7 @@ pub fn tls_client(
 pub struct HostTls {
     /// The configuration for the host itself.
     pub for_host: ClientConfig,
-    /// The configuration for other hosts, without the client certificate; set only if there is one.
+    /// The configuration for other hosts, without the client certificate. `None` if no client certificate is configured.
     pub others: Option<ClientConfig>,
 }
 
@@ -74,9 +74,9 @@ fn build_verifier(
     authorities: &[PathBuf],
     verify: bool,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let signatures = AnyServer::new(Arc::new(ring::default_provider()));
+    let signature_verifier = AnyServer::new(Arc::new(ring::default_provider()));
     if !verify {
-        return Ok(Arc::new(signatures));
+        return Ok(Arc::new(signature_verifier));
     }
     if let Some(path) = bundle {
         fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -89,7 +89,13 @@ fn build_verifier(
         }
     }
     let bundle = bundle.map(Path::to_owned);
-    Ok(Arc::new(SystemVerifier { signatures, bundle, host_cas, bundled: OnceLock::new(), scattered: OnceLock::new() }))
+    Ok(Arc::new(SystemVerifier {
+        signatures: signature_verifier,
+        bundle,
+        host_cas,
+        bundled: OnceLock::new(),
+        scattered: OnceLock::new(),
+    }))
 }
 
 /// Trusted certificates.
@@ -176,11 +182,11 @@ impl ServerCertVerifier for SystemVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let bundled = self.bundled.get_or_init(|| self.read_ca_bundle());
-        let bundled = bundled.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
-        bundled.verify_server_certificate(end_entity, intermediates, name, now).or_else(|error| {
-            let scattered = self.scattered.get_or_init(|| self.read_ca_directories()).as_ref();
-            scattered
+        let bundle_store = self.bundled.get_or_init(|| self.read_ca_bundle());
+        let bundle_store = bundle_store.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
+        bundle_store.verify_server_certificate(end_entity, intermediates, name, now).or_else(|error| {
+            let directory_store = self.scattered.get_or_init(|| self.read_ca_directories()).as_ref();
+            directory_store
                 .and_then(|trust| trust.verify_server_certificate(end_entity, intermediates, name, now).ok())
                 .ok_or(error)
         })
@@ -219,13 +225,13 @@ fn build_client_config(
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    builder.with_client_auth_cert(read_certificates(certificate)?, private).map_err(|error| error.to_string())
+    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
+    builder.with_client_auth_cert(read_certificates(certificate)?, private_key).map_err(|error| error.to_string())
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    read.map_err(|error| format!("{}: {error}", path.display()))
+    let parsed = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    parsed.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Installs ring as the default rustls crypto provider, for crates that rely on the default.
