@@ -18,7 +18,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Record<'a> {
     pub time: jiff::Timestamp,
     pub client: IpAddr,
-    /// The trusted peer that named the client.
+    /// The address of the trusted front proxy that reported the client's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub front: Option<IpAddr>,
     pub scheme: &'a str,
@@ -62,10 +62,10 @@ impl AccessLog {
     /// Starts the thread, which ends when the log is dropped.
     pub(crate) fn start(output: Box<dyn Write + Send>) -> io::Result<Self> {
         let writer = Arc::new(Writer { pending: Mutex::default(), output: Mutex::new(output), dropped: 0.into() });
-        let (wake, woken) = mpsc::sync_channel(1);
-        let log = Self { writer: writer.clone(), wake };
+        let (wake_tx, wake_rx) = mpsc::sync_channel(1);
+        let log = Self { writer: writer.clone(), wake: wake_tx };
         std::thread::Builder::new().name("access-log".to_owned()).spawn(move || {
-            for () in woken {
+            for () in wake_rx {
                 writer.flush();
                 std::thread::sleep(BATCH_INTERVAL);
             }
@@ -83,7 +83,7 @@ impl AccessLog {
         }
         pending.push(b'\n');
         if length == 0 {
-            // If the channel is full, the thread has yet to wake.
+            // If the channel is full, a wakeup is already pending.
             self.wake.try_send(()).ok();
         }
     }

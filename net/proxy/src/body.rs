@@ -22,9 +22,9 @@ use crate::upstream::RequestSlot;
 pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
-/// To the client.
+/// A response body sent to the client.
 pub(crate) enum ResponseBody {
-    /// Says nothing about the length.
+    /// No body. It gives no length hint.
     Empty,
     Own(Full<Bytes>),
     Task(Box<TaskBody>),
@@ -73,10 +73,11 @@ pub(crate) struct TaskBody {
     lease: Option<Lease>,
     /// The request on this connection had a body.
     has_upload: bool,
-    /// Abandons an upload that still waits for `100 Continue`. The task might take a body after its response for a request.
+    /// When dropped, abandons an upload that still waits for `100 Continue`. The task might mistake a body sent after its response for a
+    /// new request.
     _upload_hold: Option<DropGuard>,
     is_complete: bool,
-    /// Created at the first wait, which most responses never have.
+    /// The idle timer. It is created the first time that the body has to wait for data, which never happens for most responses.
     idle: Option<BoxFuture<'static, ()>>,
     _slot: RequestSlot,
 }

@@ -1,7 +1,7 @@
 //! A client's TCP socket, below TLS.
 //!
-//! HTTP/1.0, which nginx uses as a front, has no chunks. A response of unknown length ends with its connection, so only a reset can
-//! show that it is incomplete.
+//! HTTP/1.0, which nginx uses as a front proxy, has no chunked encoding. A response of unknown length ends with its connection, so only a
+//! TCP reset can show that it is incomplete.
 
 use std::io;
 use std::pin::Pin;

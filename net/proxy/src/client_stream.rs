@@ -2,7 +2,8 @@
 //!
 //! - Input passes through a [`Scanner`].
 //! - Over HTTP/1, interim responses are written between hyper's messages.
-//! - Closing a connection with unread data resets it, which can destroy an early response such as 413. The stream lingers.
+//! - Closing a connection with unread data resets it, which can destroy an early response such as 413. So the stream keeps reading and
+//!   discarding input for a while before it closes.
 
 use std::io;
 use std::pin::Pin;
@@ -29,17 +30,17 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The requests' access to a stream that hyper or h2 owns.
+/// The handle through which request handlers access a stream that hyper or h2 owns.
 #[derive(Default)]
 pub(crate) struct StreamControl {
-    /// Encoded interim responses, and who waits until they are next to be written.
+    /// Encoded interim responses, and the waker of the task that waits until they are dequeued for writing.
     queued: Mutex<(Vec<u8>, Option<Waker>)>,
     responses: AtomicU64,
     ping_listeners: Mutex<Vec<Weak<Exchange>>>,
 }
 
 impl StreamControl {
-    /// Has `data` written at hyper's next flush, which follows each poll of its service.
+    /// Queues `data` to be written at hyper's next flush, which follows each poll of its service.
     pub(crate) fn queue(&self, data: &[u8]) {
         lock(&self.queued).0.extend(data);
     }
@@ -87,7 +88,7 @@ pub(crate) struct ClientStream {
     scanned: Bytes,
     /// Input that the scanner could not consume yet: a part of a character or of a frame.
     unscanned: Vec<u8>,
-    /// Output that precedes hyper's.
+    /// Interim responses that must be written before hyper's output.
     interim: Bytes,
     linger: Option<Pin<Box<Sleep>>>,
 }
@@ -95,19 +96,20 @@ pub(crate) struct ClientStream {
 impl ClientStream {
     /// Reads until the version of HTTP is known.
     pub(crate) async fn open(mut stream: Box<dyn Stream>, connection: Arc<Connection>) -> io::Result<Self> {
-        let mut start = Vec::with_capacity(FIRST_READ_BYTES);
-        while start.len() < PREFACE.len() && PREFACE.starts_with(&start) {
-            if stream.read_buf(&mut start).await? == 0 {
+        let mut initial_bytes = Vec::with_capacity(FIRST_READ_BYTES);
+        while initial_bytes.len() < PREFACE.len() && PREFACE.starts_with(&initial_bytes) {
+            if stream.read_buf(&mut initial_bytes).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        let scanner = if start.starts_with(PREFACE) {
+        let scanner = if initial_bytes.starts_with(PREFACE) {
             Scanner::Http2(Http2Scanner::new())
         } else {
             Scanner::Http1(Http1Scanner::default())
         };
         let (control, scanned, interim) = Default::default();
-        let mut this = Self { stream, connection, control, scanner, scanned, unscanned: start, interim, linger: None };
+        let mut this =
+            Self { stream, connection, control, scanner, scanned, unscanned: initial_bytes, interim, linger: None };
         this.receive(&[]);
         Ok(this)
     }
@@ -125,19 +127,19 @@ impl ClientStream {
         if let Scanner::Http1(scanner) = &mut self.scanner {
             scanner.responses = self.control.responses.load(Relaxed);
         }
-        let mut in_place = 0;
+        let mut in_place_len = 0;
         if self.unscanned.is_empty() {
             let (consumed, replacement) = self.scanner.scan(input);
             self.unscanned = input[consumed..].to_vec();
             match replacement {
                 Some(replacement) => self.scanned = replacement.into(),
-                None => in_place = consumed,
+                None => in_place_len = consumed,
             }
         } else {
             self.unscanned.extend(input);
             if let (consumed @ 1.., replacement) = self.scanner.scan(&self.unscanned) {
-                let rest = self.unscanned.split_off(consumed);
-                self.scanned = replacement.unwrap_or(std::mem::replace(&mut self.unscanned, rest)).into();
+                let remainder = self.unscanned.split_off(consumed);
+                self.scanned = replacement.unwrap_or(std::mem::replace(&mut self.unscanned, remainder)).into();
             }
         }
         match &mut self.scanner {
@@ -148,7 +150,7 @@ impl ClientStream {
                 }
             }
         }
-        in_place
+        in_place_len
     }
 
     fn poll_write_interim(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -174,9 +176,9 @@ impl AsyncRead for ClientStream {
             if buffer.filled().len() == start || self.connection.is_upgraded.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            let in_place = self.receive(&buffer.filled()[start..]);
-            buffer.set_filled(start + in_place);
-            if in_place > 0 {
+            let in_place_len = self.receive(&buffer.filled()[start..]);
+            buffer.set_filled(start + in_place_len);
+            if in_place_len > 0 {
                 return Poll::Ready(Ok(()));
             }
         }

@@ -19,7 +19,7 @@ struct Compiled {
     test: RequestTest,
     negated: bool,
     regex: Option<Regex>,
-    /// For a test of the path.
+    /// Set only for a condition that tests the path.
     guard: Option<Guard>,
 }
 
@@ -38,7 +38,7 @@ impl Conditions {
         Ok(Self(compiled))
     }
 
-    /// Whether two requests for one host and path can differ, as when a header must hold a token.
+    /// Whether the conditions can match differently for two requests with the same host and path, as when a header must hold a token.
     pub(crate) fn select_clients(&self) -> bool {
         self.0.iter().any(|it| !matches!(it.test, RequestTest::Host(_) | RequestTest::Path(_)))
     }
@@ -57,18 +57,18 @@ impl Conditions {
 
     /// As [`Guard::compare`]. An exception from a restricted route applies only in its exact spelling.
     pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
-        self.0.iter().try_fold(Difference::Spelling, |difference, it| match &it.guard {
-            Some(guard) if !it.negated => Some(difference.max(guard.compare(lookup.path, folded)?)),
-            _ => it.holds_at(lookup.host, &normalize_path(lookup.path)).then_some(difference),
+        self.0.iter().try_fold(Difference::Spelling, |difference, condition| match &condition.guard {
+            Some(guard) if !condition.negated => Some(difference.max(guard.compare(lookup.path, folded)?)),
+            _ => condition.holds_at(lookup.host, &normalize_path(lookup.path)).then_some(difference),
         })
     }
 
-    /// The excluded paths that a server could take this reading for.
+    /// The excluded paths that a server could treat as equivalent to `reading`, which is one interpretation of the request's path.
     pub(crate) fn excluded_spellings(&self, reading: &str) -> Vec<String> {
         let folded = fold(reading);
         let mut spellings = Vec::new();
-        for it in self.0.iter().filter(|it| it.negated) {
-            let (RequestTest::Path(path), Some(guard)) = (&it.test, &it.guard) else { continue };
+        for condition in self.0.iter().filter(|condition| condition.negated) {
+            let (RequestTest::Path(path), Some(guard)) = (&condition.test, &condition.guard) else { continue };
             match (path, guard.compare(reading, &folded)) {
                 (_, None) => {}
                 (PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text), _) => {
@@ -77,7 +77,10 @@ impl Conditions {
                 (_, Some(_)) => {
                     let forms = [reading, &folded, folded.trim_end_matches('/')];
                     spellings.extend(
-                        forms.map(|form| normalize_path(form).into_owned()).into_iter().filter(|form| it.finds(form)),
+                        forms
+                            .map(|form| normalize_path(form).into_owned())
+                            .into_iter()
+                            .filter(|form| condition.finds(form)),
                     );
                 }
             }
@@ -111,17 +114,17 @@ impl Compiled {
     }
 
     fn holds_for_head(&self, head: &Parts) -> bool {
-        let fits = |expected: &ValueMatch, value: &str| match expected {
+        let value_matches = |expected: &ValueMatch, value: &str| match expected {
             ValueMatch::Any => true,
             ValueMatch::Exact(text) => value == text,
             ValueMatch::Regex(_) => self.finds(value),
         };
         let passes = match &self.test {
             RequestTest::Method(method) => head.method.as_str() == method,
-            RequestTest::Header(name, expected) => any_header(head, name, |value| fits(expected, value)),
-            RequestTest::Query(name, expected) => query_values(head, name).any(|value| fits(expected, &value)),
+            RequestTest::Header(name, expected) => any_header(head, name, |value| value_matches(expected, value)),
+            RequestTest::Query(name, expected) => query_values(head, name).any(|value| value_matches(expected, &value)),
             RequestTest::FirstQuery(name, expected) => {
-                query_values(head, name).next().is_some_and(|value| fits(expected, &value))
+                query_values(head, name).next().is_some_and(|value| value_matches(expected, &value))
             }
             RequestTest::Host(_) | RequestTest::Path(_) => return true,
         };
@@ -143,12 +146,13 @@ fn any_header(head: &Parts, name: &str, test: impl Fn(&str) -> bool) -> bool {
         head.headers.contains_key(COOKIE) && test(&Vec::from_iter(values).join("; "))
     } else {
         // A client cannot remove the headers that the proxy sets.
-        let is_passed_on = name == UPGRADE || name == "x-real-ip" || name.starts_with("x-forwarded-");
-        (is_passed_on || !is_connection_option(name)) && values.any(|value| test(&value))
+        let is_forwarded = name == UPGRADE || name == "x-real-ip" || name.starts_with("x-forwarded-");
+        (is_forwarded || !is_connection_option(name)) && values.any(|value| test(&value))
     }
 }
 
-/// As in Traefik, a semicolon separates too, and a parameter with an invalid escape does not count.
+/// The values of a query parameter. As in Traefik, a semicolon also separates parameters, and a parameter with an invalid escape is
+/// ignored.
 fn query_values(head: &Parts, name: &str) -> impl Iterator<Item = String> {
     let unescape = |text: &str| {
         let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;

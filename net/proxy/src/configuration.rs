@@ -31,7 +31,7 @@ pub struct Update {
     pub remove: Vec<String>,
 }
 
-/// What requests and handshakes read. It is replaced as a whole.
+/// The lookup tables that requests and TLS handshakes read. They are replaced as a whole.
 #[derive(Default)]
 pub(crate) struct Tables {
     pub settings: Settings,
@@ -69,7 +69,7 @@ pub(crate) struct Configuration {
 }
 
 impl Configuration {
-    /// Returns the problems. A certificate that cannot be used leaves the previous one in place.
+    /// Applies an update and returns the problems found. A certificate that cannot be used leaves the previous one in place.
     pub(crate) fn apply(&mut self, mut update: Update, state: &State) -> Vec<String> {
         if update.complete {
             let retained: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
@@ -77,16 +77,16 @@ impl Configuration {
             let removable = self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
             update.remove = removable.map(|(key, _)| key).filter(|key| !retained.contains(*key)).cloned().collect();
         }
-        let (mut problems, mut emptied, mut is_stale) = (Vec::new(), Vec::new(), false);
+        let (mut problems, mut removed_upstreams, mut needs_rebuild) = (Vec::new(), Vec::new(), false);
         let mut outdated_routes = Vec::new();
         for entry in update.put {
             let key = entry.key();
-            if self.entries.get(&key).is_some_and(|(known, _)| *known == entry) {
+            if self.entries.get(&key).is_some_and(|(existing, _)| *existing == entry) {
                 continue;
             }
             match self.compile(&entry, &mut problems) {
                 Ok(compiled) => {
-                    is_stale |= !matches!(compiled, Compiled::Upstream(_));
+                    needs_rebuild |= !matches!(compiled, Compiled::Upstream(_));
                     if let Some((_, Compiled::Routes(routes))) = self.entries.insert(key, (entry, compiled)) {
                         outdated_routes.extend(routes);
                     }
@@ -96,26 +96,26 @@ impl Configuration {
         }
         for (_, compiled) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
             match compiled {
-                Compiled::Upstream(upstream) => emptied.push(upstream),
+                Compiled::Upstream(upstream) => removed_upstreams.push(upstream),
                 Compiled::Routes(routes) => {
                     outdated_routes.extend(routes);
-                    is_stale = true;
+                    needs_rebuild = true;
                 }
-                _ => is_stale = true,
+                _ => needs_rebuild = true,
             }
         }
-        if is_stale {
+        if needs_rebuild {
             // The tombstone of a route that still exists has no effect.
             let expires_at = Instant::now() + state.limits.removed_route_hold;
             self.tombstones.extend(outdated_routes.into_iter().filter_map(|it| it.tombstone(expires_at)).map(Arc::new));
             self.tombstones.retain(|tombstone| !tombstone.has_expired());
-            let new = Arc::new(self.build_tables());
-            let old = std::mem::replace(&mut *lock(&state.tables), new);
-            drop(old);
+            let new_tables = Arc::new(self.build_tables());
+            let old_tables = std::mem::replace(&mut *lock(&state.tables), new_tables);
+            drop(old_tables);
             self.metrics.retain(|_, metrics| Arc::strong_count(metrics) > 1);
         }
-        // Last, so that no route of the previous tables is without its tasks.
-        emptied.iter().for_each(|upstream| upstream.set_tasks(&[]));
+        // Clear the removed upstreams last, so that the routes of the previous tables keep their tasks until the tables are replaced.
+        removed_upstreams.iter().for_each(|upstream| upstream.set_tasks(&[]));
         problems
     }
 

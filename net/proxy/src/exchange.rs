@@ -22,7 +22,7 @@ pub(crate) struct Exchange {
     pub origin: Origin,
     pub route: Option<Arc<CompiledRoute>>,
     pub started: Instant,
-    /// What the client sent, if the access log is on.
+    /// The request's original method, host and URI, if the access log is on.
     logged: Option<(Method, Option<HeaderValue>, Uri)>,
     progress: Mutex<Progress>,
 }
@@ -88,9 +88,9 @@ impl Exchange {
             progress.last_transfer + progress.idle_timeout
         };
         loop {
-            let awaited = deadline();
-            tokio::time::sleep_until(awaited).await;
-            if deadline() <= awaited {
+            let current_deadline = deadline();
+            tokio::time::sleep_until(current_deadline).await;
+            if deadline() <= current_deadline {
                 return;
             }
         }

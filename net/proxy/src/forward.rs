@@ -26,9 +26,9 @@ use crate::task_tls::is_protocol_refused;
 use crate::upstream::{Destination, is_grpc};
 use crate::{Scheme, headers};
 
-/// How often tasks may process one request. It may be what crashes the tasks.
+/// The maximum number of times that tasks may process one request, because the request itself may be crashing them.
 const MAX_SENDS: usize = 3;
-/// How often it is handed to a connection, including those that leave it unprocessed.
+/// The maximum number of times that a request is handed to a connection, including attempts that leave it unprocessed.
 const MAX_ATTEMPTS: usize = 6;
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A body of this size fits into any receive window.
@@ -45,7 +45,7 @@ pub(crate) async fn forward(
 ) -> Result<Response<ResponseBody>, Refusal> {
     let (state, upstream) = (&exchange.connection.state, &destination.upstream);
     let slot = upstream.reserve(state.limits.requests_per_service).ok_or(BUSY)?;
-    // Some clients end such a request with an empty frame or chunk, and some servers refuse it if it is chunked.
+    // Some clients end a bodyless request with an empty frame or chunk, and some servers reject these methods if the request is chunked.
     if !request.body().is_end_stream() && (request.method().is_safe() || request.method() == Method::DELETE) {
         Box::pin(request.body_mut().probe()).await?;
     }
@@ -61,21 +61,21 @@ pub(crate) async fn forward(
     let cookie = sticky.and_then(|sticky| headers::cookie(request.headers(), &sticky.name)).map(Vec::from);
     let has_upload = !request.body().is_end_stream();
     let is_repeatable = request.method().is_idempotent() && !has_upload;
-    let (mut tried, mut attempts, mut sends) = (Vec::new(), 0, 0);
+    let (mut tried_backends, mut attempts, mut sends) = (Vec::new(), 0, 0);
     loop {
-        let Some(backend) = upstream.choose(cookie.as_deref(), &tried) else {
+        let Some(backend) = upstream.choose(cookie.as_deref(), &tried_backends) else {
             // The only task is being replaced, or a new one does not listen yet.
             if upstream.changed_at().is_some_and(|at| at.min(exchange.started).elapsed() < state.limits.task_wait) {
                 tokio::time::sleep(TASK_POLL_INTERVAL).await;
-                tried.clear();
+                tried_backends.clear();
                 continue;
             }
-            return Err(if tried.is_empty() { NO_TASK } else { Refusal::NO_RESPONSE });
+            return Err(if tried_backends.is_empty() { NO_TASK } else { Refusal::NO_RESPONSE });
         };
         exchange.progress().task = Some(backend.id.clone());
         // After one pooled connection has failed, the others are suspect too.
         let pooled = if attempts == 0 { backend.reuse(kind, is_repeatable) } else { None };
-        let is_new = pooled.is_none();
+        let is_new_connection = pooled.is_none();
         let mut lease = match pooled {
             Some(lease) => lease,
             // Boxed, since the future is large and rarely needed.
@@ -83,12 +83,13 @@ pub(crate) async fn forward(
                 Ok(lease) => lease,
                 Err(error) => {
                     exchange.progress().error = Some(format!("cannot connect to {}: {error}", backend.id));
-                    // The client's `Content-Type` selects the protocol, and must not move other clients off their task.
+                    // A rejected protocol does not count against the backend. The client's `Content-Type` selects the protocol, and must
+                    // not move other clients off their task.
                     if !is_protocol_refused(&error) {
                         backend.record_failure(&error);
                         upstream.suspect_outage();
                     }
-                    tried.push(backend);
+                    tried_backends.push(backend);
                     continue;
                 }
             },
@@ -97,7 +98,7 @@ pub(crate) async fn forward(
         if let Some(TaskAsHost(port)) = task_as_host {
             set_host(&mut request, SocketAddr::new(backend.address.ip(), port)).map_err(|_| Refusal::BAD_PATH)?;
         }
-        let copy = is_repeatable.then(|| copy_head(&request));
+        let retry_copy = is_repeatable.then(|| copy_head(&request));
         let upload_hold = expect_continue(&mut request);
         let relay = InterimRelay {
             exchange: Arc::downgrade(exchange),
@@ -124,17 +125,17 @@ pub(crate) async fn forward(
                 let refusal = record_failure(&failure.error, &backend, exchange);
                 // An HTTP/2 server that turns a stream away is alive, and may be the only one.
                 let is_alive = kind == Kind::Http2 && failure.unprocessed.is_some();
-                tried.extend((is_new && !is_alive).then_some(backend));
+                tried_backends.extend((is_new_connection && !is_alive).then_some(backend));
                 sends += usize::from(failure.unprocessed.is_none());
-                let copy = copy.filter(|_| !failure.is_malformed && sends < MAX_SENDS);
-                let next = failure.unprocessed.map(|request| *request).or(copy);
-                request = next.filter(|_| attempts < MAX_ATTEMPTS).ok_or(refusal)?;
+                let retry_copy = retry_copy.filter(|_| !failure.is_malformed && sends < MAX_SENDS);
+                let retry_request = failure.unprocessed.map(|request| *request).or(retry_copy);
+                request = retry_request.filter(|_| attempts < MAX_ATTEMPTS).ok_or(refusal)?;
             }
         }
     }
 }
 
-/// Leaves it to the task to start the upload, if the client still waits for that.
+/// If the client is still waiting for `100 Continue`, holds the upload until the task requests it.
 fn expect_continue(request: &mut Request<RequestBody>) -> Option<UploadHold> {
     request.headers_mut().remove(EXPECT);
     let hold = request.body_mut().hold()?;
@@ -142,9 +143,9 @@ fn expect_continue(request: &mut Request<RequestBody>) -> Option<UploadHold> {
     Some(hold)
 }
 
-/// The header is not passed on, so the client could not decode such a body.
-fn has_unknown_coding(all: &HeaderMap) -> bool {
-    headers::tokens(all, TRANSFER_ENCODING)
+/// Whether the body has an unknown transfer coding. `Transfer-Encoding` is not forwarded, so the client could not decode such a body.
+fn has_unknown_coding(header_map: &HeaderMap) -> bool {
+    headers::tokens(header_map, TRANSFER_ENCODING)
         .any(|coding| !["chunked", "identity", ""].iter().any(|known| coding.eq_ignore_ascii_case(known)))
 }
 
@@ -208,7 +209,7 @@ fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {
     copy
 }
 
-/// Removes what belongs to the backend's connection.
+/// Removes the parts of a response that apply only to the backend's connection.
 fn clean_response(response: &mut Response<ResponseBody>) {
     *response.version_mut() = Version::HTTP_11;
     if response.headers().contains_key(TRANSFER_ENCODING) {
@@ -226,7 +227,7 @@ fn set_sticky_cookie(response: &mut Response<ResponseBody>, sticky: &StickyCooki
     }
 }
 
-/// Notes a failed request for the log and the balancer. Returns the response for the case that it is not sent again.
+/// Records a failed request for the log and the load balancer. Returns the error response to use if the request is not retried.
 fn record_failure(error: &io::Error, backend: &Backend, exchange: &Exchange) -> Refusal {
     if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable) {
         backend.record_failure(error);

@@ -8,11 +8,11 @@ use crate::path::{decode, fold};
 /// A route's matcher, without regard to case and escapes.
 #[derive(Clone)]
 pub(crate) struct Guard {
-    /// Decoded and folded, unless it is a regular expression.
+    /// The route's path, percent-decoded and case-folded unless it is a regular expression.
     path: PathMatch,
-    /// Alternatives.
+    /// Alternative path patterns, any one of which may match.
     path_regexes: Vec<Regex>,
-    /// Only for a pattern with capitals, which no request's host has.
+    /// A case-insensitive host pattern. It is set only if the route's pattern has uppercase letters, which a request's host never has.
     host_regex: Option<Regex>,
     /// A folded path can resemble the route without matching it.
     pub applies_to_folded_paths: bool,
@@ -21,7 +21,7 @@ pub(crate) struct Guard {
 /// How a path differs from one that a route matches.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
-    /// At most in case and escapes.
+    /// The path differs at most in case and percent-escapes.
     Spelling,
     /// The path also differs in a trailing slash, which many servers ignore.
     FinalSlash,
@@ -29,7 +29,7 @@ pub(crate) enum Difference {
 
 impl Guard {
     pub(crate) fn new(matcher: &Matcher, has_only_limits: bool) -> Result<Self, regex::Error> {
-        let ignoring_case = |text: &str| RegexBuilder::new(text).case_insensitive(true).build();
+        let case_insensitive_regex = |text: &str| RegexBuilder::new(text).case_insensitive(true).build();
         let mut path = matcher.path.clone();
         let mut path_regexes = Vec::new();
         match &mut path {
@@ -38,7 +38,7 @@ impl Guard {
                 *text = fold(&decode(text)).into_owned()
             }
             PathMatch::Regex(text) => {
-                // A range of capitals selects paths by their case. Only access control is worth overruling that.
+                // A range of uppercase letters deliberately selects paths by case. That is overridden only for routes with access control.
                 let keeps_case = has_only_limits && text.contains("A-Z") && !text.contains("a-z");
                 path_regexes.push(RegexBuilder::new(text).case_insensitive(!keeps_case).build()?);
                 // Ignoring case narrows a negated class.
@@ -46,15 +46,19 @@ impl Guard {
                     path_regexes.push(Regex::new(text)?);
                 }
                 if text.contains('%') {
-                    let literal = |escapes: &regex::Captures<'_>| regex::escape(&decode(&escapes[0]));
+                    let escapes_to_literal = |escapes: &regex::Captures<'_>| regex::escape(&decode(&escapes[0]));
                     // The result is invalid only if what looked like an escape was part of a class.
-                    path_regexes
-                        .extend(ignoring_case(&Regex::new("(%[[:xdigit:]]{2})+")?.replace_all(text, literal)).ok());
+                    path_regexes.extend(
+                        case_insensitive_regex(
+                            &Regex::new("(%[[:xdigit:]]{2})+")?.replace_all(text, escapes_to_literal),
+                        )
+                        .ok(),
+                    );
                 }
             }
         }
         let host_regex = match &matcher.host {
-            HostMatch::Regex(text) if text.contains(char::is_uppercase) => Some(ignoring_case(text)?),
+            HostMatch::Regex(text) if text.contains(char::is_uppercase) => Some(case_insensitive_regex(text)?),
             _ => None,
         };
         let minds_final_slash = match &path {
@@ -81,23 +85,28 @@ impl Guard {
 
     /// `None` if the path does not resemble the route's.
     pub(crate) fn compare(&self, path: &str, folded: &str) -> Option<Difference> {
-        let rest = folded.strip_prefix(self.prefix())?;
+        let after_prefix = folded.strip_prefix(self.prefix())?;
         match &self.path {
             PathMatch::Any => Some(Difference::Spelling),
-            PathMatch::Segments(_) => (rest.is_empty() || rest.starts_with('/')).then_some(Difference::Spelling),
+            PathMatch::Segments(_) => {
+                (after_prefix.is_empty() || after_prefix.starts_with('/')).then_some(Difference::Spelling)
+            }
             PathMatch::Prefix(text) if folded.starts_with(text) => Some(Difference::Spelling),
             PathMatch::Exact(text) if folded == text => Some(Difference::Spelling),
-            PathMatch::Prefix(_) | PathMatch::Exact(_) => matches!(rest, "" | "/").then_some(Difference::FinalSlash),
+            PathMatch::Prefix(_) | PathMatch::Exact(_) => {
+                matches!(after_prefix, "" | "/").then_some(Difference::FinalSlash)
+            }
             PathMatch::Regex(_) => {
                 let is_match = |path: &str| self.path_regexes.iter().any(|regex| regex.is_match(path));
-                let any_form = |test: &dyn Fn(&str) -> bool| test(path) || (folded != path && test(folded));
-                if any_form(&is_match) {
+                let either_form_matches = |test: &dyn Fn(&str) -> bool| test(path) || (folded != path && test(folded));
+                if either_form_matches(&is_match) {
                     return Some(Difference::Spelling);
                 }
-                // A pattern such as `/$` selects directories at any depth. With a slash added, it would take every file too.
+                // A pattern such as `/$` selects directories at any depth. If a slash were appended to the path, it would match every file
+                // too.
                 let selects_directories =
                     |path: &str| is_match(&format!("{path}/_/")) && !is_match(&format!("{path}/_"));
-                any_form(&|path| match path.strip_suffix('/') {
+                either_form_matches(&|path| match path.strip_suffix('/') {
                     Some(path) => is_match(path),
                     None => is_match(&format!("{path}/")) && !selects_directories(path),
                 })

@@ -49,19 +49,19 @@ pub(crate) async fn handle(
     let (version, is_head) = (head.version, head.method == Method::HEAD);
     let mut origin = Origin::of_peer(&connection);
     // The tables are not held while the request runs, which may take hours.
-    let (logged, selection) = {
+    let (log_entry, selection) = {
         let tables = connection.state.tables();
-        let logged = tables
+        let log_entry = tables
             .settings
             .access_log
             .then(|| (head.method.clone(), head.headers.get(HOST).cloned(), head.uri.clone()));
-        (logged, select(&mut head, &mut origin, &connection, &tables))
+        (log_entry, select(&mut head, &mut origin, &connection, &tables))
     };
     let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
     let route =
         if let Ok(Selection::Route { selected, .. }) = &selection { Some(selected.route.clone()) } else { None };
-    let logged = logged.filter(|_| !matches!(selection, Ok(Selection::Health)));
-    let exchange = Exchange::begin(connection, origin, route, logged);
+    let log_entry = log_entry.filter(|_| !matches!(selection, Ok(Selection::Health)));
+    let exchange = Exchange::begin(connection, origin, route, log_entry);
     let mut response = match selection {
         Ok(Selection::Route { host, selected }) => {
             let call = Call { head, body: RequestBody::new(incoming, &exchange), host, exchange: &exchange };
@@ -80,17 +80,18 @@ pub(crate) async fn handle(
     };
     exchange.progress().status = response.status().as_u16();
     exchange.record_transfer(0, 0);
-    // A retired proxy closes connections with a response. Closing an idle one could cross the client's next request.
+    // A retired proxy closes a connection only together with a response. Closing an idle connection could race with the client's next
+    // request.
     let is_retired = exchange.connection.state.retired.is_cancelled();
     if version == Version::HTTP_2 {
         if is_retired {
             exchange.connection.shut_down.notify_one();
         }
-        // hyper does this for HTTP/1 only.
+        // hyper drops the body of a response to `HEAD` only for HTTP/1.
         if is_head {
             *response.body_mut() = ResponseBody::Empty;
         }
-        // For the stream's idle timeout.
+        // The HTTP/2 server needs the exchange for the stream's idle timeout.
         response.extensions_mut().insert(exchange);
     } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -114,7 +115,7 @@ fn select(
     let front = &tables.settings.front;
     *origin = Origin::of_request(&head.headers, connection, front)?;
     let host = request::validate(head, connection);
-    // Some load balancers name no host.
+    // Some load balancers send health checks without a host.
     if front.health_path.as_deref() == Some(head.uri.path())
         && matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS)
         && host.as_ref().err().is_none_or(|refusal| *refusal == request::BAD_HOST)
@@ -171,7 +172,7 @@ async fn serve_route<'a>(
         return Refusal::NO_ROUTE.into();
     }
     if *needs_https || (exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
-        // A front has certificates of its own.
+        // A front proxy has its own certificates.
         if exchange.origin.is_trusted || exchange.connection.state.tables().may_serve_https(&call.host.name) {
             return middleware::redirect_to_https(&call, None, true);
         }

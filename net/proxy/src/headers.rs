@@ -33,8 +33,8 @@ pub(crate) fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) ->
 
 /// Removes the headers that apply to one connection only (RFC 9110, section 7.6.1).
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed = tokens(headers, CONNECTION).filter(|token| !token.eq_ignore_ascii_case("keep-alive"));
-    for name in listed.filter_map(|token| token.parse().ok()).collect::<Vec<HeaderName>>() {
+    let connection_options = tokens(headers, CONNECTION).filter(|token| !token.eq_ignore_ascii_case("keep-alive"));
+    for name in connection_options.filter_map(|token| token.parse().ok()).collect::<Vec<HeaderName>>() {
         headers.remove(name);
     }
     remove_where(headers, |name| {
@@ -43,9 +43,9 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Whether a task may take two names for the same header: CGI and WSGI servers turn all punctuation into `_`.
-pub(crate) fn is_same_name(one: &str, other: &str) -> bool {
+pub(crate) fn is_same_name(first: &str, second: &str) -> bool {
     let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))
+    first.len() == second.len() && first.bytes().map(fold).eq(second.bytes().map(fold))
 }
 
 /// Removes a request header in all its spellings.

@@ -21,7 +21,7 @@ use crate::incoming::Incoming;
 use crate::interim::InterimReceiver;
 use crate::limits::HEADER_BYTES;
 
-/// Headers of a request or response. hyper allocates room for all of them for each message.
+/// The maximum number of headers in a request or response. hyper allocates memory for this many for each message.
 pub(crate) const MAX_HEADERS: usize = 256;
 
 /// Returns when the connection has ended or was upgraded. After `closing`, it takes no further request.
@@ -33,7 +33,7 @@ pub(crate) async fn serve(
 ) {
     let control = stream.control();
     let service = service_fn(|request| Box::pin(respond(request, connection.clone(), control.clone(), reset.clone())));
-    let mut serving = Builder::new()
+    let mut server = Builder::new()
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
         // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
@@ -43,11 +43,11 @@ pub(crate) async fn serve(
         .with_upgrades();
     tokio::select! {
         biased;
-        _ = &mut serving => return,
+        _ = &mut server => return,
         () = closing => {}
     }
-    Pin::new(&mut serving).graceful_shutdown();
-    serving.await.ok();
+    Pin::new(&mut server).graceful_shutdown();
+    server.await.ok();
 }
 
 async fn respond(
@@ -58,18 +58,18 @@ async fn respond(
 ) -> Result<Response<ResponseBody>, Infallible> {
     let version = request.version();
     let mut request = request.map(Incoming::http1);
-    // An absolute target overrules `Host` (RFC 9112, section 3.2.2). Several of those remain an error.
+    // An absolute request target overrides `Host` (RFC 9112, section 3.2.2). Several `Host` headers are still an error.
     if request.uri().scheme().is_some() && request.headers().get_all(HOST).iter().count() == 1 {
         request.headers_mut().remove(HOST);
     }
     let interim = InterimReceiver::attach(&mut request);
     let mut awaits_continue = request.body().expectation.is_some();
-    let mut handling = pin!(handler::handle(connection, request));
+    let mut response_future = pin!(handler::handle(connection, request));
     let Ok(mut response) = poll_fn(|context| {
-        let result = handling.as_mut().poll(context);
+        let result = response_future.as_mut().poll(context);
         for response in interim.take(context) {
             match response.status() {
-                // hyper sends this one itself.
+                // hyper sends `100 Continue` itself.
                 StatusCode::CONTINUE => awaits_continue = false,
                 _ => control.queue(&encode(&response)),
             }

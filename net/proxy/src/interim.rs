@@ -14,12 +14,13 @@ use crate::incoming::Incoming;
 use crate::request_body::UploadHold;
 use crate::{headers, lock};
 
-/// For one request. Interim responses have no flow control, so these also bound the memory for a client that does not read.
+/// Limits on the interim responses to one request. Interim responses have no flow control, so these limits also bound the memory used for a
+/// client that does not read.
 const MAX_RESPONSES: usize = 1000;
 const MAX_HEADER_BYTES: usize = 64 << 10;
-/// Counted for each header, as HTTP/2 does.
+/// The bytes added to the size of each header, as in HTTP/2's accounting.
 const HEADER_OVERHEAD: usize = 32;
-/// These show that the peer is a proxy, whether or not it is trusted.
+/// Headers that show that the peer is a proxy, whether or not it is trusted.
 static PROXY_HEADERS: [HeaderName; 3] = [headers::X_FORWARDED_FOR, headers::X_FORWARDED_PROTO, headers::X_REAL_IP];
 
 #[derive(Default)]
@@ -45,7 +46,7 @@ impl Queue {
 pub(crate) struct InterimReceiver(Arc<Mutex<Queue>>);
 
 impl InterimReceiver {
-    /// Gives the request the other end, unless it is of HTTP/1.0, which has no interim responses.
+    /// Creates the queue and attaches its sending end to the request, unless the request uses HTTP/1.0, which has no interim responses.
     pub(crate) fn attach(request: &mut Request<Incoming>) -> Self {
         let queue = Arc::default();
         if request.version() != Version::HTTP_10 {
@@ -105,7 +106,7 @@ impl InterimSender {
 #[derive(Clone)]
 pub(crate) struct InterimRelay {
     pub exchange: Weak<Exchange>,
-    /// `None` for a client that gets none, and for the proxy's own requests, such as forward authentication.
+    /// `None` if the client gets no interim responses, and for the proxy's own requests, such as forward authentication.
     pub client: Option<InterimSender>,
     pub upload_hold: Option<UploadHold>,
 }

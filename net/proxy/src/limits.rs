@@ -16,19 +16,20 @@ pub struct Limits {
     pub connections: usize,
     /// Requests in progress for one port of one service. Further ones get 503, which leaves connections for other services.
     pub requests_per_service: usize,
-    /// From a new connection to its first complete request header.
+    /// The time limit from a new connection to its first complete request header.
     pub first_request: Duration,
-    /// From a response to the next complete request header.
+    /// The time limit from a response to the next complete request header.
     pub keep_alive: Duration,
-    /// The same for a trusted front. It exceeds the fronts' own timeouts, so that no request crosses the close.
+    /// The keep-alive timeout for a trusted front proxy. It exceeds the front proxies' own timeouts, so that no request races with the
+    /// close.
     pub front_keep_alive: Duration,
     /// How long a request may transfer nothing, unless its route says otherwise.
     pub request_idle: Duration,
     /// How long a WebSocket may transfer nothing, unless its route specifies otherwise.
     pub tunnel_idle: Duration,
-    /// For how long after a service's tasks have changed a request waits for one that accepts it.
+    /// How long after a change of a service's tasks a request still waits for a task that accepts it.
     pub task_wait: Duration,
-    /// For how long after a protected route was removed its requests are kept from a less specific, unprotected one.
+    /// How long after the removal of a protected route its requests are prevented from reaching a less specific, unprotected route.
     pub removed_route_hold: Duration,
     /// Bytes of one buffered body.
     pub buffered_body: usize,
@@ -47,7 +48,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The limits of a process that may open so many files.
+    /// The limits for a process that may have at most `files` open files.
     pub fn for_open_files(files: u64) -> Self {
         // Each client needs a connection to a task too. The last third is for HTTP/2 streams and pooled connections.
         let connections = (files / 3).clamp(16, 32_768) as usize;

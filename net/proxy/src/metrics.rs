@@ -28,7 +28,7 @@ pub struct RouteMetrics {
     pub route: String,
     /// The name of the route's service.
     pub service: String,
-    /// By status code; 499 if the client left before the response.
+    /// Request counts by status code. 499 means that the client disconnected before the response.
     pub requests: BTreeMap<u16, u64>,
     /// For each of [`DURATION_BUCKETS`], the requests above the previous bound and up to this one.
     pub duration_buckets: [u64; DURATION_BUCKETS.len()],

@@ -1,6 +1,6 @@
 //! Finds the upstreams whose backends all refuse connections.
 //!
-//! A request's failed connection only raises the suspicion. The proxy's own connections confirm it and end it, so an
+//! A failed connection for a request only marks an upstream as suspect. The proxy's own probe connections confirm and end the outage, so an
 //! outage also ends without traffic, and a healthy upstream is never probed.
 
 use std::sync::Arc;
@@ -53,7 +53,7 @@ async fn probe(upstream: Arc<Upstream>, dialer: &Dialer) {
             break;
         }
     }
-    // Without backends, it is the service that is down.
+    // An upstream without backends is not reported as an outage, because the service itself is down.
     let mut outage = lock(&upstream.outage);
     *outage = outage.take().filter(|_| error.is_some()).map(|outage| Outage { error, ..outage });
 }

@@ -7,7 +7,7 @@ use skep_routes::normalize_path;
 
 use crate::refusal::Refusal;
 
-/// Bounds the work for one request.
+/// The maximum number of interpretations of one path, which bounds the work for a request.
 const READINGS_MAX: usize = 64;
 
 /// Other splits of a normalised path into segments: some servers decode `%2F`, take `%5C` for `/`, or drop `;parameters`.
@@ -25,7 +25,8 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
         .collect()
 }
 
-/// A normalised path, and all that servers can make of it by any steps in any order. A server may stop after each step.
+/// A normalised path and every interpretation that a server can derive from it, by applying any transformation steps in any order. A server
+/// may stop after each step.
 pub(crate) fn all_readings(path: &str) -> Result<Vec<Cow<'_, str>>, Refusal> {
     let mut readings = vec![Cow::Borrowed(path)];
     if !path.contains(['%', ';']) {
@@ -62,7 +63,7 @@ pub(crate) fn decode(path: &str) -> Cow<'_, str> {
     percent_decode_str(path).decode_utf8_lossy()
 }
 
-/// The one form of all the paths that differ only in case. Both sides of a comparison need it.
+/// Case-folds a path, so that paths that differ only in case become equal. Both sides of a comparison must be folded.
 pub(crate) fn fold(path: &str) -> Cow<'_, str> {
     if !path.bytes().any(|byte| !byte.is_ascii() || byte.is_ascii_uppercase()) {
         return Cow::Borrowed(path);

@@ -35,8 +35,8 @@ const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(10);
 const AVOID_REFUSED: Duration = Duration::from_secs(1);
 const AVOID_UNREACHABLE: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A request that cannot be repeated takes no connection that was idle for longer: servers close them after as little as two seconds,
-/// and the request might cross that.
+/// The maximum idle time of a connection that is reused for a request that cannot be retried. Servers close idle connections after as
+/// little as two seconds, and the request could race with the close.
 const FRESH: Duration = Duration::from_secs(1);
 const MAX_IDLE: usize = 256;
 
@@ -160,7 +160,7 @@ impl Backend {
         Arc::new(Self { id: id.into(), address, cookie, transport, pool: Mutex::default() })
     }
 
-    /// Keeps no connection from now on: a draining task is stopped once it has none.
+    /// Stops pooling connections to this backend, because a draining task is stopped only once it has no connections.
     pub(crate) fn close(&self) {
         *lock(&self.pool) = Pool { is_closed: true, ..Pool::default() };
     }
@@ -177,8 +177,9 @@ impl Backend {
 
     /// Makes requests prefer the other backends for a while.
     pub(crate) fn record_failure(&self, error: &io::Error) {
-        let pause = if error.kind() == io::ErrorKind::ConnectionRefused { AVOID_REFUSED } else { AVOID_UNREACHABLE };
-        lock(&self.pool).avoided_until = Some(Instant::now() + pause);
+        let avoid_for =
+            if error.kind() == io::ErrorKind::ConnectionRefused { AVOID_REFUSED } else { AVOID_UNREACHABLE };
+        lock(&self.pool).avoided_until = Some(Instant::now() + avoid_for);
     }
 
     /// An open connection, if there is one.
@@ -186,14 +187,14 @@ impl Backend {
         let mut pool = lock(&self.pool);
         let sender = if kind == Kind::Http2 {
             let has_capacity = |sender: &Arc<Http2Connection>| Arc::strong_count(sender) <= sender.max_streams();
-            let (sender, used) =
+            let (sender, last_used) =
                 pool.shared.iter_mut().rfind(|(sender, _)| sender.is_open() && has_capacity(sender))?;
-            *used = Instant::now();
+            *last_used = Instant::now();
             Sender::Http2(sender.clone())
         } else {
             let index = pool.idle.iter().rposition(|(sender, its_kind, _)| *its_kind == kind && sender.is_ready())?;
-            let (sender, _, since) = pool.idle.remove(index);
-            (is_repeatable || since.elapsed() < FRESH).then_some(Sender::Http1(sender))?
+            let (sender, _, idle_since) = pool.idle.remove(index);
+            (is_repeatable || idle_since.elapsed() < FRESH).then_some(Sender::Http1(sender))?
         };
         Some(Lease { backend: self.clone(), kind, sender, upload: None })
     }
@@ -250,7 +251,7 @@ impl Backend {
 async fn start_http1(stream: Box<dyn Stream>, dialer: &Dialer) -> hyper::Result<Sender> {
     let (sender, driver) = http1::Builder::new()
         .title_case_headers(true)
-        // The client gets such headers repaired (RFC 9112, section 5).
+        // Accept such malformed headers. They are repaired before they reach the client (RFC 9112, section 5).
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .max_headers(MAX_HEADERS)

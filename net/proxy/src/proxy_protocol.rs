@@ -16,25 +16,25 @@ const V2_FIXED_BYTES: usize = 16;
 /// Consumes the header, and nothing else. Returns the client's address and the port that it connected to; `None` if there is no
 /// header, or if it is that of a health check.
 pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
-    let mut start = [0; V1_MAX_BYTES];
+    let mut peek_buffer = [0; V1_MAX_BYTES];
     loop {
-        let length = stream.peek(&mut start).await?;
-        let seen = &start[..length];
-        if seen.starts_with(V2_START) {
+        let length = stream.peek(&mut peek_buffer).await?;
+        let peeked = &peek_buffer[..length];
+        if peeked.starts_with(V2_START) {
             return read_v2(stream).await;
         }
-        if seen.starts_with(V1_START) {
-            return read_v1(stream, seen.iter().position(|byte| *byte == b'\n').unwrap_or(length)).await;
+        if peeked.starts_with(V1_START) {
+            return read_v1(stream, peeked.iter().position(|byte| *byte == b'\n').unwrap_or(length)).await;
         }
-        if length == 0 || !(V1_START.starts_with(seen) || V2_START.starts_with(seen)) {
+        if length == 0 || !(V1_START.starts_with(peeked) || V2_START.starts_with(peeked)) {
             return Ok(None);
         }
-        // A peek cannot wait for more bytes.
+        // Sleep and retry, because a peek returns at once with the bytes already buffered and cannot wait for more.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The first `known` bytes belong to the header.
+/// Reads a version 1 header. The first `known` bytes of the stream are already known to belong to it.
 async fn read_v1(stream: &mut TcpStream, known: usize) -> io::Result<Option<(IpAddr, u16)>> {
     let mut line = vec![0; known];
     stream.read_exact(&mut line).await?;
@@ -42,8 +42,8 @@ async fn read_v1(stream: &mut TcpStream, known: usize) -> io::Result<Option<(IpA
         line.push(stream.read_u8().await?);
     }
     Ok(match v1::Header::try_from(&line[..]).map_err(io::Error::other)?.addresses {
-        v1::Addresses::Tcp4(both) => Some((both.source_address.into(), both.destination_port)),
-        v1::Addresses::Tcp6(both) => Some((both.source_address.to_canonical(), both.destination_port)),
+        v1::Addresses::Tcp4(addresses) => Some((addresses.source_address.into(), addresses.destination_port)),
+        v1::Addresses::Tcp6(addresses) => Some((addresses.source_address.to_canonical(), addresses.destination_port)),
         v1::Addresses::Unknown => None,
     })
 }
@@ -55,9 +55,11 @@ async fn read_v2(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
     stream.read_exact(&mut bytes[V2_FIXED_BYTES..]).await?;
     let header = v2::Header::try_from(&bytes[..]).map_err(io::Error::other)?;
     Ok(match (header.command, header.addresses) {
-        (v2::Command::Proxy, v2::Addresses::IPv4(both)) => Some((both.source_address.into(), both.destination_port)),
-        (v2::Command::Proxy, v2::Addresses::IPv6(both)) => {
-            Some((both.source_address.to_canonical(), both.destination_port))
+        (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
+            Some((addresses.source_address.into(), addresses.destination_port))
+        }
+        (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => {
+            Some((addresses.source_address.to_canonical(), addresses.destination_port))
         }
         _ => None,
     })

@@ -24,9 +24,9 @@ pub(crate) struct Host {
     pub has_port: bool,
 }
 
-/// Refuses what another server could read differently. Leaves the URI in origin form.
+/// Rejects a request that another server could interpret differently. Leaves the URI in origin form.
 pub(crate) fn validate(head: &mut Parts, connection: &Connection) -> Result<Host, Refusal> {
-    // hyper's buffer may grow somewhat beyond its limit.
+    // Check the header size here too, because hyper's buffer may grow somewhat beyond its limit.
     let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if header_bytes + path_and_query(&head.uri).len() > HEADER_BYTES as usize {
         return Err(Refusal(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "The request's headers are too large.\n"));
@@ -68,8 +68,8 @@ fn parse_host(head: &Parts) -> Option<Host> {
             (address.parse::<std::net::Ipv6Addr>().ok()?.to_string(), port)
         }
         None => {
-            let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-            let (name, port) = text.split_at(text.bytes().position(|byte| !is_name(byte)).unwrap_or(text.len()));
+            let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+            let (name, port) = text.split_at(text.bytes().position(|byte| !is_name_byte(byte)).unwrap_or(text.len()));
             (name.trim_end_matches('.').to_ascii_lowercase(), port)
         }
     };
@@ -81,8 +81,8 @@ fn parse_host(head: &Parts) -> Option<Host> {
 /// The URI in origin form, with another path and the same query.
 pub(crate) fn with_path(uri: &Uri, path: &str) -> Result<Uri, Refusal> {
     let slash = if path.starts_with('/') { "" } else { "/" };
-    let (mark, query) = uri.query().map_or(("", ""), |query| ("?", query));
-    PathAndQuery::try_from([slash, path, mark, query].concat()).map(Uri::from).map_err(|_| Refusal::BAD_PATH)
+    let (query_separator, query) = uri.query().map_or(("", ""), |query| ("?", query));
+    PathAndQuery::try_from([slash, path, query_separator, query].concat()).map(Uri::from).map_err(|_| Refusal::BAD_PATH)
 }
 
 pub(crate) fn path_and_query(uri: &Uri) -> &str {
@@ -100,20 +100,20 @@ pub(crate) fn requested_upgrade(head: &Parts) -> Option<HeaderValue> {
 
 /// Removes the headers that a client must not pass on. The forwarding headers are in place already.
 pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host) {
-    let all = &mut head.headers;
-    let accepts_trailers = has_token(all, TE, "trailers");
-    headers::remove_hop_by_hop(all);
+    let header_map = &mut head.headers;
+    let accepts_trailers = has_token(header_map, TE, "trailers");
+    headers::remove_hop_by_hop(header_map);
     // `forward` adds `Expect` again if the client still waits. CGI would turn `Proxy` into HTTP_PROXY.
-    headers::remove_where(all, |name| matches!(name, "expect" | "proxy" | "trailer"));
+    headers::remove_where(header_map, |name| matches!(name, "expect" | "proxy" | "trailer"));
     if accepts_trailers {
-        all.insert(TE, HeaderValue::from_static("trailers"));
+        header_map.insert(TE, HeaderValue::from_static("trailers"));
     }
     // HTTP/2 splits cookies (RFC 9113, section 8.2.3).
-    if all.get_all(COOKIE).iter().nth(1).is_some() {
-        let cookies: Vec<&[u8]> = all.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if header_map.get_all(COOKIE).iter().nth(1).is_some() {
+        let cookies: Vec<&[u8]> = header_map.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
         if let Ok(joined) = cookies.join(&b"; "[..]).try_into() {
-            all.insert(COOKIE, joined);
+            header_map.insert(COOKIE, joined);
         }
     }
-    all.insert(HOST, host.header.clone());
+    header_map.insert(HOST, host.header.clone());
 }

@@ -26,10 +26,10 @@ const REPLAY_BYTES: usize = 256 << 10;
 
 const BROKEN_BODY: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete or malformed.\n");
 
-/// The default is empty.
+/// A request body on its way from the client to a task. The default is an empty body.
 #[derive(Default)]
 pub(crate) struct RequestBody {
-    /// Already read from the client. It precedes `source`.
+    /// Bytes already read from the client, which are sent before those of `source`.
     prefix: Bytes,
     source: Option<Box<Source>>,
     recording: Option<Recording>,
@@ -38,24 +38,24 @@ pub(crate) struct RequestBody {
 struct Source {
     incoming: Incoming,
     exchange: Arc<Exchange>,
-    /// The bytes that may still follow.
+    /// How many more bytes the client may send.
     allowance: u64,
     /// Delays the first read.
     hold: Option<BoxFuture<'static, Result<(), Refusal>>>,
 }
 
-/// Decides on an upload that waits for `100 Continue`. Each token takes effect when it is cancelled.
+/// Starts or abandons an upload that waits for `100 Continue`. Cancelling one of the tokens triggers its action.
 #[derive(Clone, Default)]
 pub(crate) struct UploadHold {
     pub start: CancellationToken,
-    /// Has no effect once the upload has started.
+    /// Abandons the upload. Has no effect once the upload has started.
     pub abandon: CancellationToken,
 }
 
-/// What was read since [`RequestBody::record`].
+/// The body data that was read since [`RequestBody::record`].
 struct Recording {
     prefix: Bytes,
-    /// A copy, because a small frame can hold on to a large buffer.
+    /// The streamed bytes. They are copied, because a small frame can keep a large buffer alive.
     streamed: Vec<u8>,
 }
 
@@ -85,7 +85,8 @@ impl RequestBody {
         }
     }
 
-    /// If the client waits for `100 Continue`, delays that until there is a decision or the task has had its time.
+    /// If the client waits for `100 Continue`, delays sending it until the upload is started or abandoned, or until `CONTINUE_TIMEOUT`
+    /// passes.
     pub(crate) fn hold(&mut self) -> Option<UploadHold> {
         let source = self.source.as_mut().filter(|source| source.incoming.expectation.is_some())?;
         let hold = UploadHold::default();
@@ -103,9 +104,10 @@ impl RequestBody {
 
     /// Waits briefly for the start of a body of unknown length, to learn whether it is empty.
     pub(crate) async fn probe(&mut self) -> Result<(), Refusal> {
-        let is_unknown = |incoming: &Incoming| incoming.size_hint().exact().is_none() && incoming.expectation.is_none();
+        let has_unknown_length =
+            |incoming: &Incoming| incoming.size_hint().exact().is_none() && incoming.expectation.is_none();
         if self.prefix.is_empty()
-            && self.source.as_ref().is_some_and(|source| is_unknown(&source.incoming))
+            && self.source.as_ref().is_some_and(|source| has_unknown_length(&source.incoming))
             && let Ok(data) = timeout(PROBE_TIMEOUT, std::future::poll_fn(|context| self.poll_source(context))).await
         {
             self.prefix = data?.unwrap_or_default();
@@ -187,7 +189,9 @@ impl Body for RequestBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.source.as_ref().map_or(Some(0), |source| source.incoming.size_hint().exact());
-        rest.map(|rest| SizeHint::with_exact(rest + self.prefix.len() as u64)).unwrap_or_default()
+        let remaining_bytes = self.source.as_ref().map_or(Some(0), |source| source.incoming.size_hint().exact());
+        remaining_bytes
+            .map(|remaining_bytes| SizeHint::with_exact(remaining_bytes + self.prefix.len() as u64))
+            .unwrap_or_default()
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct CompiledRoute {
     path_regex: Option<Regex>,
     pub conditions: Conditions,
     pub protection: Protection,
-    /// For a route that does not serve every request of its host and path.
+    /// Detects other spellings of this route's path. Set only if the route restricts which requests for its host and path are served.
     pub guard: Option<Guard>,
     /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
     pub is_http_router: bool,
@@ -39,7 +39,7 @@ pub(crate) struct CompiledRoute {
     pub task_as_host: bool,
     /// The service and its port.
     pub target: Option<(String, u16)>,
-    /// Only for a tombstone.
+    /// When the route expires. Set only for a tombstone.
     expires_at: Option<Instant>,
     /// The route's middlewares, or why it cannot be served.
     pub steps: Result<Vec<Step>, String>,
@@ -93,8 +93,8 @@ impl CompiledRoute {
         Ok(compiled)
     }
 
-    /// What refuses the requests of a protected route after its removal. Moving a route to another service takes two updates, and
-    /// between them a less specific route would serve its paths without authentication.
+    /// Creates a tombstone, which rejects the requests of a protected route after its removal. Moving a route to another service takes two
+    /// updates, and between them a less specific route would serve its paths without authentication.
     pub(crate) fn tombstone(&self, expires_at: Instant) -> Option<Self> {
         (!self.protection.is_empty()).then(|| Self {
             matcher: self.matcher.clone(),
@@ -125,7 +125,7 @@ impl CompiledRoute {
         self.expires_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Whether it serves this listener's requests, rather than redirecting or ignoring them.
+    /// Whether the route serves requests with this scheme, rather than redirecting or ignoring them.
     pub(crate) fn serves(&self, scheme: Scheme) -> bool {
         !matches!((self.matcher.schemes, scheme), (Schemes::Https, Scheme::Http) | (Schemes::Http, Scheme::Https))
     }
@@ -143,12 +143,12 @@ impl CompiledRoute {
         self.steps.iter().flatten().filter(|step| step.is_limit())
     }
 
-    /// Whether it keeps out every client that `other` does. The protection of a broken route is unknown.
+    /// Whether this route rejects every client that `other` rejects. The protection of a broken route is unknown.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         (other.steps.is_ok() || other.is_tombstone()) && self.protection.covers(&other.protection)
     }
 
-    /// Whether it may lead to the same content as `other`. A broken route may not know its service.
+    /// Whether this route may serve the same content as `other`. The service of a broken route may be unknown.
     pub(crate) fn shares_target_with(&self, other: &Self) -> bool {
         self.target == other.target || (other.target.is_none() && other.steps.is_err())
     }
@@ -168,13 +168,13 @@ impl CompiledRoute {
 
     /// Checks the conditions that the index does not.
     pub(crate) fn matches(&self, lookup: Lookup<'_>) -> bool {
-        let Some(rest) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
-        let is_path = match self.matcher.path {
-            PathMatch::Segments(_) => rest.is_empty() || rest.starts_with('/'),
-            PathMatch::Exact(_) => rest.is_empty(),
+        let Some(path_suffix) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
+        let path_matches = match self.matcher.path {
+            PathMatch::Segments(_) => path_suffix.is_empty() || path_suffix.starts_with('/'),
+            PathMatch::Exact(_) => path_suffix.is_empty(),
             _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(lookup.path)),
         };
-        is_path
+        path_matches
             && self.matches_connection(lookup)
             && self.matches_host(lookup.host)
             && self.conditions.match_location(lookup)
@@ -182,7 +182,7 @@ impl CompiledRoute {
 
     /// Checks everything but the host and the path.
     pub(crate) fn matches_connection(&self, Lookup { scheme, client, head, .. }: Lookup<'_>) -> bool {
-        // A route with `tls=off` keeps its paths from other routes over HTTPS too. Traefik's routers do not.
+        // A route with `tls=off` also matches over HTTPS, so that no other route serves its paths there. Traefik's routers do not.
         (scheme == Scheme::Http || self.serves(scheme) || self.matcher.priority.is_none())
             && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
             && self.conditions.match_head(head)
@@ -192,7 +192,8 @@ impl CompiledRoute {
         self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
     }
 
-    /// `None` unless it has a guard, and a server could take the host and path for its own.
+    /// How the request's spelling differs from this route's. `None` unless the route has a guard and a server could treat the request's
+    /// host and path as this route's.
     pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
         let has_host = |guard: &&Guard| self.matches_host(lookup.host) || guard.matches_host_ignoring_case(lookup.host);
         let difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded)?;
@@ -207,6 +208,6 @@ pub(crate) struct Lookup<'a> {
     pub path: &'a str,
     pub scheme: Scheme,
     pub client: IpAddr,
-    /// For its method, headers and query.
+    /// The request head, for matching its method, headers and query.
     pub head: &'a Parts,
 }

@@ -17,7 +17,7 @@ pub(crate) struct Router {
     tombstones: HostIndex,
     /// The routes and tombstones that have a guard, by folded path.
     guarded: HostIndex,
-    /// The few of those that a path without capitals and escapes must be compared with.
+    /// The few entries of `guarded` that must be checked even for a path without upper-case letters and escapes.
     guarded_when_folded: HostIndex,
 }
 
@@ -74,17 +74,17 @@ impl Router {
         host_header: &[u8],
         route: &CompiledRoute,
     ) -> Result<(), Refusal> {
-        let dots = host_header.iter().skip(lookup.host.len()).take_while(|byte| **byte == b'.').count();
+        let trailing_dots = host_header.iter().skip(lookup.host.len()).take_while(|byte| **byte == b'.').count();
         let path = lookup.path.strip_suffix('/').filter(|it| !it.is_empty() && !lookup.head.uri.path().ends_with('/'));
-        if (dots == 0 && path.is_none()) || route.matcher.priority.is_none() {
+        if (trailing_dots == 0 && path.is_none()) || route.matcher.priority.is_none() {
             return Ok(());
         }
         let lookup = Lookup { path: path.unwrap_or(lookup.path), ..lookup };
-        let dotted = [lookup.host, &".".repeat(dots)].concat();
+        let host_with_dots = [lookup.host, &".".repeat(trailing_dots)].concat();
         let served = self.routes.candidates(lookup.host, lookup.path).filter(|other| other.serves(lookup.scheme));
         let matching = served.filter(|other| match other.matcher.host {
-            HostMatch::Any | HostMatch::Regex(_) => other.matches(Lookup { host: &dotted, ..lookup }),
-            _ => dots <= 1 && other.matches(lookup),
+            HostMatch::Any | HostMatch::Regex(_) => other.matches(Lookup { host: &host_with_dots, ..lookup }),
+            _ => trailing_dots <= 1 && other.matches(lookup),
         });
         match matching.max_by_key(|other| (other.precedence, other.may_refuse())) {
             Some(other) if route.steps.is_ok() && !route.covers(other) => {
@@ -94,7 +94,7 @@ impl Router {
         }
     }
 
-    /// Whether exactly this spelling of the path has this route.
+    /// Whether exactly this spelling of the path selects `route`.
     pub(crate) fn leads_to(&self, lookup: Lookup<'_>, route: &Arc<CompiledRoute>) -> bool {
         self.find(lookup).is_some_and(|other| Arc::ptr_eq(other, route))
     }
@@ -123,8 +123,9 @@ impl Router {
                 .paths()
                 .chain([&route.matcher.path])
                 .any(|it| matches!(it, PathMatch::Regex(text) if !text.contains('%')))
-            && all_readings(lookup.path)?.iter().any(|reading| {
-                self.find(Lookup { path: &normalize_path(reading), ..lookup }).is_some_and(|it| !route.covers(it))
+            && all_readings(lookup.path)?.iter().any(|interpretation| {
+                self.find(Lookup { path: &normalize_path(interpretation), ..lookup })
+                    .is_some_and(|it| !route.covers(it))
             })
         {
             return Err(Refusal::BAD_PATH);
@@ -132,8 +133,8 @@ impl Router {
         self.check_exclusions(lookup, route)?;
         let mut selected = Selected { route: route.clone(), needs_https: false, limited_by: Vec::new() };
         if !self.guarded.is_empty() {
-            for reading in all_readings(lookup.path)? {
-                self.apply_guards(lookup, &reading, route, &mut selected)?;
+            for interpretation in all_readings(lookup.path)? {
+                self.apply_guards(lookup, &interpretation, route, &mut selected)?;
             }
         }
         Ok(selected)
@@ -144,8 +145,8 @@ impl Router {
         if route.conditions.paths().next().is_none() || route.destination.is_none() {
             return Ok(());
         }
-        for reading in all_readings(lookup.path)? {
-            for path in route.conditions.excluded_spellings(&reading) {
+        for interpretation in all_readings(lookup.path)? {
+            for path in route.conditions.excluded_spellings(&interpretation) {
                 if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other| route.covers(other)) {
                     return Err(Refusal::BAD_PATH);
                 }
@@ -159,20 +160,21 @@ impl Router {
     fn apply_guards(
         &self,
         lookup: Lookup<'_>,
-        reading: &str,
+        interpretation: &str,
         route: &CompiledRoute,
         selected: &mut Selected,
     ) -> Result<(), Refusal> {
-        let folded = fold(reading);
+        let folded = fold(interpretation);
         let index = if folded == lookup.path { &self.guarded_when_folded } else { &self.guarded };
         let prefix = route.path_prefix();
-        let leaves_route = !reading.starts_with(prefix) && !fold(&decode(reading)).starts_with(&*fold(&decode(prefix)));
+        let leaves_route =
+            !interpretation.starts_with(prefix) && !fold(&decode(interpretation)).starts_with(&*fold(&decode(prefix)));
         for other in index.candidates(lookup.host, &folded).filter(|other| other.matches_connection(lookup)) {
             // `find` has already decided between the routes that match.
             if !leaves_route && (other.precedence < route.precedence || other.matches(lookup)) {
                 continue;
             }
-            let Some(difference) = other.compare(Lookup { path: reading, ..lookup }, &folded) else { continue };
+            let Some(difference) = other.compare(Lookup { path: interpretation, ..lookup }, &folded) else { continue };
             let is_exposed = selected.route.shares_target_with(other) && !selected.route.covers(other);
             match difference {
                 Difference::Spelling if is_exposed || (other.may_refuse() && other.precedence > route.precedence) => {
@@ -201,38 +203,54 @@ impl Router {
     /// Their rules may overlap in any way, so this is decided for each request.
     pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, selected: &mut Selected) -> Result<(), Refusal> {
         let route = selected.route.clone();
-        let secure = Lookup { scheme: Scheme::Https, ..lookup };
-        let is_twin = |other: &CompiledRoute| other.serves(Scheme::Https) && route.shares_target_with(other);
-        let is_safe = |twin: &CompiledRoute| {
-            route.covers(twin)
-                && if twin.matches_connection(secure) {
-                    twin.is_tombstone() || !twin.protection.needs_credentials()
+        let https_lookup = Lookup { scheme: Scheme::Https, ..lookup };
+        let is_https_counterpart =
+            |other: &CompiledRoute| other.serves(Scheme::Https) && route.shares_target_with(other);
+        let is_safe = |counterpart: &CompiledRoute| {
+            route.covers(counterpart)
+                && if counterpart.matches_connection(https_lookup) {
+                    counterpart.is_tombstone() || !counterpart.protection.needs_credentials()
                 } else {
-                    // The twin is for other clients, and this router has its own rule for whom it admits.
+                    // The HTTPS route is for other clients, so it is enough that this router has an access restriction of its own.
                     route.restricts_access()
                 }
         };
-        let mut twins = Vec::new();
+        let mut counterparts = Vec::new();
         for path in &all_readings(lookup.path)? {
             let folded = fold(path);
             let candidates = self.guarded.candidates(lookup.host, &folded);
-            twins.extend(
-                candidates.filter(|it| is_twin(it) && it.compare(Lookup { path, ..lookup }, &folded).is_some()),
+            counterparts.extend(
+                candidates
+                    .filter(|it| is_https_counterpart(it) && it.compare(Lookup { path, ..lookup }, &folded).is_some()),
             );
         }
-        if twins.is_empty() {
+        if counterparts.is_empty() {
             return Ok(());
         }
         // Another route may make this request an exception over HTTPS too.
-        if let Some(https) = self.select_by_path(secure).ok().filter(|it| is_twin(&it.route) && is_safe(&it.route)) {
-            https.limited_by.iter().chain([&https.route]).for_each(|twin| selected.add_limits_of(twin));
+        if let Some(https_selection) =
+            self.select_by_path(https_lookup).ok().filter(|it| is_https_counterpart(&it.route) && is_safe(&it.route))
+        {
+            https_selection
+                .limited_by
+                .iter()
+                .chain([&https_selection.route])
+                .for_each(|counterpart| selected.add_limits_of(counterpart));
             return Ok(());
         }
-        match twins.iter().copied().filter(|twin| !is_safe(twin)).min_by_key(|twin| twin.is_tombstone()) {
+        match counterparts
+            .iter()
+            .copied()
+            .filter(|counterpart| !is_safe(counterpart))
+            .min_by_key(|counterpart| counterpart.is_tombstone())
+        {
             // Browsers would remember a redirect for longer than a tombstone lasts.
-            Some(twin) if twin.is_tombstone() => selected.route = twin.clone(),
+            Some(counterpart) if counterpart.is_tombstone() => selected.route = counterpart.clone(),
             Some(_) => selected.needs_https = true,
-            None => twins.iter().filter(|it| it.matches_connection(secure)).for_each(|it| selected.add_limits_of(it)),
+            None => counterparts
+                .iter()
+                .filter(|it| it.matches_connection(https_lookup))
+                .for_each(|it| selected.add_limits_of(it)),
         }
         Ok(())
     }

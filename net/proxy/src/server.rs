@@ -29,11 +29,11 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(250);
 
 /// What a proxy needs from its process.
 pub struct Options {
-    /// Receives whole lines, from a thread of its own.
+    /// The access log's output. A dedicated thread writes whole lines to it.
     pub access_log: Box<dyn Write + Send>,
-    /// For servers outside the swarm.
+    /// Creates sockets for connections to servers outside the swarm.
     pub host_socket: SocketFactory,
-    /// For tasks.
+    /// Creates sockets for connections to tasks.
     pub task_socket: SocketFactory,
     /// The proxy's limits.
     pub limits: Limits,
@@ -77,8 +77,8 @@ impl Proxy {
     pub async fn serve(&self, listeners: Vec<(Scheme, std::net::TcpListener)>) -> io::Result<()> {
         let state = &self.0.state;
         let serve = async {
-            let accepting = listeners.into_iter().map(|(scheme, listener)| self.0.accept(scheme, listener));
-            state.retired.run_until_cancelled(futures::future::try_join_all(accepting)).await.transpose()?;
+            let accept_loops = listeners.into_iter().map(|(scheme, listener)| self.0.accept(scheme, listener));
+            state.retired.run_until_cancelled(futures::future::try_join_all(accept_loops)).await.transpose()?;
             state.clients.close();
             state.clients.wait().await;
             state.access_log.flush();
@@ -87,7 +87,7 @@ impl Proxy {
         let sweep = async {
             loop {
                 sleep(SWEEP_INTERVAL).await;
-                // Requests on this thread do not wait for an update.
+                // Use `try_lock`, so that a configuration update does not block the requests on this thread.
                 if let Ok(mut configuration) = self.0.configuration.try_lock() {
                     configuration.upstreams.sweep(Instant::now());
                 }
@@ -136,7 +136,8 @@ impl Server {
         listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
         let listener = TcpListener::from_std(listener)?;
-        // The permit comes first: at the limit, connections stay in the kernel's queue, where a successor finds them too.
+        // Acquire the permit before accepting. At the limit, connections then stay in the kernel's queue, where a replacement proxy process
+        // can accept them too.
         while let Ok(permit) = self.permits.clone().acquire_owned().await {
             match listener.accept().await {
                 Ok((stream, peer)) => {
@@ -184,21 +185,21 @@ impl Server {
     }
 
     async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset: ResetOnAbort) {
-        let closing = Notify::new();
+        let close_signal = Notify::new();
         let mut serving = if stream.is_http2() {
-            http2::server::serve(stream, connection, closing.notified()).boxed()
+            http2::server::serve(stream, connection, close_signal.notified()).boxed()
         } else {
-            http1::serve(stream, connection, reset, closing.notified()).boxed()
+            http1::serve(stream, connection, reset, close_signal.notified()).boxed()
         };
         let mut is_closing = false;
         loop {
             // The end of a request can move the deadline closer, but never closer than this.
-            let check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
+            let next_check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
             tokio::select! {
                 biased;
                 () = &mut serving => return,
                 () = connection.shut_down.notified(), if !is_closing => {}
-                () = sleep_until(check) => {
+                () = sleep_until(next_check) => {
                     if Instant::now() < connection.deadline() {
                         continue;
                     } else if is_closing {
@@ -208,7 +209,7 @@ impl Server {
             }
             is_closing = true;
             connection.extend_deadline(Instant::now());
-            closing.notify_one();
+            close_signal.notify_one();
         }
     }
 }

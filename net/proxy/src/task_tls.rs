@@ -37,14 +37,18 @@ impl TaskConnector {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
-        let offering = |protocol: &[u8]| {
+        let connector_for_alpn = |protocol: &[u8]| {
             let mut config = config.clone();
             config.alpn_protocols = vec![protocol.to_vec()];
             TlsConnector::from(Arc::new(config))
         };
-        // An address is not sent as a server name.
+        // Use an IP address as a placeholder, because an address is not sent as SNI.
         let name = if tls.server_name.is_empty() && tls.skip_verify { "0.0.0.0" } else { &tls.server_name };
-        Ok(Self { http1: offering(b"http/1.1"), http2: offering(b"h2"), name: name.to_owned().try_into()? })
+        Ok(Self {
+            http1: connector_for_alpn(b"http/1.1"),
+            http2: connector_for_alpn(b"h2"),
+            name: name.to_owned().try_into()?,
+        })
     }
 
     pub(crate) async fn connect(&self, stream: TcpStream, is_http2: bool) -> io::Result<TaskStream> {
@@ -59,8 +63,8 @@ pub(crate) fn is_protocol_refused(error: &io::Error) -> bool {
     matches!(cause, Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
-/// Ends normally even without TLS's `close_notify`, which Python's servers, among others, never send. HTTP still detects a cut
-/// response that has a length or chunks.
+/// A TLS stream that ends normally even without `close_notify`, which Python's servers, among others, never send. HTTP still detects a
+/// truncated response if it has a length or is chunked.
 pub(crate) struct TaskStream(TlsStream<TcpStream>);
 
 impl AsyncRead for TaskStream {

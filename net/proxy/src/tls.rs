@@ -55,12 +55,15 @@ impl Certificates {
             || is_covered_by_fallback().is_some()
     }
 
-    fn find(&self, hello: &ClientHello<'_>, local: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
-        let any = || self.names.get("*");
+    fn find(&self, hello: &ClientHello<'_>, local_ip: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
+        let catch_all = || self.names.get("*");
         let matching = match hello.server_name().map(|name| name.trim_end_matches('.')) {
             Some(name) => find_by_name(&self.names, name),
             // Clients send no SNI for an address. Behind NAT, the local address is not the one that they used.
-            None => local.and_then(|local| self.addresses.get(&local)).or_else(any).or(self.addresses.values().next()),
+            None => local_ip
+                .and_then(|local_ip| self.addresses.get(&local_ip))
+                .or_else(catch_all)
+                .or(self.addresses.values().next()),
         };
         matching.or_else(|| self.names.get(FALLBACK_HOST))
     }
@@ -71,7 +74,7 @@ fn find_by_name<'a, T>(values: &'a HashMap<String, T>, name: &str) -> Option<&'a
     values.get(name).or_else(|| values.get(&format!("*.{}", name.split_once('.')?.1))).or_else(|| values.get("*"))
 }
 
-/// The last resort, for fronts that do not verify certificates. It reveals no route's name.
+/// Generates the certificate of last resort, for CDNs and load balancers that do not verify certificates. It reveals no route's name.
 fn generate_self_signed() -> Result<Arc<CertifiedKey>, CompileError> {
     let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new(["fallback.invalid".to_owned()])?;

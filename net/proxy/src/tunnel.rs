@@ -14,7 +14,7 @@ use crate::exchange::Exchange;
 /// Copies between the client and the task once `response` is sent, until both have closed or neither sends.
 pub(crate) fn start(client: OnUpgrade, response: &mut Response<ResponseBody>, exchange: Arc<Exchange>) {
     let task = hyper::upgrade::on(&mut *response);
-    // The body holds the request's place in the service's limit.
+    // Keep the body alive, because it holds the request's slot in the service's request limit.
     let body = std::mem::replace(response.body_mut(), ResponseBody::Empty);
     let state = exchange.connection.state.clone();
     exchange.connection.is_upgraded.store(true, Relaxed);

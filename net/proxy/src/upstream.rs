@@ -36,11 +36,11 @@ impl Destination {
 
 /// False for gRPC-Web, which works over HTTP/1.1.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let rest = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
-    matches!(rest, Some([] | [b'+' | b';', ..]))
+    let suffix = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-/// All upstreams. Routes and tasks arrive in any order, and meet here.
+/// All upstreams. Routes and task lists arrive in any order, and are linked through this map.
 #[derive(Default)]
 pub(crate) struct Upstreams(HashMap<(Key, Option<TaskTls>), Arc<Upstream>>);
 
@@ -57,20 +57,20 @@ impl Upstreams {
 
     /// Each choice of TLS options has its own connections, so that no route uses one that was verified less strictly.
     fn get_with(&mut self, key: Key, tls: Option<&TaskTls>) -> Result<Arc<Upstream>, CompileError> {
-        let plain = self.get(key.clone());
-        let Some(tls) = tls else { return Ok(plain) };
+        let base_upstream = self.get(key.clone());
+        let Some(tls) = tls else { return Ok(base_upstream) };
         let key = (key, Some(tls.clone()));
-        if let Some(known) = self.0.get(&key) {
-            return Ok(known.clone());
+        if let Some(existing) = self.0.get(&key) {
+            return Ok(existing.clone());
         }
         let connector = TaskConnector::new(tls)?;
         let transport = match key.0 {
             Key::Service(..) => Transport::IngressTls(connector),
             Key::External(_) => Transport::HostTls(connector.http1, connector.name),
         };
-        let mirror = Arc::new(Upstream { mirrored: Some((plain.clone(), transport)), ..Upstream::default() });
-        lock(&plain.mirrors).push(Arc::downgrade(&mirror));
-        plain.update_mirrors();
+        let mirror = Arc::new(Upstream { mirrored: Some((base_upstream.clone(), transport)), ..Upstream::default() });
+        lock(&base_upstream.mirrors).push(Arc::downgrade(&mirror));
+        base_upstream.update_mirrors();
         self.0.insert(key, mirror.clone());
         Ok(mirror)
     }
@@ -99,8 +99,8 @@ impl Upstreams {
         };
         let upstream = self.get(Key::External(server.url.clone()));
         let backends = server.addresses.iter().map(|address| Backend::new(host, *address, transport.clone()));
-        let old = std::mem::replace(&mut lock(&upstream.balancer).backends, backends.collect());
-        old.iter().for_each(|backend| backend.close());
+        let old_backends = std::mem::replace(&mut lock(&upstream.balancer).backends, backends.collect());
+        old_backends.iter().for_each(|backend| backend.close());
         upstream.update_mirrors();
         Ok(upstream)
     }
@@ -164,11 +164,11 @@ impl Upstream {
     }
 
     fn update_mirrors(&self) {
-        let task = |backend: &Arc<Backend>| Task { id: backend.id.to_string(), address: backend.address };
+        let to_task = |backend: &Arc<Backend>| Task { id: backend.id.to_string(), address: backend.address };
         let mut mirrors = lock(&self.mirrors);
         mirrors.retain(|mirror| mirror.strong_count() > 0);
         for mirror in mirrors.iter().filter_map(Weak::upgrade) {
-            mirror.replace_backends(&Vec::from_iter(self.backends().iter().map(task)));
+            mirror.replace_backends(&Vec::from_iter(self.backends().iter().map(to_task)));
             lock(&mirror.balancer).changed_at = self.changed_at();
         }
     }
@@ -176,14 +176,15 @@ impl Upstream {
     fn replace_backends(&self, tasks: &[Task]) {
         let transport = || self.mirrored.as_ref().map_or(Transport::Ingress, |(_, transport)| transport.clone());
         let mut balancer = lock(&self.balancer);
-        let old = std::mem::take(&mut balancer.backends);
-        let mut removed: HashMap<_, _> = old.iter().map(|backend| ((&*backend.id, backend.address), backend)).collect();
+        let old_backends = std::mem::take(&mut balancer.backends);
+        let mut removed: HashMap<_, _> =
+            old_backends.iter().map(|backend| ((&*backend.id, backend.address), backend)).collect();
         for task in tasks {
-            let known = removed.remove(&(task.id.as_str(), task.address)).cloned();
-            balancer.backends.push(known.unwrap_or_else(|| Backend::new(&task.id, task.address, transport())));
+            let existing = removed.remove(&(task.id.as_str(), task.address)).cloned();
+            balancer.backends.push(existing.unwrap_or_else(|| Backend::new(&task.id, task.address, transport())));
         }
         removed.values().for_each(|backend| backend.close());
-        if !(old.is_empty() && tasks.is_empty()) {
+        if !(old_backends.is_empty() && tasks.is_empty()) {
             balancer.changed_at = Some(Instant::now());
         }
     }
@@ -192,7 +193,7 @@ impl Upstream {
         lock(&self.balancer).backends.clone()
     }
 
-    /// Has the backends probed, after a connection to one has failed.
+    /// Marks the backends for probing, after a connection to one of them has failed.
     pub(crate) fn suspect_outage(&self) {
         lock(&self.outage).get_or_insert_with(|| Outage { since: Instant::now(), error: None });
     }
@@ -204,21 +205,21 @@ impl Upstream {
 
     /// `None` if `limit` requests are in progress.
     pub(crate) fn reserve(self: &Arc<Self>, limit: usize) -> Option<RequestSlot> {
-        let counted = self.mirrored.as_ref().map_or(self, |(upstream, _)| upstream);
-        let others = counted.requests.fetch_add(1, Relaxed);
-        let slot = RequestSlot(counted.clone());
-        (others < limit).then_some(slot)
+        let limit_owner = self.mirrored.as_ref().map_or(self, |(upstream, _)| upstream);
+        let in_progress = limit_owner.requests.fetch_add(1, Relaxed);
+        let slot = RequestSlot(limit_owner.clone());
+        (in_progress < limit).then_some(slot)
     }
 
-    /// The backend that the sticky cookie names, or the next in turn. One that failed recently is the last resort.
+    /// The backend that the sticky cookie names, or else the next in round-robin order. A backend that failed recently is the last resort.
     pub(crate) fn choose(&self, cookie: Option<&[u8]>, tried: &[Arc<Backend>]) -> Option<Arc<Backend>> {
         let Balancer { backends, next, .. } = &mut *lock(&self.balancer);
-        let in_turn = (0..backends.len()).map(|offset| (*next + offset) % backends.len());
-        let mut untried = in_turn.filter(|index| !tried.iter().any(|other| Arc::ptr_eq(other, &backends[*index])));
+        let round_robin = (0..backends.len()).map(|offset| (*next + offset) % backends.len());
+        let mut untried = round_robin.filter(|index| !tried.iter().any(|other| Arc::ptr_eq(other, &backends[*index])));
         let is_healthy = |index: &usize| !backends[*index].has_failed_recently();
-        let named =
+        let sticky_index =
             cookie.and_then(|cookie| untried.clone().find(|index| backends[*index].cookie.as_bytes() == cookie));
-        if let Some(index) = named.filter(is_healthy) {
+        if let Some(index) = sticky_index.filter(is_healthy) {
             return Some(backends[index].clone());
         }
         let index = untried.clone().find(is_healthy).or_else(|| untried.next())?;

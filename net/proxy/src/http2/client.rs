@@ -20,7 +20,7 @@ use crate::interim::InterimRelay;
 use crate::limits::{BUFFER_BYTES, HEADER_BYTES};
 use crate::pool::SendFailure;
 
-/// The least that servers should allow (RFC 9113, section 6.5.2).
+/// The minimum number of concurrent streams that servers should allow (RFC 9113, section 6.5.2).
 const STREAMS_PER_CONNECTION: u32 = 100;
 
 pub(crate) struct Http2Connection {
@@ -102,7 +102,8 @@ impl Http2Connection {
     }
 }
 
-/// RFC 9113, section 8.7. h2 reports a task's GOAWAY only to the streams above its last stream ID.
+/// Whether the task has certainly not processed the request (RFC 9113, section 8.7). h2 reports a task's GOAWAY only to the streams above
+/// its last stream ID.
 fn is_unprocessed(error: &h2::Error) -> bool {
     error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM))
 }

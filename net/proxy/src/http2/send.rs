@@ -12,7 +12,7 @@ use crate::headers;
 
 pub(super) struct BodySender {
     pub stream: SendStream<Bytes>,
-    /// Read from the body, and waiting for the window.
+    /// Data that was read from the body and waits for space in the flow control window.
     data: Bytes,
 }
 
@@ -54,7 +54,7 @@ impl BodySender {
                         break;
                     }
                 }
-                // Only for data at hand: a reservation takes from the window that all streams share.
+                // Reserve capacity only when there is data to send, because a reservation takes from the window that all streams share.
                 self.stream.reserve_capacity(self.data.len().min(1));
             } else if self.stream.capacity() == 0 {
                 ready!(self.stream.poll_capacity(context)).ok_or("the stream is closed")??;

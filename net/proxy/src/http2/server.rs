@@ -33,7 +33,7 @@ pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, cl
         .max_header_list_size(HEADER_BYTES)
         .max_send_buffer_size(BUFFER_BYTES as usize)
         .initial_window_size(BUFFER_BYTES)
-        // Larger, so that an upload to a slow task leaves room for the client's other requests.
+        // The connection window is larger than a stream's, so that an upload to a slow task does not block the client's other requests.
         .initial_connection_window_size(16 * BUFFER_BYTES)
         .handshake(stream);
     let Ok(mut session) = handshake.await else { return };
@@ -62,12 +62,12 @@ async fn serve_stream(request: Request<RecvStream>, mut reply: SendResponse<Byte
     let mut request = Request::from_parts(head, body);
     let response = {
         let interim = InterimReceiver::attach(&mut request);
-        let mut handling = pin!(handler::handle(connection, request));
+        let mut response_future = pin!(handler::handle(connection, request));
         poll_fn(|context| {
             if reply.poll_reset(context).is_ready() {
                 return Poll::Ready(None);
             }
-            let result = handling.as_mut().poll(context);
+            let result = response_future.as_mut().poll(context);
             for response in interim.take(context) {
                 reply.send_informational(response).ok();
             }
@@ -84,7 +84,7 @@ async fn send_response(response: Response<ResponseBody>, mut reply: SendResponse
     let (mut head, mut body) = response.into_parts();
     let exchange = head.extensions.remove::<Arc<Exchange>>();
     let is_empty = body.is_end_stream();
-    // A middleware may have added some.
+    // A middleware may have added hop-by-hop headers.
     headers::remove_hop_by_hop(&mut head.headers);
     if !head.headers.contains_key(DATE) {
         head.headers.extend(date().map(|date| (DATE, date)));
@@ -98,14 +98,14 @@ async fn send_response(response: Response<ResponseBody>, mut reply: SendResponse
         Err(_) => return reply.send_reset(Reason::INTERNAL_ERROR),
     };
     // If the client stops reading, the body is no longer polled, so its own timer cannot fire.
-    let idle = async {
+    let idle_timeout = async {
         exchange.as_ref()?.idle().await;
         Some(())
     };
     tokio::select! {
         biased;
         () = poll_fn(|context| sender.poll(&mut body, context)) => {}
-        Some(()) = idle => reply.send_reset(Reason::CANCEL),
+        Some(()) = idle_timeout => reply.send_reset(Reason::CANCEL),
     }
 }
 

@@ -7,15 +7,15 @@ use skep_routes::{AllowList, contains_address};
 use super::{Answer, Call, source};
 use crate::refusal::Refusal;
 
-/// The status is Traefik's.
+/// The response for a disallowed host, with the same status code as in Traefik.
 const BAD_HOST: Refusal = Refusal(StatusCode::INTERNAL_SERVER_ERROR, "This host is not allowed.\n");
 
 pub(super) fn check_address(list: &AllowList, call: &Call<'_>) -> Answer {
     let exchange = call.exchange;
     // Without a strategy, Traefik checks the peer even if that is a trusted front.
-    let is_router = exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
-    let default = if is_router { exchange.connection.client } else { exchange.origin.client };
-    let text = match source::address(&list.strategy, default, call) {
+    let is_traefik_router = exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
+    let default_address = if is_traefik_router { exchange.connection.client } else { exchange.origin.client };
+    let text = match source::address(&list.strategy, default_address, call) {
         Some(address) if contains_address(&list.networks, address) => return None,
         Some(_) => "Your address is not allowed.\n",
         None => "No trusted front has named your address.\n",

@@ -87,7 +87,7 @@ impl BasicAuth {
             return Ok(user);
         }
         let users = self.users.clone();
-        // The thread holds the permit, since it continues if the client leaves.
+        // The hashing thread holds the permit, because it keeps running if the client disconnects.
         let verify = move || users.verify(&credentials[..colon], &credentials[colon + 1..]).then_some(permit);
         let _permit = run_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)?;
         let mut verified = lock(&self.verified);

@@ -20,13 +20,13 @@ use crate::lock;
 use crate::refusal::Refusal;
 use crate::upstream::is_grpc;
 
-/// What a client has to send within each `Limits::buffer_progress`.
+/// The number of bytes that a client has to send within each `Limits::buffer_progress`.
 const PROGRESS_BYTES: usize = 64 << 10;
 
 const NO_MEMORY: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "The proxy's buffers are full. Try again later.\n");
 const TOO_SLOW: Refusal = Refusal(StatusCode::REQUEST_TIMEOUT, "The request's body arrives too slowly.\n");
 const INCOMPLETE: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete.\n");
-/// The status is Traefik's.
+/// The refusal of an oversized response, with the same status code as in Traefik.
 pub(super) const RESPONSE_TOO_LARGE: Refusal =
     Refusal(StatusCode::INTERNAL_SERVER_ERROR, "The service's response is too large.\n");
 
@@ -37,7 +37,8 @@ pub(crate) struct BufferMemory(Arc<Mutex<Usage>>);
 #[derive(Default)]
 struct Usage {
     total: usize,
-    /// By service ID rather than by route, since a service can have many routes, and each update replaces them.
+    /// The reserved bytes by service ID. They are not counted by route, because a service can have many routes and each update replaces
+    /// them.
     services: HashMap<String, usize>,
 }
 
@@ -71,12 +72,12 @@ impl Buffer {
     fn grow(&mut self, capacity: usize, divisor: usize) -> Result<(), Refusal> {
         let added = capacity - self.reserved;
         let mut usage = lock(&self.memory.0);
-        let of_service = usage.services.get(&self.service).unwrap_or(&0) + added;
-        if of_service > self.service_limit / divisor || usage.total + added > self.memory_limit / divisor {
+        let service_bytes = usage.services.get(&self.service).unwrap_or(&0) + added;
+        if service_bytes > self.service_limit / divisor || usage.total + added > self.memory_limit / divisor {
             return Err(NO_MEMORY);
         }
         usage.total += added;
-        usage.services.insert(self.service.clone(), of_service);
+        usage.services.insert(self.service.clone(), service_bytes);
         drop(usage);
         self.reserved = capacity;
         self.data.try_reserve_exact(capacity - self.data.len()).map_err(|_| NO_MEMORY)
@@ -113,7 +114,7 @@ impl Drop for Buffer {
     }
 }
 
-/// Ensures that the request has a known length. One that has it already is streamed if it does not fit.
+/// Buffers the request body so that its length is known. A body whose length is already known is streamed if it does not fit in memory.
 pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
     // A gRPC stream may not end before its response has started.
     if call.body.try_clone().is_some() || is_grpc(&call.head.headers) {
@@ -143,12 +144,12 @@ pub(super) async fn copy_request(call: &mut Call<'_>, limit: u64, too_large: Ref
 
 async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large: Refusal) -> Result<Bytes, Refusal> {
     let interval = call.exchange.connection.state.limits.buffer_progress;
-    let (mut deadline, mut due) = (Instant::now() + interval, PROGRESS_BYTES);
+    let (mut deadline, mut next_progress_bytes) = (Instant::now() + interval, PROGRESS_BYTES);
     while let Some(frame) = timeout_at(deadline, call.body.frame()).await.map_err(|_| TOO_SLOW)? {
         let frame = frame.map_err(|_| call.exchange.progress().upload_error.unwrap_or(INCOMPLETE))?;
         buffer.append(frame.data_ref().map_or(&[], |data| data), too_large)?;
-        if buffer.data.len() >= due {
-            (deadline, due) = (Instant::now() + interval, buffer.data.len() + PROGRESS_BYTES);
+        if buffer.data.len() >= next_progress_bytes {
+            (deadline, next_progress_bytes) = (Instant::now() + interval, buffer.data.len() + PROGRESS_BYTES);
         }
     }
     let data = Bytes::from_owner(buffer);
@@ -158,7 +159,8 @@ async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large: Refusa
     Ok(data)
 }
 
-/// Refuses a larger response before the client has any of it. Only one of unknown length has to be buffered for that.
+/// Rejects a response above the size limit before any of it is sent to the client. Only a response of unknown length has to be buffered for
+/// that.
 pub(super) async fn limit_response(
     response: Response<ResponseBody>,
     limit: u64,

@@ -15,9 +15,9 @@ use skep_routes::Compression;
 use crate::body::{NextFrame, ResponseBody};
 use crate::headers::{has_token, tokens};
 
-/// A smaller body fits into one packet anyway.
+/// The minimum body size to compress. A smaller body fits into one packet anyway.
 const MIN_BYTES: u64 = 1024;
-/// Low, since the thread serves other requests too.
+/// The gzip level is low because the thread also serves other requests.
 const LEVEL: flate2::Compression = flate2::Compression::new(3);
 
 pub(super) fn is_accepted(options: &Compression, request: &HeaderMap) -> bool {
@@ -36,7 +36,7 @@ fn is_compressible(options: &Compression, response: &Response<ResponseBody>) -> 
     let media_type = tokens(headers, CONTENT_TYPE).next().and_then(|value| value.split(';').next());
     let media_type = media_type.unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/")
-        || ["json", "xml", "javascript", "wasm"].iter().any(|end| media_type.ends_with(end));
+        || ["json", "xml", "javascript", "wasm"].iter().any(|suffix| media_type.ends_with(suffix));
     let is_included = match &options.included_types[..] {
         [] => is_text && media_type != "text/event-stream",
         types => types.contains(&media_type),
@@ -70,7 +70,7 @@ pub(super) fn apply(
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_RANGES);
-    // A strong ETag names exact bytes.
+    // Make a strong ETag weak, because it identifies the exact uncompressed bytes.
     if let Some(tag) = headers.get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
         && let Ok(weak) = [b"W/", tag.as_bytes()].concat().try_into()
     {
@@ -82,7 +82,7 @@ pub(super) fn apply(
 
 pub(crate) struct GzipBody {
     source: ResponseBody,
-    /// `None` after the end.
+    /// `None` once the body has ended.
     encoder: Option<GzEncoder<Vec<u8>>>,
     needs_flush: bool,
 }

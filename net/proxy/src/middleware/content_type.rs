@@ -34,8 +34,8 @@ pub(super) async fn apply(response: Response<ResponseBody>, exchange: &Arc<Excha
         return response;
     }
     let (mut head, mut body) = response.into_parts();
-    let Ok(first) = body.frame().await.transpose() else { return Refusal::NO_RESPONSE.into() };
-    let (data, trailers, rest) = match first.map(Frame::into_data) {
+    let Ok(first_frame) = body.frame().await.transpose() else { return Refusal::NO_RESPONSE.into() };
+    let (data, trailers, remaining_body) = match first_frame.map(Frame::into_data) {
         Some(Ok(data)) => (data, None, Some(body)),
         Some(Err(frame)) => (Bytes::new(), frame.into_trailers().ok(), None),
         None => (Bytes::new(), None, None),
@@ -43,19 +43,19 @@ pub(super) async fn apply(response: Response<ResponseBody>, exchange: &Arc<Excha
     if !data.is_empty() {
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(detect(&data[..data.len().min(INSPECTED_BYTES)])));
     }
-    Response::from_parts(head, ReadAhead { data, trailers, rest, exchange: exchange.clone() }.into())
+    Response::from_parts(head, ReadAhead { data, trailers, rest: remaining_body, exchange: exchange.clone() }.into())
 }
 
 fn detect(data: &[u8]) -> &'static str {
     let markup = data.trim_ascii_start().strip_prefix(b"<").unwrap_or_default();
-    let opens = |tag: &str| {
+    let starts_with_tag = |tag: &str| {
         matches!(markup.get(tag.len()), Some(b' ' | b'>')) && markup[..tag.len()].eq_ignore_ascii_case(tag.as_bytes())
     };
-    if HTML_TAGS.split(',').any(opens) {
+    if HTML_TAGS.split(',').any(starts_with_tag) {
         "text/html; charset=utf-8"
     } else if markup.starts_with(b"?xml") {
         "text/xml; charset=utf-8"
-    } else if let Some((_, media_type)) = SIGNATURES.iter().find(|(start, _)| data.starts_with(start)) {
+    } else if let Some((_, media_type)) = SIGNATURES.iter().find(|(signature, _)| data.starts_with(signature)) {
         media_type
     } else if data.iter().any(|byte| *byte < b' ' && !b"\t\n\x0c\r\x1b".contains(byte)) {
         "application/octet-stream"

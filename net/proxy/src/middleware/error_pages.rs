@@ -24,7 +24,7 @@ pub(crate) struct ErrorPages {
     destination: Option<Destination>,
 }
 
-/// What the request for a page takes from the client's.
+/// The parts of the client's request that are reused to request the error page.
 pub(crate) struct PageRequest {
     headers: HeaderMap,
     url: String,
@@ -52,7 +52,7 @@ impl ErrorPages {
         if !self.options.statuses.iter().any(|range| range.contains(&status)) {
             return response;
         }
-        // The error may be the idle timeout.
+        // Restart the idle timer, because the original error may have been the idle timeout.
         exchange.record_transfer(0, 0);
         // The log names the task that has failed, not the one with the page.
         let task = exchange.progress().task.take();
@@ -63,13 +63,13 @@ impl ErrorPages {
         (progress.task, progress.error) = (task, error.into_iter().chain(failure).reduce(|a, b| format!("{a}; {b}")));
         drop(progress);
         let Ok(mut page) = page else { return response };
-        // These belong to the status. A browser asks for no password without the first.
+        // These headers belong to the original status. Without `WWW-Authenticate`, a browser does not ask for a password.
         for name in [WWW_AUTHENTICATE, RETRY_AFTER, ALLOW, VARY] {
             for value in response.headers().get_all(&name) {
                 page.headers_mut().append(&name, value.clone());
             }
         }
-        // A static page's own lifetime would make a CDN serve the error after it has ended, or to other users.
+        // The static page's own caching headers would make a CDN serve the error after it has ended, or to other users.
         remove_where(page.headers_mut(), |name| controls_caching(name) || matches!(name, "etag" | "last-modified"));
         for (name, value) in response.headers().iter().filter(|(name, _)| controls_caching(name.as_str())) {
             page.headers_mut().append(name, value.clone());
@@ -92,8 +92,8 @@ impl ErrorPages {
         remove_where(&mut headers, |name| !self.passes_header(name));
         let mut request = Request::default();
         (*request.uri_mut(), *request.headers_mut()) = (path.parse()?, headers);
-        let sent = timeout(TIMEOUT, forward(request, destination, None, exchange)).await;
-        let mut page = sent.map_err(|_| "its service did not answer in time")?.map_err(|it| it.1.trim_end())?;
+        let result = timeout(TIMEOUT, forward(request, destination, None, exchange)).await;
+        let mut page = result.map_err(|_| "its service did not answer in time")?.map_err(|it| it.1.trim_end())?;
         if page.status().is_informational() {
             return Err("its service has switched protocols".into());
         }
@@ -103,7 +103,7 @@ impl ErrorPages {
     }
 
     fn passes_header(&self, name: &str) -> bool {
-        // With these, the service would wait for a body, or send only a part of the page.
+        // With these headers, the service would wait for a body or send only a part of the page.
         if matches!(name, "content-length" | "expect" | "range") || name.starts_with("if-") {
             return false;
         }

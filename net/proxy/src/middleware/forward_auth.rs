@@ -21,7 +21,7 @@ use crate::upstream::{Destination, Upstreams};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const UNAVAILABLE: Refusal = Refusal(StatusCode::BAD_GATEWAY, "The authentication server is not available.\n");
-/// The status is Traefik's.
+/// The refusal of a body that is too large for authentication, with the same status code as in Traefik.
 const TOO_LARGE: Refusal = Refusal(StatusCode::UNAUTHORIZED, "A body is too large for authentication.\n");
 
 pub(crate) struct ForwardAuth {
@@ -65,7 +65,7 @@ impl ForwardAuth {
             let cookies = head.headers.get_all(SET_COOKIE).iter().filter(|cookie| self.passes_cookie(cookie));
             edits.push(ResponseEdit::AuthCookies(self, cookies.cloned().collect()));
         }
-        // Only so that the connection can be reused.
+        // Drain the body so that the connection can be reused.
         timeout(Duration::from_millis(100), Limited::new(body, 16 << 10).collect()).await.ok();
         None
     }
@@ -114,12 +114,13 @@ impl ForwardAuth {
     }
 
     /// Replaces the client's headers, in all their spellings, with the server's.
-    fn copy_headers(&self, from: &HeaderMap, request: &mut HeaderMap) {
+    fn copy_headers(&self, auth_headers: &HeaderMap, request: &mut HeaderMap) {
         let is_match = |name: &str| {
             let regex = self.response_headers_regex.as_ref().filter(|_| !matches!(name, "host" | "content-length"));
             regex.is_some_and(|regex| regex.is_match(&title_case(name)))
         };
-        let copied = from.iter().filter(|(name, _)| self.response_headers.contains(name) || is_match(name.as_str()));
+        let copied =
+            auth_headers.iter().filter(|(name, _)| self.response_headers.contains(name) || is_match(name.as_str()));
         let copied = Vec::from_iter(copied);
         remove_where(request, |name| {
             let mut names = self.response_headers.iter().chain(copied.iter().map(|(name, _)| *name));
@@ -139,9 +140,10 @@ impl ForwardAuth {
 
     /// Replaces the task's cookies of the listed names with the server's.
     pub(super) fn set_cookies(&self, cookies: Vec<HeaderValue>, response: &mut HeaderMap) {
-        let others = Vec::from_iter(response.get_all(SET_COOKIE).iter().filter(|it| !self.passes_cookie(it)).cloned());
+        let other_cookies =
+            Vec::from_iter(response.get_all(SET_COOKIE).iter().filter(|it| !self.passes_cookie(it)).cloned());
         response.remove(SET_COOKIE);
-        for cookie in others.into_iter().chain(cookies) {
+        for cookie in other_cookies.into_iter().chain(cookies) {
             response.append(SET_COOKIE, cookie);
         }
     }

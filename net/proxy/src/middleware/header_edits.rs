@@ -51,8 +51,8 @@ impl Cors {
     }
 
     pub(super) fn answer_preflight(&self, head: &Parts) -> Answer {
-        let has = |name| head.headers.contains_key(name);
-        (head.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD)).then(|| {
+        let has_header = |name| head.headers.contains_key(name);
+        (head.method == Method::OPTIONS && has_header(ORIGIN) && has_header(ACCESS_CONTROL_REQUEST_METHOD)).then(|| {
             let mut response = respond(StatusCode::OK, "");
             self.preflight.apply(response.headers_mut());
             response

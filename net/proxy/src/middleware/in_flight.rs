@@ -13,7 +13,7 @@ use crate::refusal::Refusal;
 
 const TOO_MANY: Refusal = Refusal(StatusCode::TOO_MANY_REQUESTS, "Too many requests are in progress.\n");
 
-/// Has only the sources with a request in progress.
+/// The number of requests in progress by source key. Sources without any are removed.
 type Counts = Arc<Mutex<HashMap<u64, u32>>>;
 
 pub(crate) struct InFlightLimiter {

@@ -121,7 +121,7 @@ impl Step {
         })
     }
 
-    /// Whether it also applies to a request that would avoid its route by another spelling.
+    /// Whether this step is a limit, which also applies to a request that would bypass its route by spelling the path or host differently.
     pub(crate) fn is_limit(&self) -> bool {
         matches!(self, Self::RateLimit(_) | Self::MaxBody(_) | Self::InFlight(_))
     }
@@ -195,8 +195,9 @@ pub(crate) async fn run<'a>(
                 cors.answer_preflight(&call.head)
             }
             Step::HttpsHeaders { response, indicators } => {
-                let has = |(name, value): &(String, String)| call.head.headers.get(name).is_some_and(|it| it == value);
-                if call.exchange.origin.scheme == Scheme::Https || indicators.iter().any(has) {
+                let has_header =
+                    |(name, value): &(String, String)| call.head.headers.get(name).is_some_and(|it| it == value);
+                if call.exchange.origin.scheme == Scheme::Https || indicators.iter().any(has_header) {
                     edits.push(ResponseEdit::Headers(response));
                 }
                 None

@@ -14,7 +14,7 @@ use super::{Answer, Call};
 use crate::lock;
 use crate::refusal::Refusal;
 
-/// Further clients share one bucket.
+/// The maximum number of clients with their own bucket. Further clients share one bucket.
 const MAX_CLIENTS: usize = 1 << 16;
 const SHARED_BUCKET: u64 = 0;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ impl RateLimiter {
         Some(response)
     }
 
-    /// The error is the time until there is one.
+    /// Takes a token from the client's bucket. The error is the time until a token is available.
     fn take_token(&self, client: u64, now: Duration) -> Result<(), Duration> {
         let mut buckets = lock(&self.buckets);
         if now >= buckets.next_sweep {

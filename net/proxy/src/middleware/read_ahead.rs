@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use crate::body::{BodyError, NextFrame, ResponseBody};
 use crate::exchange::Exchange;
 
-/// Each piece restarts the idle timeout.
+/// The size of the chunks in which buffered data is sent. Each chunk restarts the idle timeout.
 const PIECE_BYTES: usize = 64 << 10;
 
 pub(super) struct ReadAhead {

@@ -34,7 +34,7 @@ impl Redirector {
             Redirect::Regex(rewrite) => {
                 let url = format!("{}://{}{path}", scheme.as_str(), call.host.header.to_str().ok()?);
                 Some(self.regex.as_ref()?.replace_all(&url, &rewrite.replacement).into_owned())
-                    .filter(|new| *new != url)?
+                    .filter(|new_url| *new_url != url)?
             }
         };
         Some(redirect(call, location, self.is_permanent))
@@ -43,7 +43,7 @@ impl Redirector {
 
 pub(crate) fn redirect_to_https(call: &Call<'_>, port: Option<u16>, is_permanent: bool) -> Response<ResponseBody> {
     let settings = &call.exchange.connection.state.tables().settings;
-    // The client used port 80 and arrived at another or through a front, so the proxy's own ports are not the public ones.
+    // The client used port 80 but arrived at another port or through a front proxy, so this proxy's own ports are not the public ones.
     let is_translated = !call.host.has_port && (settings.http_port != 80 || call.exchange.origin.is_trusted);
     let port = match port.unwrap_or(if is_translated { 443 } else { settings.https_port }) {
         443 => String::new(),

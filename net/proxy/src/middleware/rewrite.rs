@@ -34,7 +34,7 @@ impl PathRewrite {
 
     pub(super) fn apply(&self, head: &mut Parts) -> Result<(), Refusal> {
         let path = head.uri.path();
-        let (new, header) = match self {
+        let (new_path, header) = match self {
             Self::Strip(_) | Self::StripRegex(_) => {
                 let Some(length) = self.prefix_length(path) else { return Ok(()) };
                 let (prefix, rest) = path.split_at(length);
@@ -52,9 +52,9 @@ impl PathRewrite {
             Self::Replace(..) => return Ok(()),
         };
         // A dot segment would leave the directory that the route exposes.
-        if other_readings(&new)
+        if other_readings(&new_path)
             .iter()
-            .chain([&new])
+            .chain([&new_path])
             .any(|path| path.split('/').any(|segment| matches!(segment, "." | "..")))
         {
             return Err(Refusal::BAD_PATH);
@@ -62,7 +62,7 @@ impl PathRewrite {
         if let Some((name, value)) = header {
             head.headers.append(name, HeaderValue::from_str(value).map_err(|_| Refusal::BAD_PATH)?);
         }
-        head.uri = with_path(&head.uri, &new)?;
+        head.uri = with_path(&head.uri, &new_path)?;
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use crate::{Metrics, RouteFailure, Update};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_METRICS_BYTES: usize = 16 << 20;
-/// An update gets one more timeout for this many entries.
+/// An update's time limit grows by one request timeout for each this many entries.
 const ENTRIES_PER_TIMEOUT: usize = 500;
 
 /// A blocking client for one proxy process. After an error of the kind [`ErrorKind::Unsupported`] the proxy has refused the
@@ -59,12 +59,12 @@ impl Client {
         Ok(serde_json::from_slice(&self.call(Kind::UPDATE, update, &[], timeouts)?.body)?)
     }
 
-    /// Duplicates of its listeners; none after it was retired.
+    /// Returns duplicates of the proxy's listening sockets. A retired proxy has none.
     pub fn listeners(&mut self) -> io::Result<Vec<TcpListener>> {
         Ok(self.call(Kind::LISTENERS, &(), &[], 1)?.descriptors.into_iter().map(TcpListener::from).collect())
     }
 
-    /// Makes it close its listeners, and exit with its last connection.
+    /// Makes the proxy close its listeners, and exit when its last connection has ended.
     pub fn retire(&mut self) -> io::Result<()> {
         self.call(Kind::RETIRE, &(), &[], 1).map(drop)
     }

@@ -20,7 +20,7 @@ const USER_ID: u32 = 65533;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Tasks accept only this TTL at their route ports, because no routed packet has it.
 const TASK_TTL: u32 = 255;
-/// Without these, a task that closes no connection itself could take only 470 new ones a second from a node.
+/// Without these sysctls, a task that never closes connections itself could accept only 470 new connections per second from one node.
 const INGRESS_SYSCTLS: [(&str, &str); 2] = [("tcp_tw_reuse", "1"), ("ip_local_port_range", "1024 65535")];
 
 /// Returns the limit of open files.
@@ -34,7 +34,7 @@ pub(super) fn set_resource_limits() -> io::Result<u64> {
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard))
 }
 
-/// These settings are per thread, so they must precede all other threads.
+/// These settings are per thread, so they must be applied before any other thread starts.
 pub(super) fn forbid_new_privileges() -> io::Result<()> {
     prctl::set_no_new_privs()?;
     for capability in caps::runtime::thread_all_supported() {
@@ -45,20 +45,20 @@ pub(super) fn forbid_new_privileges() -> io::Result<()> {
 
 /// Leaves a thread in the current network namespace, and returns a function that gets sockets from it.
 pub(super) fn spawn_host_socket_thread() -> io::Result<impl Fn(Domain) -> io::Result<Socket> + Send + Sync> {
-    let (requests, received) = mpsc::channel::<(Domain, mpsc::SyncSender<io::Result<Socket>>)>();
+    let (request_sender, request_receiver) = mpsc::channel::<(Domain, mpsc::SyncSender<io::Result<Socket>>)>();
     thread::Builder::new().name("host-sockets".to_owned()).spawn(move || {
-        for (domain, reply) in received {
+        for (domain, reply) in request_receiver {
             reply.send(Socket::new(domain, Type::STREAM, None)).ok();
         }
     })?;
     Ok(move |domain| {
         let (reply, socket) = mpsc::sync_channel(1);
-        requests.send((domain, reply)).map_err(io::Error::other)?;
+        request_sender.send((domain, reply)).map_err(io::Error::other)?;
         socket.recv().map_err(io::Error::other)?
     })
 }
 
-/// Moves this thread, and those that it starts.
+/// Moves this thread, and the threads that it later starts, into the ingress network namespace.
 pub(super) fn enter_ingress_namespace(path: &Path) -> io::Result<()> {
     setns(File::open(path)?, CloneFlags::CLONE_NEWNET)?;
     for (name, value) in INGRESS_SYSCTLS {

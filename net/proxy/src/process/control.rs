@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use super::protocol::{Connection, Kind, MAX_REQUEST_BYTES, Status};
 use crate::{Proxy, Update};
 
-/// These keep the response to an update below the client's limit.
+/// Limits on reported problems, which keep the response to an update below the client's size limit.
 const MAX_PROBLEMS: usize = 20;
 const MAX_PROBLEM_CHARS: usize = 500;
 /// More than a node reports, so that the agent sees that the list is incomplete.
@@ -100,8 +100,8 @@ impl Control {
     }
 }
 
-/// Parses each entry by itself, so that one of a later release does not hold back the others. The problems quote nothing, since
-/// entries have keys and password hashes.
+/// Parses each entry separately, so that an entry from a later release does not block the others. The problem messages never quote an
+/// entry, because entries contain keys and password hashes.
 pub(super) fn parse_update(body: &[u8]) -> serde_json::Result<(Update, Vec<String>)> {
     #[derive(Default, Deserialize)]
     #[serde(default)]

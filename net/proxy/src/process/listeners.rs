@@ -7,9 +7,9 @@ use std::time::Duration;
 use nix::libc::{EADDRNOTAVAIL, EAFNOSUPPORT};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
-/// Clients wait here while a proxy restarts. The kernel limits it to `net.core.somaxconn`.
+/// The listen backlog, in which clients wait while a proxy restarts. The kernel limits it to `net.core.somaxconn`.
 const BACKLOG: i32 = 65535;
-/// Finds clients that have vanished.
+/// TCP keepalive settings, which detect clients that disappeared without closing their connection.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(15));
 
@@ -40,7 +40,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    // Accepted sockets inherit these two.
+    // Accepted sockets inherit these two socket options.
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     socket.bind(&address.into())?;

@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// With its modification time, this much of the rotated file identifies a rotation.
+/// The number of leading bytes of the rotated file that, together with its modification time, identify a rotation.
 const HEAD_BYTES: u64 = 256;
 
 /// The writing end.
@@ -40,7 +40,7 @@ impl LogFile {
         if length + lines.len() as u64 > self.max_bytes {
             self.rotated.set_len(0)?;
             current.rewind()?;
-            // On a full disk the old lines make room for new ones.
+            // A failed copy is ignored, so that on a full disk the old lines are dropped to free space for new ones.
             io::copy(&mut current, &mut &self.rotated).ok();
             current.set_len(0)?;
             length = 0;
@@ -73,7 +73,7 @@ fn rotated_path(path: &Path) -> PathBuf {
 #[derive(Debug)]
 pub struct LogReader {
     path: PathBuf,
-    /// The rotation at the last read.
+    /// The modification time and first bytes of the rotated file at the last read.
     rotation: Option<(SystemTime, Vec<u8>)>,
     offset: u64,
 }
@@ -108,9 +108,9 @@ impl LogReader {
         if current.metadata()?.len() < self.offset {
             self.offset = 0;
         }
-        let new = read_lines_from(&current, self.offset)?;
-        self.offset += new.len() as u64;
-        lines.extend(new);
+        let new_lines = read_lines_from(&current, self.offset)?;
+        self.offset += new_lines.len() as u64;
+        lines.extend(new_lines);
         Ok(lines)
     }
 }

@@ -73,14 +73,14 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
         return Err(io::Error::other("only the agent can start the proxy: use `skep swarm update --proxy on`"));
     };
     let mut agent = Connection::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let start = agent.receive(protocol::MAX_REQUEST_BYTES)?;
-    let ports: Ports = serde_json::from_slice(&start.body)?;
-    let listeners: Vec<TcpListener> = start.descriptors.into_iter().map(TcpListener::from).collect();
+    let start_frame = agent.receive(protocol::MAX_REQUEST_BYTES)?;
+    let ports: Ports = serde_json::from_slice(&start_frame.body)?;
+    let listeners: Vec<TcpListener> = start_frame.descriptors.into_iter().map(TcpListener::from).collect();
     let with_scheme = |listener: &TcpListener| {
         let scheme = if listener.local_addr()?.port() == ports.https { Scheme::Https } else { Scheme::Http };
         Ok((scheme, listener.try_clone()?))
     };
-    let served = listeners.iter().map(with_scheme).collect::<io::Result<Vec<_>>>()?;
+    let scheme_listeners = listeners.iter().map(with_scheme).collect::<io::Result<Vec<_>>>()?;
 
     let mut status = Status { ports, ..Status::default() };
     let mut open_log = |path: PathBuf, max_bytes| {
@@ -107,7 +107,7 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
     control.receive_first_configuration(&mut agent)?;
     control.serve_in_background(agent)?;
     thread::Builder::new().name("control".to_owned()).spawn(move || control.accept_connections(&socket))?;
-    let result = runtime.block_on(proxy.serve(served));
+    let result = runtime.block_on(proxy.serve(scheme_listeners));
     runtime.shutdown_background();
     result
 }
@@ -140,7 +140,7 @@ fn set_up(
 fn bind_control_socket(run_root: &Path) -> io::Result<UnixListener> {
     skep_common::files::make_directory(&socket_directory(run_root)).map_err(|error| error.source)?;
     let path = socket_path(run_root, nix::unistd::getpid().as_raw());
-    // Left by a killed process with the same ID.
+    // Remove a socket left behind by a killed process with the same PID.
     fs::remove_file(&path).ok();
     let socket = UnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;

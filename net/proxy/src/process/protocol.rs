@@ -21,7 +21,8 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 6;
 const MAX_DESCRIPTORS: usize = 8;
 pub(super) const MAX_REQUEST_BYTES: usize = 1 << 30;
-/// The socket timeout of a client. No call counts for longer, so a suspended agent does not take the proxy for hung.
+/// The socket timeout of a client. No single call counts for more than this against the time limit, so an agent that was suspended does not
+/// conclude that the proxy hangs.
 pub(super) const WAIT_SLICE: Duration = Duration::from_millis(250);
 
 /// The type of a frame. Numbers are never reused.
@@ -58,7 +59,7 @@ pub struct Status {
     pub ports: Ports,
     /// Whether the proxy has stopped accepting connections.
     pub retired: bool,
-    /// A problem that does not keep it from serving, or empty.
+    /// A problem that does not prevent the proxy from serving requests, or empty.
     pub warning: String,
 }
 
@@ -86,22 +87,22 @@ impl Connection {
         serde_json::to_writer(&mut frame, body)?;
         let length = u32::try_from(frame.len() - HEADER_BYTES).map_err(io::Error::other)?;
         frame[2..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
-        self.transfer(frame.len(), |stream, done| {
+        self.transfer(frame.len(), |stream, offset| {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
             let mut control = SendAncillaryBuffer::new(&mut space);
-            if done == 0 && !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+            if offset == 0 && !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
                 return Err(Errno::TOOMANYREFS);
             }
-            sendmsg(stream, &[IoSlice::new(&frame[done..])], &mut control, SendFlags::NOSIGNAL)
+            sendmsg(stream, &[IoSlice::new(&frame[offset..])], &mut control, SendFlags::NOSIGNAL)
         })
     }
 
     pub(super) fn receive(&mut self, max_bytes: usize) -> io::Result<Frame> {
         let (mut header, mut descriptors) = ([0; HEADER_BYTES], Vec::new());
-        self.transfer(HEADER_BYTES, |stream, done| {
+        self.transfer(HEADER_BYTES, |stream, offset| {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
-            let buffers = &mut [IoSliceMut::new(&mut header[done..])];
+            let buffers = &mut [IoSliceMut::new(&mut header[offset..])];
             let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(rights) = message {
@@ -117,27 +118,27 @@ impl Connection {
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         let mut body = vec![0; length];
-        self.transfer(length, |stream, done| rustix::io::read(stream, &mut body[done..]))?;
+        self.transfer(length, |stream, offset| rustix::io::read(stream, &mut body[offset..]))?;
         Ok(Frame { kind: Kind(kind), body, descriptors })
     }
 
-    /// Calls `step` with the number of bytes done until all are.
+    /// Calls `step` with the number of bytes transferred so far, until all bytes are transferred.
     fn transfer(
         &mut self,
         length: usize,
         mut step: impl FnMut(&UnixStream, usize) -> Result<usize, Errno>,
     ) -> io::Result<()> {
-        let mut done = 0;
-        while done < length {
+        let mut transferred = 0;
+        while transferred < length {
             if self.time_left.is_zero() {
                 return Err(io::Error::new(ErrorKind::TimedOut, "it does not respond"));
             }
             let started = Instant::now();
-            match step(&self.stream, done) {
+            match step(&self.stream, transferred) {
                 Ok(0) | Err(Errno::PIPE | Errno::CONNRESET) => {
                     return Err(io::Error::new(ErrorKind::UnexpectedEof, "the control connection was closed"));
                 }
-                Ok(bytes) => done += bytes,
+                Ok(bytes) => transferred += bytes,
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }

@@ -28,7 +28,7 @@ enum Position {
 
 #[derive(Default)]
 pub(crate) struct Http1Scanner {
-    /// Body bytes before `position`.
+    /// The number of body bytes to skip before scanning resumes at `position`.
     skip: u64,
     position: Position,
     line: Vec<u8>,
@@ -76,42 +76,43 @@ impl Http1Scanner {
         let may_escape = !self.is_uncertain && self.last_upgrade <= self.responses;
         let end = if may_escape { input.iter().position(|byte| *byte <= b' ') } else { Some(0) };
         // The next input may complete a character.
-        let undecided = || input.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
-        let part = &input[..end.unwrap_or_else(|| input.len() - undecided())];
+        let incomplete_char_len = || input.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+        let part = &input[..end.unwrap_or_else(|| input.len() - incomplete_char_len())];
         self.position = match end {
             Some(_) => Position::Version,
             None if part.is_empty() => return Step::Incomplete,
             None => Position::Target { is_query: is_query || part.contains(&b'?') },
         };
-        target::escape(part, is_query).map_or(Step::Pass(part.len()), |new| Step::Replace(part.len(), new))
+        target::escape(part, is_query)
+            .map_or(Step::Pass(part.len()), |replacement| Step::Replace(part.len(), replacement))
     }
 
     fn after_line(&mut self) -> (Position, u64) {
-        let (line, is_cut) = (self.line.trim_ascii_end(), self.line.len() == LINE_BYTES);
-        let value =
+        let (line, is_truncated) = (self.line.trim_ascii_end(), self.line.len() == LINE_BYTES);
+        let header_value =
             |name: &[u8]| line.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name));
         match (self.position, line) {
             (Position::Headers { is_chunked: true, .. }, b"") => (Position::ChunkSize, 0),
             (Position::Headers { length, .. }, b"") => (Position::Start, length.unwrap_or(0)),
             (Position::Headers { length, is_chunked }, _) => {
-                let declared = value(b"content-length:").map(|(_, digits)| leading_number(digits, 10));
-                self.is_uncertain |= is_cut && declared.is_some();
-                if value(b"upgrade:").is_some() {
+                let declared_length = header_value(b"content-length:").map(|(_, digits)| leading_number(digits, 10));
+                self.is_uncertain |= is_truncated && declared_length.is_some();
+                if header_value(b"upgrade:").is_some() {
                     self.last_upgrade = self.requests;
                 }
-                let is_chunked = is_chunked || value(b"transfer-encoding:").is_some();
-                (Position::Headers { length: declared.or(length), is_chunked }, 0)
+                let is_chunked = is_chunked || header_value(b"transfer-encoding:").is_some();
+                (Position::Headers { length: declared_length.or(length), is_chunked }, 0)
             }
             (Position::ChunkSize, _) => {
-                self.is_uncertain |= is_cut && line.iter().all(u8::is_ascii_hexdigit);
+                self.is_uncertain |= is_truncated && line.iter().all(u8::is_ascii_hexdigit);
                 match leading_number(line, 16) {
                     0 => (Position::Trailers, 0),
                     size => (Position::ChunkSize, size.saturating_add(2)),
                 }
             }
             (Position::Trailers, _) => {
-                // Here a line feed alone does not end a line for hyper.
-                self.is_uncertain |= is_cut || self.line[line.len()..] != *b"\r";
+                // In trailers, hyper does not treat a bare line feed as the end of a line.
+                self.is_uncertain |= is_truncated || self.line[line.len()..] != *b"\r";
                 (if line.is_empty() { Position::Start } else { Position::Trailers }, 0)
             }
             _ => (Position::Headers { length: None, is_chunked: false }, 0),

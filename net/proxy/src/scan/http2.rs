@@ -15,7 +15,7 @@ const PING: u8 = 6;
 const FLAG_ACK: u8 = 0x01;
 const FLAG_PADDED: u8 = 0x08;
 const FLAG_PRIORITY: u8 = 0x20;
-/// `:path` is among these, after at most two table size updates and the other pseudo-headers.
+/// How many header fields are searched for `:path`. It follows at most two table size updates and the other pseudo-headers.
 const LEADING_FIELDS: usize = 7;
 
 pub(crate) struct Http2Scanner {
@@ -38,7 +38,7 @@ impl Http2Scanner {
             if kind == HEADERS && length <= PAYLOAD_BYTES {
                 let Some(frame) = input.get(..FRAME_HEAD_BYTES + length) else { return Step::Incomplete };
                 return escape_path(frame, flags)
-                    .map_or(Step::Pass(frame.len()), |new| Step::Replace(frame.len(), new));
+                    .map_or(Step::Pass(frame.len()), |replacement| Step::Replace(frame.len(), replacement));
             }
             self.has_ping |= kind == PING && flags & FLAG_ACK == 0;
             self.skip = FRAME_HEAD_BYTES + length;
@@ -49,19 +49,19 @@ impl Http2Scanner {
     }
 }
 
-/// `None` leaves a HEADERS frame as it is, for h2 to accept or refuse.
+/// Returns a HEADERS frame with its `:path` escaped. `None` leaves the frame unchanged, for h2 to accept or reject.
 fn escape_path(frame: &[u8], flags: u8) -> Option<Vec<u8>> {
     let is_padded = flags & FLAG_PADDED != 0;
     let start = FRAME_HEAD_BYTES + usize::from(is_padded) + if flags & FLAG_PRIORITY == 0 { 0 } else { 5 };
     let end = frame.len().checked_sub(if is_padded { usize::from(*frame.get(FRAME_HEAD_BYTES)?) } else { 0 })?;
     let mut block = Block(frame.get(start..end)?);
     block.seek_path()?;
-    let before = &frame[..end - block.0.len()];
+    let before_path = &frame[..end - block.0.len()];
     let path = target::escape(&block.string()?, false)?;
-    let mut new = [before, &encode_length(path.len()), &path, &frame[end - block.0.len()..]].concat();
-    let length = new.len() - FRAME_HEAD_BYTES;
-    new[..3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
-    (length <= PAYLOAD_BYTES).then_some(new)
+    let mut new_frame = [before_path, &encode_length(path.len()), &path, &frame[end - block.0.len()..]].concat();
+    let length = new_frame.len() - FRAME_HEAD_BYTES;
+    new_frame[..3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+    (length <= PAYLOAD_BYTES).then_some(new_frame)
 }
 
 /// The unread part of a header block (RFC 7541, sections 5 and 6).
@@ -74,8 +74,8 @@ impl<'a> Block<'a> {
             match *self.0.first()? {
                 0x80.. => _ = self.integer(0x7f)?,
                 0x20..0x40 => _ = self.integer(0x1f)?,
-                first => {
-                    let enters_table = first >= 0x40;
+                first_byte => {
+                    let enters_table = first_byte >= 0x40;
                     let is_path = match self.integer(if enters_table { 0x3f } else { 0x0f })? {
                         0 => *self.string()? == *b":path",
                         static_index => matches!(static_index, 4 | 5),
@@ -117,7 +117,7 @@ impl<'a> Block<'a> {
     }
 }
 
-/// The length of a string without Huffman coding.
+/// Encodes the length prefix of an HPACK string that has no Huffman coding.
 fn encode_length(length: usize) -> Vec<u8> {
     let Some(mut rest) = length.checked_sub(0x7f) else { return vec![length as u8] };
     let mut bytes = vec![0x7f];

@@ -8,7 +8,7 @@ mod target;
 pub(crate) use http1::Http1Scanner;
 pub(crate) use http2::{Http2Scanner, PREFACE};
 
-/// What becomes of the start of the input.
+/// The scanner's action for the bytes at the start of the input.
 pub(crate) enum Step {
     /// This many bytes of input pass unchanged.
     Pass(usize),
@@ -27,7 +27,7 @@ impl Scanner {
     /// Returns how many bytes were consumed, and their replacement if they change. The rest must start the next input.
     pub(crate) fn scan(&mut self, input: &[u8]) -> (usize, Option<Vec<u8>>) {
         let (mut consumed, mut output) = (0, None::<Vec<u8>>);
-        while let (done, rest @ [_, ..]) = input.split_at(consumed) {
+        while let (scanned, rest @ [_, ..]) = input.split_at(consumed) {
             let step = match self {
                 Self::Http1(scanner) => scanner.step(rest),
                 Self::Http2(scanner) => scanner.step(rest),
@@ -39,8 +39,8 @@ impl Scanner {
                     }
                     length
                 }
-                Step::Replace(length, new) => {
-                    output.get_or_insert_with(|| done.to_vec()).extend(new);
+                Step::Replace(length, replacement) => {
+                    output.get_or_insert_with(|| scanned.to_vec()).extend(replacement);
                     length
                 }
                 Step::Incomplete => break,
