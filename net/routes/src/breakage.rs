@@ -33,15 +33,15 @@ impl Resolved {
     /// A served route that the service `id` loses, blocks or fails to take over in `after`, and the name of the route's service.
     fn broken_route(&self, after: &Self, id: &str) -> Option<(&str, &Route)> {
         let was_refused = |new: &Route| self.routes_of(id).any(|old| old.error.is_some() && old.matcher == new.matcher);
-        let refused = Vec::from_iter(after.routes_of(id).filter(|it| it.error.is_some() && !was_refused(it)));
+        let newly_refused = Vec::from_iter(after.routes_of(id).filter(|it| it.error.is_some() && !was_refused(it)));
         let is_lost = |old: &Route| {
-            let mut all = after.services.iter().flat_map(|it| &it.routes);
-            !all.any(|new| {
+            let mut new_routes = after.services.iter().flat_map(|it| &it.routes);
+            !new_routes.any(|new| {
                 new.error.is_none() && new.matcher == old.matcher && new.protection().covers(&old.protection())
             })
         };
         let is_blocked = |old: &Route| {
-            refused.iter().map(|it| &it.matcher).any(|new| {
+            newly_refused.iter().map(|it| &it.matcher).any(|new| {
                 let overrides = new.conditions.is_empty() && new.priority > old.matcher.priority;
                 new.host == old.matcher.host && new.path == old.matcher.path && (overrides || is_lost(old))
             })

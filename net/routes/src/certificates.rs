@@ -46,24 +46,24 @@ impl<'a> Sources<'a> {
     }
 
     fn source(&self, host: &HostMatch) -> Tls {
-        if let Some(named) = self.claims.named_source(host) {
-            return named.clone();
+        if let Some(explicit_source) = self.claims.named_source(host) {
+            return explicit_source.clone();
         }
-        let is_held = || self.context.acme_hosts.contains(&host.to_string());
+        let is_acme_host = || self.context.acme_hosts.contains(&host.to_string());
         let default = values::default_tls(host);
         match host {
             HostMatch::Exact(name) => {
-                let above =
+                let wildcard_source =
                     name.split_once('.').map(|(_, domain)| self.source(&HostMatch::Wildcard(domain.to_owned())));
-                match above {
+                match wildcard_source {
                     Some(source @ (Tls::Secret(_) | Tls::Acme)) => source,
-                    _ if default != Tls::Acme || self.public.contains(host) || is_held() => default,
+                    _ if default != Tls::Acme || self.public.contains(host) || is_acme_host() => default,
                     _ if self.context.has_fallback_certificate => Tls::Off,
                     _ => Tls::Internal,
                 }
             }
             HostMatch::Wildcard(domain)
-                if default == Tls::Off && self.public.contains(host) && (self.has_dns(domain) || is_held()) =>
+                if default == Tls::Off && self.public.contains(host) && (self.has_dns(domain) || is_acme_host()) =>
             {
                 Tls::Acme
             }

@@ -24,9 +24,9 @@ pub struct Condition {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum RequestTest {
-    /// Of its host name.
+    /// Tests the request's host name.
     Host(HostMatch),
-    /// Of its normalised path.
+    /// Tests the request's normalised path.
     Path(PathMatch),
     /// The request has this method.
     Method(String),
@@ -63,9 +63,9 @@ impl RequestTest {
         else {
             return Ok(None);
         };
-        let large = || RegexBuilder::new(text).size_limit(REGEX_MEMORY_MAX).nest_limit(64).build().ok();
+        let compile_large = || RegexBuilder::new(text).size_limit(REGEX_MEMORY_MAX).nest_limit(64).build().ok();
         compile_regex(text)
-            .or_else(|error| (text.len() <= REGEX_LENGTH_MAX).then(large).flatten().ok_or(error))
+            .or_else(|error| (text.len() <= REGEX_LENGTH_MAX).then(compile_large).flatten().ok_or(error))
             .map(Some)
     }
 }

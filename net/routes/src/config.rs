@@ -13,17 +13,17 @@ pub const FALLBACK_HOST: &str = "(fallback)";
 /// One part of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// From the leader.
+    /// The swarm's proxy settings, from the leader.
     Settings(Settings),
-    /// From the leader.
+    /// A service's routes, from the leader.
     Routes(ServiceRoutes),
-    /// From the leader.
+    /// A host's certificate, from the leader.
     Certificate(Certificate),
-    /// From the leader.
+    /// A pending ACME challenge, from the leader.
     Challenge(Challenge),
-    /// From the agent.
+    /// The tasks behind a service's port, from the agent.
     Backends(Backends),
-    /// From the agent.
+    /// The resolved addresses of an external server, from the agent.
     ExternalServer(ExternalServer),
 }
 
@@ -53,7 +53,7 @@ pub struct Settings {
     pub proxy_protocol_from: Vec<IpNet>,
     /// Requests are logged.
     pub access_log: bool,
-    /// For CDNs and load balancers.
+    /// The settings for running behind a CDN or load balancer.
     #[serde(skip_serializing_if = "FrontSettings::is_default")]
     pub front: FrontSettings,
     /// Whether the leader orders the certificates of `tls=acme`. Leaders of 0.2.0 do not report it.

@@ -9,11 +9,11 @@ type Claim<'a> = (&'a Declaration, &'a Matcher);
 /// The routes that were accepted so far.
 #[derive(Default)]
 pub(crate) struct Claims<'a> {
-    /// With one entry for each scheme.
+    /// The service that holds each matcher, with one entry for each scheme.
     matchers: HashMap<Matcher, &'a Declaration>,
-    /// By host, and by whether they come from labels.
+    /// The claims, keyed by host and by whether they come from Traefik's labels.
     hosts: HashMap<(&'a HostMatch, bool), Vec<Claim<'a>>>,
-    /// The sources that routes name explicitly.
+    /// The certificate sources that routes name explicitly, by host.
     sources: HashMap<&'a HostMatch, (&'a Declaration, &'a Tls)>,
 }
 
@@ -29,7 +29,7 @@ impl<'a> Claims<'a> {
             .into_iter()
             .filter(|scheme| !from_labels || overlap(*scheme, matcher.schemes));
         let keys: Vec<Matcher> = schemes.map(|schemes| Matcher { schemes, ..matcher.clone() }).collect();
-        let duplicate = |holder: &'a Declaration| {
+        let duplicate_error = |holder: &'a Declaration| {
             let remedy = "remove one, or change its host or path";
             (
                 holder,
@@ -40,21 +40,21 @@ impl<'a> Claims<'a> {
             )
         };
         if let Some(holder) = keys.iter().find_map(|key| self.matchers.get(key)) {
-            return Err(duplicate(holder));
+            return Err(duplicate_error(holder));
         }
-        for &(holder, held) in self.hosts.get(&(&matcher.host, !from_labels)).into_iter().flatten() {
-            if !overlap(held.schemes, matcher.schemes) {
+        for &(holder, held_matcher) in self.hosts.get(&(&matcher.host, !from_labels)).into_iter().flatten() {
+            if !overlap(held_matcher.schemes, matcher.schemes) {
                 continue;
             }
-            if prefix(held) == prefix(matcher)
-                && held.clients == matcher.clients
-                && held.conditions == matcher.conditions
+            if prefix(held_matcher) == prefix(matcher)
+                && held_matcher.clients == matcher.clients
+                && held_matcher.conditions == matcher.conditions
             {
-                return Err(duplicate(holder));
+                return Err(duplicate_error(holder));
             }
-            if shadows(held, matcher) || shadows(matcher, held) {
+            if shadows(held_matcher, matcher) || shadows(matcher, held_matcher) {
                 let message = format!(
-                    "the route {matcher} of service {} conflicts with {held} of service {}, because the Traefik router's \
+                    "the route {matcher} of service {} conflicts with {held_matcher} of service {}, because the Traefik router's \
                      priority leaves one of them no requests: change that priority, or declare both with --route",
                     service.name, holder.name
                 );
@@ -76,12 +76,12 @@ impl<'a> Claims<'a> {
         if *tls == Tls::Off {
             return Ok(());
         }
-        let (holder, held) = *self.sources.entry(host).or_insert((service, tls));
-        if held == tls {
+        let (holder, held_source) = *self.sources.entry(host).or_insert((service, tls));
+        if held_source == tls {
             return Ok(());
         }
         let message = format!(
-            "tls={tls} of service {} conflicts with tls={held} of service {}, because {host} has one certificate: \
+            "tls={tls} of service {} conflicts with tls={held_source} of service {}, because {host} has one certificate: \
              remove one of the two options",
             service.name, holder.name
         );

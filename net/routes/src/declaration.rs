@@ -33,7 +33,7 @@ pub struct Declaration {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) stack: Option<String>,
-    /// In lower case, with its short name in its stack.
+    /// The service's names in lower case, including its short name in its stack.
     pub(crate) aliases: BTreeSet<String>,
     pub(crate) routes: Vec<DeclaredRoute>,
     pub(crate) middlewares: BTreeMap<String, Result<Definition>>,
@@ -49,7 +49,7 @@ pub struct Declaration {
     errors: Vec<String>,
 }
 
-/// A route with its references to what any service may define.
+/// A route with unresolved references to middlewares and backends, which any service may define.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeclaredRoute {
     pub(crate) route: Route,
@@ -57,13 +57,13 @@ pub(crate) struct DeclaredRoute {
     pub(crate) router: Option<String>,
     /// Why the router is refused, whatever other services define.
     pub(crate) errors: Vec<Error>,
-    /// The router leads to a part of Traefik.
+    /// Whether the router's target is one of Traefik's own internal services.
     pub(crate) is_traefik_itself: bool,
     /// Traefik may have required a client certificate, which applies to all paths of the host.
     pub(crate) blocks_host: bool,
     /// The router names neither entrypoints nor TLS, and Traefik's own configuration is unknown.
     pub(crate) assumes_https: bool,
-    /// Unless the route names a source.
+    /// The certificate that the route needs, unless it names a certificate source.
     pub(crate) certificate: CertificateNeed,
     /// The names to certify if the host is a pattern.
     pub(crate) domains: Vec<HostMatch>,
@@ -78,7 +78,7 @@ pub(crate) struct DeclaredRoute {
 pub(crate) enum CertificateNeed {
     #[default]
     None,
-    /// Any, but the route is no reason for an ACME order.
+    /// Any certificate will do, and the route does not trigger an ACME order.
     Private,
     /// From the ACME server, if the name is public.
     Public,
@@ -146,12 +146,13 @@ impl Declaration {
         Self { id: id.to_owned(), name: name.to_owned(), ..Self::default() }
     }
 
-    /// Whether it stands for Traefik's files.
+    /// Whether this declaration represents Traefik's configuration files rather than a service.
     pub(crate) fn is_file(&self) -> bool {
         self.id == FILE_PROVIDER
     }
 
-    /// Of two routes that conflict the first is kept, and that must be the one that blocks.
+    /// Sorts routes with errors first. Of two conflicting routes the first is kept, and that must be the invalid one, which blocks
+    /// requests.
     pub(crate) fn sort_routes(&mut self) {
         self.routes.sort_by_key(|declared| declared.route.error.is_none() && declared.errors.is_empty());
     }
@@ -172,7 +173,7 @@ impl Declaration {
     }
 
     fn refuse(&mut self, error: &Error) {
-        // Enough to act on, and they fit in one response.
+        // This many errors are enough to act on, and still fit in one response.
         const ERRORS_MAX: usize = 16;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error.0) {
             self.errors.push(error.to_string());

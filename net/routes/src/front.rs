@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{normalize_path, values};
 
-/// Each request's peer is compared with all of them.
+/// The maximum number of trusted networks. Each request's peer address is compared with all of them.
 const NETWORKS_MAX: usize = 512;
 const HEALTH_PATH_BYTES_MAX: usize = 256;
-/// The proxy reads these itself, and none holds a bare address.
+/// Headers that cannot supply the client's IP address. The proxy reads these itself, and none holds a bare address.
 const UNSUITABLE_HEADERS: [&str; 7] =
     ["host", "forwarded", "cookie", "authorization", "x-forwarded-host", "x-forwarded-port", "x-forwarded-proto"];
 
-/// Which peers may describe the client, and what a load balancer polls.
+/// Which peers are trusted to report the client's address, and the health check path that a load balancer polls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FrontSettings {

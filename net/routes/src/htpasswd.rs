@@ -9,7 +9,7 @@ use subtle::ConstantTimeEq;
 
 use crate::error::{Result, bail, error};
 
-/// Any client can make the proxy compute a hash, and each step doubles its time.
+/// The highest accepted bcrypt cost. Any client can make the proxy compute a hash, and each cost step doubles the time.
 const BCRYPT_COST_MAX: u32 = 14;
 /// The time of MD5-crypt grows with the password. `htpasswd` accepts none that is longer.
 const PASSWORD_LENGTH_MAX: usize = 256;

@@ -6,7 +6,7 @@ use crate::declaration::{Backend, DeclaredRoute, Definition, HostHeader};
 use crate::error::{Error, Result, bail, error};
 use crate::{Declaration, Headers, Middleware, PageServer, Protocol, Route, Target, TaskTls, values};
 
-/// For one route, chains included. It also ends a chain that contains itself.
+/// The maximum number of middlewares of one route, including those in chains. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 64;
 
 /// The oldest definition of a name.
@@ -33,13 +33,13 @@ impl<'a, T: PartialEq> Names<'a, T> {
         for &owner in services {
             for (name, value) in definitions(owner) {
                 for stack in owner.stack.as_deref().into_iter().chain([""]) {
-                    let first = defined.entry(stack).or_default().entry(name.as_str()).or_insert(Defined {
+                    let first_definition = defined.entry(stack).or_default().entry(name.as_str()).or_insert(Defined {
                         owner,
                         value,
                         other: None,
                     });
-                    if first.other.is_none() && first.value != value {
-                        first.other = Some(owner);
+                    if first_definition.other.is_none() && first_definition.value != value {
+                        first_definition.other = Some(owner);
                     }
                 }
             }
@@ -50,21 +50,24 @@ impl<'a, T: PartialEq> Names<'a, T> {
     /// Looks in the stack of `from`, then in the swarm.
     fn find(&self, from: &Declaration, name: &str) -> Result<Option<(&Declaration, &T)>> {
         let in_stack = |stack: &str| self.defined.get(stack)?.get(name);
-        let Some(found) = from.stack.as_deref().and_then(in_stack).or_else(|| in_stack("")) else { return Ok(None) };
-        if let Some(other) = found.other {
+        let Some(definition) = from.stack.as_deref().and_then(in_stack).or_else(|| in_stack("")) else {
+            return Ok(None);
+        };
+        if let Some(other) = definition.other {
             bail!(
                 "the {} {name:?} is ambiguous between the services {} and {}: use a unique name",
                 self.kind,
-                found.owner.name,
+                definition.owner.name,
                 other.name
             );
         }
-        Ok(Some((found.owner, found.value)))
+        Ok(Some((definition.owner, definition.value)))
     }
 }
 
 impl<T: PartialEq> Names<'_, Result<T>> {
-    /// A valid definition and its service. Those of `from` come first. Labels and files never stand in for each other.
+    /// Returns a valid definition and its service, preferring the definitions of `from`. A reference to a label's definition never resolves
+    /// to a file's, or the reverse.
     fn require<'s>(
         &'s self,
         from: &'s Declaration,
@@ -84,10 +87,11 @@ impl<T: PartialEq> Names<'_, Result<T>> {
             };
             return Ok((file, value.as_ref().map_err(Error::clone)?));
         }
-        let missing = || error!("no service defines the {} {name:?}: deploy the service with its labels", self.kind);
+        let undefined_error =
+            || error!("no service defines the {} {name:?}: deploy the service with its labels", self.kind);
         let (owner, value) = match definitions(from).get(name).filter(|_| !from.is_file()) {
             Some(value) => (from, value),
-            None => self.find(from, name)?.ok_or_else(missing)?,
+            None => self.find(from, name)?.ok_or_else(undefined_error)?,
         };
         Ok((owner, value.as_ref().map_err(|error| error.clone().context(format!("service {}", owner.name)))?))
     }

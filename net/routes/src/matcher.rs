@@ -25,14 +25,19 @@ impl Matcher {
             PathMatch::Exact(path) => (3, path.len()),
         };
         let path_rule = if path.1 == 0 { 0 } else { " && PathPrefix(``)".len() + path.1 };
-        let (host, default) = match &self.host {
+        let (host_rank, default_priority) = match &self.host {
             HostMatch::Any => (0, 0),
             HostMatch::Regex(_) => (1, 1),
             HostMatch::Wildcard(_) => (2, 1),
             HostMatch::Exact(name) => (3, "Host(``)".len() + name.len() + path_rule),
         };
-        let priority = self.priority.unwrap_or(default as i64);
-        Precedence { priority, host, path, has_conditions: !self.clients.is_empty() || !self.conditions.is_empty() }
+        let priority = self.priority.unwrap_or(default_priority as i64);
+        Precedence {
+            priority,
+            host: host_rank,
+            path,
+            has_conditions: !self.clients.is_empty() || !self.conditions.is_empty(),
+        }
     }
 }
 

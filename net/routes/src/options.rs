@@ -56,15 +56,15 @@ pub enum PageServer {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct IpStrategy {
-    /// Unless 0, the entry of a trusted front's `X-Forwarded-For` at this position from the right.
+    /// If not 0, use the entry at this position from the right in `X-Forwarded-For` from a trusted peer.
     pub depth: usize,
-    /// Otherwise, unless empty, its rightmost entry outside these networks.
+    /// If `depth` is 0 and this is not empty, use the rightmost `X-Forwarded-For` entry outside these networks.
     pub excluded: Vec<IpNet>,
     /// An IPv6 address is cut to this many bits.
     pub ipv6_subnet: Option<u8>,
 }
 
-/// What the requests that share a limit have in common.
+/// The key by which requests are grouped for a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestSource {
     /// The client's address.
@@ -118,7 +118,7 @@ impl Route {
     }
 }
 
-/// The status of a final response.
+/// Parses the status code of a final (not informational) response.
 pub(crate) fn status(text: &str) -> Result<u16> {
     match text.trim().parse() {
         Ok(status @ 200..=999) => Ok(status),

@@ -9,14 +9,14 @@ pub fn normalize_path(path: &str) -> Cow<'_, str> {
     if !path.starts_with('/') || !path.as_bytes().windows(2).any(may_change) {
         return Cow::Borrowed(path);
     }
-    let normal = resolve_segments(&normalize_escapes(path));
-    if normal == path { Cow::Borrowed(path) } else { Cow::Owned(normal) }
+    let normalized = resolve_segments(&normalize_escapes(path));
+    if normalized == path { Cow::Borrowed(path) } else { Cow::Owned(normalized) }
 }
 
 /// The escaping part of [`normalize_path`].
 pub(crate) fn normalize_escapes(path: &str) -> String {
-    let hex = |digit: u8| char::from(b"0123456789ABCDEF"[usize::from(digit)]);
-    let mut normal = String::with_capacity(path.len());
+    let hex_digit = |digit: u8| char::from(b"0123456789ABCDEF"[usize::from(digit)]);
+    let mut normalized = String::with_capacity(path.len());
     let mut rest = path.as_bytes();
     while let [first, after @ ..] = rest {
         let (byte, is_literal, after) = match split_escape(rest) {
@@ -25,13 +25,13 @@ pub(crate) fn normalize_escapes(path: &str) -> String {
             None => (*first, first.is_ascii_graphic() && *first != b'%', after),
         };
         if is_literal {
-            normal.push(char::from(byte));
+            normalized.push(char::from(byte));
         } else {
-            normal.extend(['%', hex(byte >> 4), hex(byte & 15)]);
+            normalized.extend(['%', hex_digit(byte >> 4), hex_digit(byte & 15)]);
         }
         rest = after;
     }
-    normal
+    normalized
 }
 
 fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
@@ -41,16 +41,16 @@ fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 }
 
 fn resolve_segments(path: &str) -> String {
-    let mut normal = String::with_capacity(path.len());
+    let mut normalized = String::with_capacity(path.len());
     for segment in path.split('/') {
         match segment {
             "" | "." => {}
-            ".." => normal.truncate(normal.rfind('/').unwrap_or(0)),
-            _ => normal.extend(["/", segment]),
+            ".." => normalized.truncate(normalized.rfind('/').unwrap_or(0)),
+            _ => normalized.extend(["/", segment]),
         }
     }
     if matches!(path.rsplit('/').next(), Some("" | "." | "..")) {
-        normal.push('/');
+        normalized.push('/');
     }
-    normal
+    normalized
 }

@@ -19,7 +19,7 @@ impl Protection {
 
     /// Whether it is known to refuse every request that `other` refuses.
     pub fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|required| self.0.iter().any(|present| is_as_strict(present, required)))
+        other.0.iter().all(|required| self.0.iter().any(|actual| is_as_strict(actual, required)))
     }
 }
 
@@ -31,8 +31,9 @@ impl Route {
 
     /// Whether a middleware redirects every HTTP request to HTTPS before another asks for credentials.
     pub fn redirects_to_https(&self) -> bool {
-        let mut early = self.middlewares.iter().take_while(|it| check_of(it) != Some(Check::Credentials));
-        early.any(|it| matches!(it, Middleware::Redirect { to: Redirect::Https(_), .. }))
+        let mut before_authentication =
+            self.middlewares.iter().take_while(|it| check_of(it) != Some(Check::Credentials));
+        before_authentication.any(|it| matches!(it, Middleware::Redirect { to: Redirect::Https(_), .. }))
     }
 }
 
@@ -42,7 +43,8 @@ enum Check {
     Credentials,
 }
 
-/// The one list of protecting middlewares. It has no wildcard, so that a new middleware must be classified.
+/// The kind of access check that a middleware performs, if any. This is the only such list. The `match` has no wildcard arm, so that a new
+/// middleware must be classified.
 fn check_of(middleware: &Middleware) -> Option<Check> {
     match middleware {
         Middleware::Allow(_) | Middleware::AllowList(_) => Some(Check::Address),
@@ -68,15 +70,15 @@ fn check_of(middleware: &Middleware) -> Option<Check> {
     }
 }
 
-fn is_as_strict(present: &Middleware, required: &Middleware) -> bool {
-    match (present, required) {
-        (Middleware::Allow(inner), Middleware::Allow(outer)) => {
-            inner.iter().all(|network| outer.iter().any(|other| other.contains(network)))
+fn is_as_strict(actual: &Middleware, required: &Middleware) -> bool {
+    match (actual, required) {
+        (Middleware::Allow(actual_networks), Middleware::Allow(required_networks)) => {
+            actual_networks.iter().all(|network| required_networks.iter().any(|other| other.contains(network)))
         }
-        // Without `user_header`, a client could send that header itself.
+        // Compare `user_header` too, because on a route without it a client could send that header itself.
         (Middleware::BasicAuth(a), Middleware::BasicAuth(b)) => {
             (&a.secret, &a.users, &a.user_header) == (&b.secret, &b.users, &b.user_header)
         }
-        _ => present == required,
+        _ => actual == required,
     }
 }

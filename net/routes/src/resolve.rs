@@ -12,7 +12,7 @@ use crate::{
     Declaration, Difference, HostMatch, Matcher, Route, Schemes, Severity, Target, Tls, TraefikConfig, values,
 };
 
-/// What routes depend on besides the services.
+/// The state that routes depend on, besides the services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
     /// The configuration with which the declarations were parsed.
@@ -38,9 +38,9 @@ pub struct Resolved {
     pub problems: Vec<Problem>,
     /// The source of each certificate, by [`Certificate::host`](crate::config::Certificate::host). Never [`Tls::Off`].
     pub certificates: BTreeMap<String, Tls>,
-    /// What differs from Traefik, sorted. It has every problem of every router.
+    /// The differences from Traefik's behaviour, sorted. They include every problem of every router.
     pub differences: Vec<Difference>,
-    /// The services in `ports` that a route without an error leads to.
+    /// The services in `ports` that are the target of at least one route without an error.
     pub served_targets: BTreeSet<String>,
 }
 
@@ -51,14 +51,14 @@ pub struct PortUse {
     pub port: u16,
     /// The route's `HOST[/PATH]`, or `forward-auth:PORT`.
     pub route: String,
-    /// Whether every client reaches the port this way.
+    /// Whether this route lets every client reach the port, without restrictions.
     pub public: bool,
 }
 
 /// Two routes for the same requests, or two certificate sources for one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// The winner and the loser, which may be the same service.
+    /// The IDs of the service that wins the conflict and the service that loses it. They may be the same.
     pub service_ids: [String; 2],
     /// Names both services, and the remedy.
     pub message: String,
@@ -87,12 +87,14 @@ pub fn resolve_with(services: &[&Declaration], context: &Context) -> Resolved {
     let services = [&[&config.file], services].concat();
     let mut claims = Claims::default();
     let mut resolved = Resolved::default();
-    let accepted = Vec::from_iter(services.iter().map(|service| resolved.claim_routes(service, &linker, &mut claims)));
-    let sources = Sources::new(&services, &claims, context);
-    // What becomes of a route without a certificate depends on all the others.
-    let certified =
-        Vec::from_iter(services.iter().zip(accepted).map(|(it, routes)| resolved.certify(it, routes, &sources)));
-    for (service, mut routes) in services.iter().zip(certified) {
+    let accepted_routes =
+        Vec::from_iter(services.iter().map(|service| resolved.claim_routes(service, &linker, &mut claims)));
+    let certificate_sources = Sources::new(&services, &claims, context);
+    // Assign certificates to all routes first, because the handling of a route without a certificate depends on all other routes.
+    let certified_routes = Vec::from_iter(
+        services.iter().zip(accepted_routes).map(|(it, routes)| resolved.certify(it, routes, &certificate_sources)),
+    );
+    for (service, mut routes) in services.iter().zip(certified_routes) {
         resolved.add_findings(service);
         for (declared, route) in
             routes.iter_mut().filter(|(it, route)| it.certificate != CertificateNeed::None && route.error.is_none())
@@ -120,7 +122,7 @@ impl Resolved {
         self.differences.push(Difference { service_id, ..difference });
     }
 
-    /// Does nothing for skep's own routes.
+    /// Records a difference from Traefik for the route's router. Does nothing for skep's own routes, which have no router.
     fn report(&mut self, service: &Declaration, declared: &DeclaredRoute, severity: Severity, message: &str) {
         if let Some(name) = &declared.router {
             let severity = if declared.is_traefik_itself { severity.min(Severity::Warning) } else { severity };
@@ -128,15 +130,15 @@ impl Resolved {
         }
     }
 
-    /// Adds what was found when the service was parsed.
+    /// Records the errors and the differences from Traefik that were found when the service was parsed.
     fn add_findings(&mut self, service: &Declaration) {
         let middlewares = service.middlewares.iter().map(|(name, it)| ("middleware", name, it.as_ref().err()));
         let backends = service.backends.iter().map(|(name, it)| ("Traefik service", name, it.as_ref().err()));
-        let invalid = middlewares.chain(backends).filter_map(|(kind, name, error)| {
+        let invalid_definitions = middlewares.chain(backends).filter_map(|(kind, name, error)| {
             let message = format!("no router can use it: {}", error?);
             Some(Difference::new(Severity::Warning, format!("{kind} {}", name.escape_debug()), message))
         });
-        for difference in invalid.chain(service.differences.iter().cloned()) {
+        for difference in invalid_definitions.chain(service.differences.iter().cloned()) {
             self.add_difference(service, difference);
         }
     }
@@ -148,23 +150,23 @@ impl Resolved {
         linker: &Linker<'_>,
         claims: &mut Claims<'a>,
     ) -> Linked<'a> {
-        let problem = |name, message| Problem { service_id: service.id.clone(), name, message };
-        let conflict =
+        let new_problem = |name, message| Problem { service_id: service.id.clone(), name, message };
+        let new_conflict =
             |holder: &Declaration, message| Conflict { service_ids: [holder.id.clone(), service.id.clone()], message };
-        self.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
+        self.problems.extend(service.problems.iter().cloned().map(|(name, message)| new_problem(name, message)));
         let mut routes = Vec::new();
-        let linked = self.link_routes(linker, service);
-        let port = |route: &Route| route.target.as_ref().map(|target| target.port);
+        let linked_routes = self.link_routes(linker, service);
+        let target_port = |route: &Route| route.target.as_ref().map(|target| target.port);
         let is_limited = |route: &Route| is_restricted(route) || !route.matcher.conditions.is_empty();
-        let restricted_ports: BTreeSet<_> = linked.iter().filter(|it| is_limited(it)).map(port).collect();
-        // Of two routes that conflict the first is kept, and that must not be the open one.
-        let mut order = Vec::from_iter(0..linked.len());
-        order.sort_by_cached_key(|&index| !is_restricted(&linked[index]));
-        let claim = |index: usize| (index, claims.claim_requests(service, &service.routes[index].route.matcher));
-        let outcomes: BTreeMap<_, _> = order.into_iter().map(claim).collect();
-        for ((declared, mut route), outcome) in service.routes.iter().zip(linked).zip(outcomes.into_values()) {
+        let restricted_ports: BTreeSet<_> = linked_routes.iter().filter(|it| is_limited(it)).map(target_port).collect();
+        // When two routes conflict, the first is kept. Order them so that an unrestricted route never wins over a restricted one.
+        let mut order = Vec::from_iter(0..linked_routes.len());
+        order.sort_by_cached_key(|&index| !is_restricted(&linked_routes[index]));
+        let claim_route = |index: usize| (index, claims.claim_requests(service, &service.routes[index].route.matcher));
+        let outcomes: BTreeMap<_, _> = order.into_iter().map(claim_route).collect();
+        for ((declared, mut route), outcome) in service.routes.iter().zip(linked_routes).zip(outcomes.into_values()) {
             // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
-            let has_restricted = restricted_ports.contains(&port(&route)) || restricted_ports.contains(&None);
+            let has_restricted = restricted_ports.contains(&target_port(&route)) || restricted_ports.contains(&None);
             let may_redirect = has_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
             for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_limited(&route)) {
                 self.ports.entry(target.service_id.clone()).or_default().insert(usage);
@@ -173,14 +175,15 @@ impl Resolved {
             }
             if let Err((holder, message)) = outcome {
                 self.report(service, declared, Severity::Refused, &message);
-                self.conflicts.push(conflict(holder, message.clone()));
-                self.problems.push(problem(route.matcher.to_string(), message));
+                self.conflicts.push(new_conflict(holder, message.clone()));
+                self.problems.push(new_problem(route.matcher.to_string(), message));
                 continue;
             }
-            // This loser stays, to keep a less specific route from serving its path.
+            // A route that loses a conflict over its certificate source is still sent to the proxies, so that a less specific route does
+            // not serve its path.
             if let Err((holder, message)) = claims.claim_source(service, &declared.route) {
                 self.report(service, declared, Severity::Refused, &message);
-                self.conflicts.push(conflict(holder, message.clone()));
+                self.conflicts.push(new_conflict(holder, message.clone()));
                 route.error = Some(message);
             }
             if declared.blocks_host && matches!(route.matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_)) {
@@ -195,16 +198,16 @@ impl Resolved {
     /// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
     fn link_routes(&mut self, linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
         let (mut routes, errors): (Vec<_>, Vec<_>) = service.routes.iter().map(|it| linker.link(service, it)).unzip();
-        let restricted =
+        let restricted_matchers =
             routes.iter().filter(|it| is_router(it) && is_restricted(it) && it.matcher.conditions.is_empty());
-        let restricted = Vec::from_iter(restricted.map(|it| it.matcher.clone()));
+        let restricted_matchers = Vec::from_iter(restricted_matchers.map(|it| it.matcher.clone()));
         for ((route, declared), mut errors) in routes.iter_mut().zip(&service.routes).zip(errors) {
             if !is_router(route) {
                 continue;
             }
             if let Some(frontends) = &service.v1_restriction
                 && !is_restricted(route)
-                && frontends.are_exposed_by(&route.matcher, &restricted)
+                && frontends.are_exposed_by(&route.matcher, &restricted_matchers)
             {
                 route.error = Some(frontends.error.to_string());
                 errors.push(frontends.error.clone());

@@ -14,7 +14,7 @@ use crate::options::{AllowList, Compression, ErrorPages, RequestSource, TaskTls}
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Route {
-    /// The requests that it takes.
+    /// The requests that this route matches.
     pub matcher: Matcher,
     /// Where its certificate comes from.
     pub tls: Tls,
@@ -26,10 +26,10 @@ pub struct Route {
     pub sticky: Option<StickyCookie>,
     /// Seconds for which a request or a WebSocket may transfer nothing; `None` for the proxy's default.
     pub idle_timeout_seconds: Option<u32>,
-    /// A task receives its own address as `Host`.
+    /// Whether the `Host` header is replaced with the task's own address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub task_as_host: bool,
-    /// Why it cannot be served. Its requests get 503, so that a less specific route does not serve them unprotected.
+    /// Why the route cannot be served. Its requests get 503, so that a less specific route does not serve them unprotected.
     pub error: Option<String>,
 }
 
@@ -37,15 +37,15 @@ pub struct Route {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Matcher {
-    /// On the host name.
+    /// The condition on the host name.
     pub host: HostMatch,
-    /// On the normalised path.
+    /// The condition on the normalised path.
     pub path: PathMatch,
-    /// On the listener.
+    /// The listeners (HTTP, HTTPS or both) on which the request must arrive.
     pub schemes: Schemes,
-    /// On the client's address; empty for all.
+    /// The networks that the client's address must be in; empty for all clients.
     pub clients: Vec<IpNet>,
-    /// On anything else.
+    /// Further conditions, such as on headers or query parameters.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<crate::Condition>,
     /// Traefik's priority; `None` for skep's own routes.
@@ -60,7 +60,7 @@ pub enum HostMatch {
     Any,
     /// This host.
     Exact(String),
-    /// One more label before this domain: `example.com` for `*.example.com`.
+    /// Hosts with exactly one more label than this domain. `*.example.com` is stored as `example.com`.
     Wildcard(String),
     /// Hosts in which this regular expression is found.
     Regex(String),
@@ -103,7 +103,7 @@ pub enum Tls {
     Internal,
     /// The secret of this name, with the chain and the key in PEM.
     Secret(String),
-    /// None of its own.
+    /// The route has no certificate of its own.
     #[default]
     Off,
 }
@@ -116,7 +116,7 @@ pub struct Target {
     pub service_id: String,
     /// The port in its containers.
     pub port: u16,
-    /// What they speak there.
+    /// The protocol that the tasks serve on this port.
     pub protocol: Protocol,
     /// Set if the tasks speak `protocol` over TLS. gRPC calls then use HTTP/2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -149,13 +149,13 @@ pub struct StickyCookie {
 pub enum Middleware {
     /// Answers 403 to clients outside these networks.
     Allow(Vec<IpNet>),
-    /// Answers 429 to a client that sends more.
+    /// Responds with 429 to a client that exceeds this rate.
     RateLimit(RateLimit),
-    /// Answers 413 to a request body of more bytes.
+    /// Responds with 413 to a request whose body exceeds this many bytes.
     MaxBody(u64),
     /// Answers 401 without a valid user and password.
     BasicAuth(BasicAuth),
-    /// Asks another server, and returns its response unless that is a success.
+    /// Queries an authentication server, and returns that server's response to the client unless it is a success.
     ForwardAuth(ForwardAuth),
     /// Answers with a redirect.
     Redirect {
@@ -180,7 +180,7 @@ pub enum Middleware {
     CompressWith(Compression),
     /// Like `Allow`, with a different client address or response status.
     AllowList(AllowList),
-    /// Answers 500 to a request for another host.
+    /// Responds with 500 to a request for a host that is not listed.
     AllowedHosts {
         /// The allowed hosts as clients write them, with any port.
         hosts: Vec<String>,
@@ -201,9 +201,9 @@ pub enum Middleware {
         /// Which requests count together.
         source: RequestSource,
     },
-    /// Receives the request's body before the task does, which then gets its length.
+    /// Buffers the whole request body before forwarding it, so that the task is told its length.
     Buffer {
-        /// A larger response is replaced with 500.
+        /// The response size limit. A larger response is replaced with 500.
         max_response_bytes: Option<u64>,
     },
     /// Replaces error responses.
@@ -229,7 +229,7 @@ pub struct RateLimit {
     pub requests: u32,
     /// The period.
     pub period_ms: u64,
-    /// Requests at once, at least 1.
+    /// The maximum number of requests in a burst, at least 1.
     pub burst: u32,
 }
 
@@ -239,9 +239,9 @@ pub struct RateLimit {
 pub struct BasicAuth {
     /// The name of the secret from which the leader fills in `users`.
     pub secret: Option<String>,
-    /// In the format of htpasswd.
+    /// The users and their password hashes, in htpasswd format.
     pub users: Redacted,
-    /// What a browser may show in its prompt.
+    /// The realm, which a browser may show in its password prompt.
     pub realm: String,
     /// The task does not receive `Authorization`.
     pub remove_header: bool,
@@ -267,7 +267,8 @@ pub struct ForwardAuth {
     /// The names of the server's cookies that are added to the task's response.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub response_cookies: Vec<String>,
-    /// The server receives a trusted front's `X-Forwarded-*` headers, except for the method and the URI.
+    /// Whether the authentication server receives the `X-Forwarded-*` headers of a trusted upstream proxy, except those for the method and
+    /// the URI.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub trust_front: bool,
     /// The server is requested with the client's method instead of GET.
@@ -276,10 +277,10 @@ pub struct ForwardAuth {
     /// An external server's relative `Location` is resolved against `url`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resolve_location: bool,
-    /// The server receives the request's body, and a larger one gets 401.
+    /// If set, the authentication server receives the request's body. A request whose body exceeds this size gets 401.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_body_bytes: Option<u64>,
-    /// A larger response of the server counts as 401.
+    /// The size limit of the authentication server's response. A larger response counts as 401.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_response_bytes: Option<u64>,
     /// The server's 401 becomes a redirect to this URL.
@@ -309,7 +310,7 @@ pub enum Redirect {
 pub struct Rewrite {
     /// The pattern to replace.
     pub regex: String,
-    /// By what; `$1` and `${name}` are groups.
+    /// The replacement text, in which `$1` and `${name}` refer to capture groups.
     pub replacement: String,
 }
 
@@ -319,7 +320,7 @@ pub struct Rewrite {
 pub struct Headers {
     /// The request headers.
     pub request: Vec<(String, String)>,
-    /// Of the response.
+    /// The headers to set on the response.
     pub response: Vec<(String, String)>,
 }
 
@@ -332,9 +333,9 @@ pub struct Cors {
     /// `Access-Control-Allow-Origin` may also name the origins in which one of these regular expressions is found.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub origin_regexes: Vec<String>,
-    /// The other headers of the response to a preflight request.
+    /// The CORS headers, besides `Access-Control-Allow-Origin`, of the response to a preflight request.
     pub preflight: Vec<(String, String)>,
-    /// The other headers of all other responses.
+    /// The CORS headers, besides `Access-Control-Allow-Origin`, of responses to non-preflight requests.
     pub response: Vec<(String, String)>,
 }
 

@@ -45,7 +45,7 @@ const OPTIONS: [&str; 27] = [
 const FLAGS: [&str; 7] =
     ["https-redirect", "sticky", "permanent", "strip-prefix", "compress", "buffer", "target-verify"];
 const REPEATABLE: [&str; 5] = ["allow", "forward-auth-header", "request-header", "header", "error-status"];
-/// Options that have no effect without another.
+/// Pairs of an option and the other option that it requires in order to have an effect.
 const REQUIREMENTS: [(&str, &str); 11] = [
     ("error-status", "error-page"),
     ("error-page", "target"),
@@ -64,12 +64,12 @@ const OPTIONS_MAX: usize = 1000;
 /// A valid route as a user declares it. `Display` gives its canonical text, which parses to an equal value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteSpec {
-    /// Normalised, in canonical order, and without those that are at their default.
+    /// The options, normalised and in canonical order. Options at their default value are omitted.
     options: Vec<(&'static str, String)>,
 }
 
 impl RouteSpec {
-    /// From names and values. A flag's value is `true`, `false`, or empty for `true`.
+    /// Builds a route from option names and values. A flag's value is `true`, `false`, or empty for `true`.
     ///
     /// # Errors
     /// An option is unknown, invalid, missing or repeated, or contradicts another.
@@ -163,11 +163,13 @@ impl RouteSpec {
             (true, true) => bail!("the route has both a target port and a redirect: remove one"),
             _ => {}
         }
-        if let Some((name, needed)) = REQUIREMENTS.iter().find(|(name, needed)| self.has(name) && !self.has(needed)) {
-            bail!("the route option {name} needs {needed}: add that, or remove {name}");
+        if let Some((name, required_option)) =
+            REQUIREMENTS.iter().find(|(name, required_option)| self.has(name) && !self.has(required_option))
+        {
+            bail!("the route option {name} needs {required_option}: add that, or remove {name}");
         }
         let host = self.matcher()?.host;
-        let is_name = matches!(&host, HostMatch::Exact(name) if !values::is_address(name));
+        let is_dns_name = matches!(&host, HostMatch::Exact(name) if !values::is_address(name));
         let has_no_default = values::default_tls(&host) == Tls::Off;
         let is_public_wildcard = has_no_default && matches!(host, HostMatch::Wildcard(_));
         match self.get("tls") {
@@ -175,7 +177,7 @@ impl RouteSpec {
                 "a wildcard has no default certificate: give {host} tls=acme (which needs --acme-dns), tls=secret:NAME, \
                  tls=internal or tls=off"
             ),
-            tls if tls.map_or(has_no_default, |tls| tls == "acme") && !is_name && !is_public_wildcard => {
+            tls if tls.map_or(has_no_default, |tls| tls == "acme") && !is_dns_name && !is_public_wildcard => {
                 bail!("skep orders no ACME certificate for {host}: give it tls=secret:NAME, tls=internal or tls=off")
             }
             _ => self.task_tls().map(drop),
@@ -213,7 +215,7 @@ impl RouteSpec {
             server,
             target: None,
             path,
-            // Another service has no need for the client's credentials.
+            // The service that serves the error pages does not need the client's credentials.
             request_headers: Some(vec!["accept".to_owned(), "accept-language".to_owned()]),
         }))
     }
@@ -293,9 +295,9 @@ impl RouteSpec {
             (headers != Headers::default()).then_some(Middleware::Headers(headers)),
             self.has("compress").then_some(Middleware::Compress),
             self.error_pages()?.map(Middleware::ErrorPages),
-            // After authentication, so that only admitted clients use memory.
+            // Buffer after authentication, so that only authenticated clients use memory.
             self.has("buffer").then_some(Middleware::Buffer { max_response_bytes: None }),
-            // In the place of the target, so that its response gets the headers.
+            // The redirect comes last, in place of the target, so that the configured headers are added to its response.
             self.parsed("redirect", redirect)?.map(|to| Middleware::Redirect { to, permanent: self.has("permanent") }),
         ];
         Ok(steps.into_iter().flatten().collect())
@@ -337,7 +339,7 @@ pub fn route_name(text: &str) -> Result<String> {
 
 fn unknown_option(name: &str) -> Error {
     match if name == "port" { Some("target") } else { closest_match(name, OPTIONS) } {
-        Some(known) => error!("unknown route option {name:?}: did you mean {known}?"),
+        Some(suggestion) => error!("unknown route option {name:?}: did you mean {suggestion}?"),
         None if values::network(name).is_ok() => {
             error!("unknown route option {name:?}: repeat allow= for each network")
         }
@@ -360,26 +362,27 @@ fn split_secret<'a>(option: &str, value: &'a str) -> Option<(&'static str, &'a s
 /// Splits at commas, as CSV. Quotes may also enclose only the value; elsewhere they are literal.
 fn split_fields(text: &str) -> Result<Vec<String>> {
     let mut fields = Vec::new();
-    let mut rest = text;
+    let mut unparsed = text;
     loop {
-        rest = rest.trim_start();
-        let (plain, after) = rest.split_at(rest.find(',').unwrap_or(rest.len()));
-        let start = if plain.starts_with('"') { 0 } else { plain.find('=').map_or(0, |equals| equals + 1) };
-        let (head, tail) = if plain[start..].starts_with('"') { rest.split_at(start) } else { (plain, after) };
+        unparsed = unparsed.trim_start();
+        let (raw_field, remainder) = unparsed.split_at(unparsed.find(',').unwrap_or(unparsed.len()));
+        let start = if raw_field.starts_with('"') { 0 } else { raw_field.find('=').map_or(0, |equals| equals + 1) };
+        let (head, tail) =
+            if raw_field[start..].starts_with('"') { unparsed.split_at(start) } else { (raw_field, remainder) };
         let mut field = head.to_owned();
-        let mut parts = Vec::new();
-        rest = tail;
-        while let Some(quoted) = rest.strip_prefix('"') {
-            let (part, after) =
+        let mut quoted_parts = Vec::new();
+        unparsed = tail;
+        while let Some(quoted) = unparsed.strip_prefix('"') {
+            let (part, remainder) =
                 quoted.split_once('"').ok_or_else(|| error!("a double quote in the route is not closed"))?;
-            parts.push(part);
-            rest = after;
+            quoted_parts.push(part);
+            unparsed = remainder;
         }
-        field.push_str(&parts.join("\""));
+        field.push_str(&quoted_parts.join("\""));
         fields.push(field);
-        match rest.trim_start().strip_prefix(',') {
-            Some(next) => rest = next,
-            None if rest.trim().is_empty() => return Ok(fields),
+        match unparsed.trim_start().strip_prefix(',') {
+            Some(next) => unparsed = next,
+            None if unparsed.trim().is_empty() => return Ok(fields),
             None => bail!("a comma must follow a closing double quote: write \"\" for a quote within quotes"),
         }
     }
@@ -395,7 +398,7 @@ fn split_options(text: &str) -> Result<Vec<(String, String)>> {
         let (name, value) = field.split_once('=').unwrap_or((field, ""));
         let is_option =
             if field.contains('=') { !name.contains('/') } else { FLAGS.contains(&name) && fields.len() > 1 };
-        // An unset variable must not turn a flag on.
+        // Reject a flag with `=` and an empty value, so that an unset variable does not turn the flag on.
         if field.contains('=') && value.is_empty() && FLAGS.iter().any(|flag| flag.eq_ignore_ascii_case(name.trim())) {
             bail!("the route option {name} needs a value after =: write true or false");
         }
@@ -425,7 +428,7 @@ fn split_short_form(text: &str) -> Result<Vec<(String, String)>> {
     Ok(options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect())
 }
 
-/// `None` for the default. Sizes, rates and durations keep the user's units.
+/// Normalises an option's value; `None` if it is the default. Sizes, rates and durations keep the user's units.
 fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
     let lower = text.to_ascii_lowercase();
     let value = match name {
@@ -475,12 +478,12 @@ fn protocol(text: &str) -> Result<Protocol> {
 
 /// The service and the path of `http://SERVICE[:PORT][/PATH]`.
 fn error_page(text: &str) -> Result<(PageServer, String)> {
-    let invalid = || error!("write http://SERVICE[:PORT]/PATH, with the name of a service in the swarm");
-    let rest = text.strip_prefix("http://").ok_or_else(invalid)?;
+    let syntax_error = || error!("write http://SERVICE[:PORT]/PATH, with the name of a service in the swarm");
+    let rest = text.strip_prefix("http://").ok_or_else(syntax_error)?;
     let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
     let url = values::url(&format!("http://{server}"))?;
     if !url.is_origin || url.host.contains(['.', ':']) {
-        return Err(invalid());
+        return Err(syntax_error());
     }
     if values::url_text(path)?.replace("{status}", "").contains(['{', '}']) {
         bail!("the only placeholder is {{status}}");
@@ -498,7 +501,7 @@ pub(crate) fn tls_source(text: &str) -> Result<Tls> {
     }
 }
 
-/// The error does not show the text, which may be a password.
+/// Validates a secret's name. The error does not show the text, which may be a password.
 fn secret_name(text: &str) -> Result<String> {
     skep_common::names::check_blob_name(text).map_err(|error| error!("expected the name of a secret: {error}"))?;
     Ok(text.to_owned())

@@ -8,7 +8,7 @@ use regex::{Regex, RegexBuilder};
 use crate::error::{Result, bail, error};
 use crate::{HostMatch, Tls, normalize_path};
 
-/// Of a path, a URL or a regular expression.
+/// The maximum length of a path, a URL or a regular expression.
 const LENGTH_MAX: usize = 2048;
 const HEADER_VALUE_LENGTH_MAX: usize = 8192;
 const REGEX_MEMORY_MAX: usize = 256 << 10;
@@ -40,7 +40,7 @@ pub fn compile_regex(text: &str) -> Result<Regex> {
     let compiled =
         RegexBuilder::new(text).size_limit(REGEX_MEMORY_MAX).dfa_size_limit(REGEX_MEMORY_MAX).nest_limit(64).build();
     compiled.map_err(|error| {
-        // The lines before the last repeat the expression.
+        // Use only the last line of the error, because the earlier lines repeat the expression.
         let message = error.to_string();
         let reason = message.lines().last().unwrap_or_default().trim_start_matches("error: ");
         error!("invalid regular expression {text:?}: {reason}")
@@ -59,12 +59,12 @@ pub(crate) fn host_name(text: &str) -> Result<String> {
     if text.contains([':', '/']) {
         bail!("{text:?} is not a host name: leave out the scheme, port and path");
     }
-    let invalid = || {
+    let invalid_host_error = || {
         error!(
             "{text:?} is not a host name: use letters, digits and inner hyphens, at most 63 between dots and 253 in all"
         )
     };
-    let ascii = idna::domain_to_ascii(text).map_err(|_| invalid())?;
+    let ascii = idna::domain_to_ascii(text).map_err(|_| invalid_host_error())?;
     let name = ascii.strip_suffix('.').unwrap_or(&ascii);
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -72,7 +72,7 @@ pub(crate) fn host_name(text: &str) -> Result<String> {
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     if name.len() > 253 || !name.split('.').all(is_label) {
-        return Err(invalid());
+        return Err(invalid_host_error());
     }
     if name.rsplit('.').next().is_some_and(is_digits) {
         bail!("{text:?} is neither a host name nor an IP address");
@@ -163,17 +163,17 @@ pub(crate) fn milliseconds(text: &str) -> Result<u64> {
 pub(crate) fn network(text: &str) -> Result<IpNet> {
     let network =
         text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(|address| address.to_canonical().into()));
-    // Client addresses are canonical too, so an IPv4-mapped network would contain none.
-    let canonical = |network: IpNet| match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+    // Convert an IPv4-mapped network to IPv4. Client addresses are canonicalized the same way, so the mapped form would match no client.
+    let canonicalize = |network: IpNet| match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
         (address @ IpAddr::V4(_), Some(length)) => IpNet::new(address, length).unwrap_or(network),
         _ => network,
     };
     network
-        .map(|network| canonical(network.trunc()))
+        .map(|network| canonicalize(network.trunc()))
         .map_err(|_| error!("{text:?} is not an IP address or a network, such as 10.0.0.0/8"))
 }
 
-/// RFC 9110, section 5.6.2.
+/// Whether the text is an HTTP token (RFC 9110, section 5.6.2).
 fn is_token(text: &str) -> bool {
     (1..=256).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
@@ -223,7 +223,8 @@ pub(crate) fn cookie_name(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-/// Differs between services, which may share a host, and does not show their names.
+/// The default cookie name for a service. It is derived from a hash, so that it differs between services that share a host without
+/// revealing their names.
 pub(crate) fn default_cookie_name(service_name: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, service_name.as_bytes());
     format!("skep_{:08x}", digest.as_ref().iter().take(4).fold(0u32, |sum, byte| sum << 8 | u32::from(*byte)))

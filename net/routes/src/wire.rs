@@ -1,7 +1,7 @@
 //! The JSON of a service's routes, which proxies of two releases read during an upgrade.
 //!
-//! Release 0.2.0 accepted some of Traefik's options without applying them, and refuses a route with a field that it does not know. So
-//! that it keeps serving such routers, `routes` lacks those options, and later releases read `full_routes`.
+//! Release 0.2.0 accepted some of Traefik's options without applying them, and rejects a route with an unknown field. To let it keep
+//! serving such routers, `routes` omits those options, and later releases read `full_routes`.
 
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ impl Route {
         let route = self.for_release_0_2();
         let Route { matcher, tls, target, middlewares, sticky, idle_timeout_seconds, error, .. } = route.clone();
         let Matcher { host, path, schemes, clients, priority, .. } = matcher;
-        let known = Route {
+        let legacy_route = Route {
             matcher: Matcher { host, path, schemes, clients, priority, ..Matcher::default() },
             target: target.filter(|target| target.tls.is_none()),
             middlewares: middlewares.into_iter().filter(is_in_release_0_2).collect(),
@@ -55,7 +55,7 @@ impl Route {
             error,
             ..Route::default()
         };
-        known != route
+        legacy_route != route
     }
 }
 

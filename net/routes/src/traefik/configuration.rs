@@ -31,21 +31,21 @@ const OPERATION: &[&str] = &[
     "tracing",
 ];
 
-/// Traefik's own configuration. The default stands for one that is unknown.
+/// Traefik's own configuration. The default value represents an unknown configuration.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct TraefikConfig {
-    /// Empty if they are unknown.
+    /// The entrypoints by name; empty if they are unknown.
     pub(super) entrypoints: BTreeMap<String, Entrypoint>,
     pub(super) provider: Provider,
     pub(super) syntax: Syntax,
-    /// `None` without static options.
+    /// The names of the certificate resolvers; `None` if there are no static options.
     pub(super) resolvers: Option<BTreeSet<String>>,
-    /// The default is under `""`.
+    /// The server transports by name. The default transport has the name `""`.
     pub(super) transports: BTreeMap<String, Result<Transport>>,
     pub(super) tls_options: TlsOptions,
     /// Errors that cause every router to be rejected.
     pub(super) errors: Vec<Error>,
-    /// What the files define, and the differences of the whole configuration.
+    /// The definitions from Traefik's files, and the differences from Traefik that concern the whole configuration.
     pub(crate) file: Declaration,
 }
 
@@ -62,9 +62,9 @@ impl TraefikConfig {
         let mut config = Self::default();
         let mut file = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
         let root = Labels::default();
-        let (options, is_unique) = root.collect("", static_options);
-        let (mut dynamic, is_dynamic_unique) = root.collect("", dynamic_options);
-        config.errors.extend(is_unique.and(is_dynamic_unique).err());
+        let (options, static_keys_check) = root.collect("", static_options);
+        let (mut dynamic, dynamic_keys_check) = root.collect("", dynamic_options);
+        config.errors.extend(static_keys_check.and(dynamic_keys_check).err());
         if !options.is_empty() {
             config.read_static(options);
         }
@@ -84,9 +84,9 @@ impl TraefikConfig {
         let errors = config.errors.iter().cloned().chain(dynamic.finish().err());
         file.differences.extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));
         for (name, entrypoint) in &config.entrypoints {
-            let refusal =
+            let to_rejection =
                 |error| Difference::new(Severity::Refused, format!("entrypoint {}", name.escape_debug()), error);
-            file.differences.extend(entrypoint.errors.iter().map(refusal));
+            file.differences.extend(entrypoint.errors.iter().map(to_rejection));
         }
         file.differences.extend(root.take_differences());
         file.sort_routes();
@@ -97,12 +97,12 @@ impl TraefikConfig {
         options.ignore(OPERATION);
         let results = [
             default_syntax(&mut options).map(|syntax| self.syntax = syntax),
-            entrypoints::read(&mut options).map(|all| self.entrypoints = all),
+            entrypoints::read(&mut options).map(|parsed_entrypoints| self.entrypoints = parsed_entrypoints),
             Provider::read(&mut options).map(|provider| self.provider = provider),
         ];
         self.errors.extend(results.into_iter().filter_map(Result::err));
         let mut transport = options.subtree("serverstransport");
-        // Traefik 1 has it at the top.
+        // In Traefik 1, `insecureskipverify` is a top-level option.
         transport.values.extend(options.values.remove_entry("insecureskipverify"));
         self.transports.insert(String::new(), Transport::read(transport));
         let resolvers = self.resolvers.insert(BTreeSet::new());
@@ -125,13 +125,13 @@ impl TraefikConfig {
 
 fn default_syntax(options: &mut Labels) -> Result<Syntax> {
     let version = options.optional("skep.version", TEXT)?;
-    let has = |start: &str| options.values.keys().any(|key| key.starts_with(start));
-    let of_version = match version.as_deref() {
+    let has_key_prefix = |start: &str| options.values.keys().any(|key| key.starts_with(start));
+    let version_syntax = match version.as_deref() {
         Some("1" | "2") => Syntax::Templates,
         Some("3") => Syntax::Regexes,
-        _ if has("providers.swarm") => Syntax::Regexes,
-        _ if has("providers.docker.swarmmode") => Syntax::Templates,
+        _ if has_key_prefix("providers.swarm") => Syntax::Regexes,
+        _ if has_key_prefix("providers.docker.swarmmode") => Syntax::Templates,
         _ => Syntax::Unknown,
     };
-    Ok(options.optional("core.defaultrulesyntax", rule_parser::syntax)?.unwrap_or(of_version))
+    Ok(options.optional("core.defaultrulesyntax", rule_parser::syntax)?.unwrap_or(version_syntax))
 }

@@ -9,7 +9,7 @@ use crate::{Schemes, values};
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Entrypoint {
-    /// `None` for a private or additional port.
+    /// The proxy listener that replaces this entrypoint; `None` for a private or additional port.
     pub(super) listener: Option<Schemes>,
     pub(super) is_default: bool,
     pub(super) redirect: Option<Redirection>,
@@ -43,10 +43,10 @@ pub(super) fn by_name(name: &str) -> Result<Schemes> {
 
 pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>> {
     let defaults = options.list("defaultentrypoints", |name| Ok(name.to_ascii_lowercase()))?;
-    let mut all = options.subtree("entrypoints");
-    all.accept_default("", "true");
-    all.optional::<()>("", |_| bail!("write each option as entrypoints.NAME.OPTION"))?;
-    let mut sections = all.children();
+    let mut entrypoint_options = options.subtree("entrypoints");
+    entrypoint_options.accept_default("", "true");
+    entrypoint_options.optional::<()>("", |_| bail!("write each option as entrypoints.NAME.OPTION"))?;
+    let mut sections = entrypoint_options.children();
     let listeners = assign_listeners(&mut sections)?;
     let mut entrypoints = BTreeMap::new();
     for (name, mut section) in sections {
@@ -66,31 +66,36 @@ pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>>
     Ok(entrypoints)
 }
 
-/// Gives each listener to the entrypoint with the best claim to it.
+/// Assigns each of the proxy's listeners to the entrypoint that matches it best: by published port, then by listening port, then by name.
 fn assign_listeners(sections: &mut [(String, Labels)]) -> Result<BTreeMap<String, Schemes>> {
-    let by_port = |port: Option<u16>| match port? {
+    let listener_for_port = |port: Option<u16>| match port? {
         80 => Some(Schemes::Http),
         443 => Some(Schemes::Https),
         _ => None,
     };
-    let mut claims = Vec::new();
+    let mut candidates = Vec::new();
     for (name, section) in sections {
         let address = section.optional("address", TEXT)?.unwrap_or_default().to_ascii_lowercase();
         let published = section.optional("publishedport", values::number::<u16>)?;
         let (host, port) = address.trim_end_matches("/tcp").rsplit_once(':').unwrap_or((&address, ""));
         let is_public = matches!(host, "" | "0.0.0.0" | "[::]") && published != Some(0);
-        let guesses = [by_port(published), by_port(port.parse().ok()), by_name(name).ok()];
-        let best = guesses.into_iter().enumerate().find_map(|(rank, listener)| Some((rank, listener?)));
-        if let Some((rank, listener)) = best.filter(|(rank, _)| !port.ends_with("/udp") && (is_public || *rank == 0)) {
-            let other_port = published.or(port.parse().ok()).filter(|port| by_port(Some(*port)).is_none());
-            claims.push(((other_port.is_some(), rank), listener, other_port, &*name, &*section));
+        let guesses = [listener_for_port(published), listener_for_port(port.parse().ok()), by_name(name).ok()];
+        let best_guess = guesses.into_iter().enumerate().find_map(|(rank, listener)| Some((rank, listener?)));
+        if let Some((rank, listener)) =
+            best_guess.filter(|(rank, _)| !port.ends_with("/udp") && (is_public || *rank == 0))
+        {
+            let other_port = published.or(port.parse().ok()).filter(|port| listener_for_port(Some(*port)).is_none());
+            candidates.push(((other_port.is_some(), rank), listener, other_port, &*name, &*section));
         }
     }
     let mut listeners = BTreeMap::new();
     for (listener, flag) in [(Schemes::Http, "--proxy-http-port"), (Schemes::Https, "--proxy-https-port")] {
-        let rivals = claims.iter().filter(|claim| claim.1 == listener);
-        let Some((rank, _, port, name, section)) = rivals.clone().min_by_key(|claim| claim.0) else { continue };
-        if rivals.filter(|claim| claim.0 == *rank).count() > 1 {
+        let listener_candidates = candidates.iter().filter(|candidate| candidate.1 == listener);
+        let Some((rank, _, port, name, section)) = listener_candidates.clone().min_by_key(|candidate| candidate.0)
+        else {
+            continue;
+        };
+        if listener_candidates.filter(|candidate| candidate.0 == *rank).count() > 1 {
             return Err(
                 section.error("", error!("another entrypoint may be the public one: set publishedPort on that"))
             );
@@ -105,7 +110,7 @@ fn assign_listeners(sections: &mut [(String, Labels)]) -> Result<BTreeMap<String
 
 impl Entrypoint {
     fn read_options(&mut self, mut section: Labels, listeners: &BTreeMap<String, Schemes>) {
-        // `route check` turns the last two into flags of `swarm update`.
+        // `route check` turns `forwardedheaders` and `proxyprotocol` into flags of `swarm update`.
         section.ignore(&["", "forwardedheaders", "proxyprotocol"]);
         section.accept_default("http", "true");
         section.accept_default("http.sanitizepath", "true");

@@ -27,33 +27,34 @@ const SECURITY_VALUES: [(&str, &str); 7] = [
 type Pairs = Vec<(String, String)>;
 
 pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
-    let indicators = options.or_default("sslproxyheaders", |it, key| custom(&it.subtree(key)));
+    let https_indicators = options.or_default("sslproxyheaders", |it, key| custom(&it.subtree(key)));
     let (hosts, redirect) = (allowed_hosts(options)?, ssl_redirect(options)?);
-    if redirect.is_some() && !indicators.is_empty() {
+    if redirect.is_some() && !https_indicators.is_empty() {
         options.warn("sslproxyheaders", "sslredirect reads only X-Forwarded-Proto, from --proxy-trusted-from");
     }
     let is_production = !options.flag("isdevelopment")?;
-    let mut always = security(options)?;
+    let mut response_headers = security(options)?;
     let pins = options.optional("publickey", policy)?.map(|value| ("public-key-pins".to_owned(), value));
     let mut over_https = Vec::from_iter(pins.filter(|_| is_production));
     let sts = strict_transport_security(options)?.filter(|_| is_production);
     if options.or_default("forcestsheader", Labels::flag) {
-        always.extend(sts);
+        response_headers.extend(sts);
     } else {
         over_https.extend(sts);
     }
-    // Of two with the same name, the later one stays.
-    always.extend(custom(&options.subtree("customresponseheaders"))?);
+    // If two headers have the same name, the later one wins.
+    response_headers.extend(custom(&options.subtree("customresponseheaders"))?);
     let headers = Headers {
         request: custom(&options.subtree("customrequestheaders"))?,
-        response: BTreeMap::from_iter(always).into_iter().collect(),
+        response: BTreeMap::from_iter(response_headers).into_iter().collect(),
     };
     let steps = [
         cors(options)?,
         (headers != Headers::default()).then_some(Middleware::Headers(headers)),
         hosts.filter(|_| is_production),
         redirect.filter(|_| is_production),
-        (!over_https.is_empty()).then_some(Middleware::HttpsHeaders { response: over_https, indicators }),
+        (!over_https.is_empty())
+            .then_some(Middleware::HttpsHeaders { response: over_https, indicators: https_indicators }),
     ];
     Ok(steps.into_iter().flatten().collect())
 }
@@ -64,7 +65,7 @@ fn allowed_hosts(options: &mut Labels) -> Result<Option<Middleware>> {
     Ok((!hosts.is_empty()).then_some(Middleware::AllowedHosts { hosts, headers }))
 }
 
-/// A policy is often written over several lines.
+/// Parses the value of a policy header, which is often written over several lines.
 fn policy(text: &str) -> Result<String> {
     values::header_value(&text.replace(['\r', '\n'], " "))
 }
@@ -131,12 +132,13 @@ fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
 fn ssl_redirect(options: &mut Labels) -> Result<Option<Middleware>> {
     options.accept_default("sslforcehost", "false");
     options.no_effect(&["sslforcehost"], "Traefik 3 has dropped it too, in favour of redirectregex");
-    let to = match options.optional("sslhost", |host| values::url(&format!("https://{host}")))? {
+    let destination = match options.optional("sslhost", |host| values::url(&format!("https://{host}")))? {
         Some(url) => {
             Redirect::Regex(Rewrite { regex: "^http://[^/]*(.*)$".to_owned(), replacement: url.text + "${1}" })
         }
         None => Redirect::Https(None),
     };
     let is_temporary = options.flag("ssltemporaryredirect")?;
-    Ok((options.flag("sslredirect")? || is_temporary).then_some(Middleware::Redirect { to, permanent: !is_temporary }))
+    Ok((options.flag("sslredirect")? || is_temporary)
+        .then_some(Middleware::Redirect { to: destination, permanent: !is_temporary }))
 }

@@ -16,9 +16,9 @@ const KEYS_SHOWN_MAX: usize = 16;
 pub(super) struct Labels {
     /// The labels' common key prefix, for messages.
     pub(super) prefix: String,
-    /// By the rest of the key, in lower case.
+    /// The label values, keyed by the lower-case part of the key after the subtree's prefix.
     pub(super) values: BTreeMap<String, String>,
-    /// Shared by the whole tree.
+    /// The differences from Traefik found so far, shared by the whole label tree.
     differences: Rc<RefCell<Vec<Difference>>>,
 }
 
@@ -28,20 +28,21 @@ impl Labels {
         Self { prefix, values: BTreeMap::new(), differences: self.differences.clone() }
     }
 
-    /// The entries whose keys have this start, and an error if two keys that differ only in case have different values.
+    /// The entries whose keys begin with `start`, and an error if two keys that differ only in case have different values.
     pub(super) fn collect(&self, start: &str, entries: &BTreeMap<String, String>) -> (Self, Result<()>) {
         let mut labels = self.sibling(start.trim_end_matches('.').to_owned());
-        let mut unique = Ok(());
+        let mut duplicate_check = Ok(());
         for (key, value) in entries {
             let key = key.trim().to_ascii_lowercase();
             let value = value.trim();
             if let Some(key) = key.strip_prefix(start)
                 && labels.values.insert(key.to_owned(), value.to_owned()).is_some_and(|other| other != value)
             {
-                unique = Err(labels.error(key, error!("two spellings of this key have different values: remove one")));
+                duplicate_check =
+                    Err(labels.error(key, error!("two spellings of this key have different values: remove one")));
             }
         }
-        (labels, unique)
+        (labels, duplicate_check)
     }
 
     fn full_key(&self, key: &str) -> String {
@@ -80,9 +81,10 @@ impl Labels {
     /// Takes the labels at and below `key`.
     pub(super) fn subtree(&mut self, key: &str) -> Self {
         let start = format!("{key}.");
-        // `/` follows `.` in ASCII.
-        let below = self.values.extract_if(start.clone()..format!("{key}/"), |_, _| true);
-        let mut values: BTreeMap<_, _> = below.map(|(key, value)| (key[start.len()..].to_owned(), value)).collect();
+        // This range covers all keys that start with `KEY.`, because `/` follows `.` in ASCII.
+        let nested_labels = self.values.extract_if(start.clone()..format!("{key}/"), |_, _| true);
+        let mut values: BTreeMap<_, _> =
+            nested_labels.map(|(key, value)| (key[start.len()..].to_owned(), value)).collect();
         values.extend(self.values.remove(key).map(|value| (String::new(), value)));
         Self { values, ..self.sibling(self.full_key(key)) }
     }
@@ -99,11 +101,11 @@ impl Labels {
 
     /// Takes `key[0]`, `key[1]` and the labels below them.
     fn items(&mut self, key: &str) -> Vec<(String, String)> {
-        // A backslash follows `[` in ASCII.
+        // This range covers all keys that start with `KEY[`, because a backslash follows `[` in ASCII.
         self.values.extract_if(format!("{key}[")..format!("{key}\\"), |_, _| true).collect()
     }
 
-    /// Returns whether there was such a subtree or list.
+    /// Removes the subtree or list at `key`, and returns whether it existed.
     fn remove(&mut self, key: &str) -> bool {
         self.subtree(key).values.len() + self.items(key).len() > 0
     }
@@ -133,13 +135,14 @@ impl Labels {
         }
     }
 
-    /// An empty value counts as absent.
+    /// Takes and parses the label at `key`, if it is present. An empty value counts as absent.
     pub(super) fn optional<T>(&mut self, key: &str, parse: impl FnOnce(&str) -> Result<T>) -> Result<Option<T>> {
         let value = self.values.remove(key).filter(|value| !value.is_empty());
         value.map(|value| parse(&value).map_err(|error| self.error(key, error))).transpose()
     }
 
-    /// Reads an option whose default admits no more clients. An invalid value only warns, since release 0.2.0 served it.
+    /// Reads an option that can safely fall back to its default, because the default admits no additional clients. An invalid value is only
+    /// a warning, because release 0.2.0 served such routes.
     pub(super) fn or_default<T: Default>(&mut self, key: &str, read: impl FnOnce(&mut Self, &str) -> Result<T>) -> T {
         read(self, key).unwrap_or_else(|error| {
             self.remove(key);

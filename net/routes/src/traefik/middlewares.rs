@@ -109,7 +109,7 @@ fn basic_auth(options: &mut Labels) -> Result<Middleware> {
     Ok(Middleware::BasicAuth(BasicAuth {
         secret: None,
         users,
-        // Browsers have saved their passwords under Traefik's default.
+        // Use Traefik's default realm, because browsers have saved their passwords under it.
         realm: realm.unwrap_or_else(|| "traefik".to_owned()),
         remove_header: options.flag("removeheader")?,
         user_header: options.optional("headerfield", values::header_name)?,
@@ -118,7 +118,7 @@ fn basic_auth(options: &mut Labels) -> Result<Middleware> {
 
 fn redirect_scheme(options: &mut Labels) -> Result<Middleware> {
     let port = options.optional("port", values::port)?;
-    let to = options.required("scheme", |scheme| match scheme.to_ascii_lowercase().as_str() {
+    let destination = options.required("scheme", |scheme| match scheme.to_ascii_lowercase().as_str() {
         "https" => Ok(Redirect::Https(port)),
         "http" => {
             let port = port.filter(|port| *port != 80).map(|port| format!(":{port}")).unwrap_or_default();
@@ -129,5 +129,5 @@ fn redirect_scheme(options: &mut Labels) -> Result<Middleware> {
         }
         _ => bail!("{scheme:?} is neither https nor http: use redirectregex"),
     })?;
-    Ok(Middleware::Redirect { to, permanent: options.flag("permanent")? })
+    Ok(Middleware::Redirect { to: destination, permanent: options.flag("permanent")? })
 }

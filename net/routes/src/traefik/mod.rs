@@ -38,7 +38,7 @@ const WRONG_PREFIX: &str = "its key does not start with \"traefik.http.\": corre
 /// Adds what the service's labels declare.
 pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
     let root = Labels::default();
-    let (mut labels, unique) = root.collect("traefik.", service.labels);
+    let (mut labels, duplicate_check) = root.collect("traefik.", service.labels);
     let enabled = labels.values.remove("enable").map(|text| values::boolean(&text)).transpose();
     if labels.is_empty() || enabled == Ok(Some(false)) {
         return;
@@ -55,19 +55,22 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     report_misspelt_prefixes(service, declaration);
     report_other_protocols(&mut labels, declaration);
     labels.no_effect(&["tls.stores", "tls.options"], "use --proxy-fallback-cert, or a router's tls section");
-    let (extra, unique_extra) = root.collect("skep.", service.labels);
-    let mut routers = v2::Reader { service: Some(service), config }.read(&mut labels, extra, declaration);
+    let (skep_labels, extra_duplicate_check) = root.collect("skep.", service.labels);
+    let mut routers = v2::Reader { service: Some(service), config }.read(&mut labels, skep_labels, declaration);
     let http = labels.subtree("http");
-    let mut valid =
-        unique.and(unique_extra).and(enabled.map_err(|error| labels.error("enable", error))).and(exclusion).map(drop);
+    let mut validation = duplicate_check
+        .and(extra_duplicate_check)
+        .and(enabled.map_err(|error| labels.error("enable", error)))
+        .and(exclusion)
+        .map(drop);
     if routers.is_empty() && http.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
         // A segment of Traefik 1 that is named `http`.
         labels.values.extend(http.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
     } else {
-        valid = valid.and(http.finish());
+        validation = validation.and(http.finish());
     }
-    valid = valid.and(check_misspelt_sections(&labels, declaration));
-    valid = valid.and(routers.iter().find_map(|router| router.misspelt_rule.clone()).map_or(Ok(()), Err));
+    validation = validation.and(check_misspelt_sections(&labels, declaration));
+    validation = validation.and(routers.iter().find_map(|router| router.misspelt_rule.clone()).map_or(Ok(()), Err));
     if routers.is_empty() {
         routers = v1::read(service, labels, config);
     } else if let Some(key) = v1::restriction(&labels) {
@@ -76,11 +79,11 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         );
         let error = labels.error(key, error);
         if routers.iter().all(|router| router.middleware_names.is_empty()) {
-            valid = valid.and(Err(error.clone()));
+            validation = validation.and(Err(error.clone()));
         }
         declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels, config), error));
     }
-    if let Err(error) = valid {
+    if let Err(error) = validation {
         // It is unknown which router or middleware the invalid label belongs to.
         if routers.is_empty() {
             declaration.differences.push(Difference::new(Severity::Refused, LABELS, &error));
@@ -107,8 +110,8 @@ fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declar
     }
 }
 
-/// Reports labels such as `traefik.routers.NAME.rule`. Traefik skips them, unless they start with `traefik.http`: then it serves
-/// none of the service's routers, so a middleware in one must not be left out.
+/// Reports labels such as `traefik.routers.NAME.rule`. Traefik skips such a label, unless it starts with `traefik.http`. In that case
+/// Traefik serves none of the service's routers, so skep must not serve them without a middleware that the label names.
 fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Result<()> {
     let mut result = Ok(());
     let is_candidate =

@@ -10,7 +10,7 @@ pub(super) fn go_regex(text: &str) -> Result<String> {
     Ok(regex)
 }
 
-/// Spells out the classes that are ASCII in Go. Their Unicode forms are far larger.
+/// Expands the character classes that are ASCII-only in Go to explicit ranges. Their Unicode forms are far larger.
 pub(super) fn translate(text: &str) -> String {
     let mut regex = String::new();
     let mut chars = text.chars();
@@ -20,7 +20,7 @@ pub(super) fn translate(text: &str) -> String {
             Some('W') => regex.push_str("[^0-9A-Za-z_]"),
             Some('d') => regex.push_str("[0-9]"),
             Some('D') => regex.push_str("[^0-9]"),
-            // Literal in Go, word boundaries here.
+            // `\<` and `\>` are literal characters in Go, but word boundaries in Rust's regex syntax.
             Some(literal @ ('<' | '>')) => regex.push(literal),
             Some(escaped) => regex.extend([c, escaped]),
             None => regex.push(c),
@@ -31,27 +31,28 @@ pub(super) fn translate(text: &str) -> String {
 
 /// Whether the text has a `{name}` or `{name:regex}`, as opposed to a regular expression's `{1,3}` or `\p{L}`.
 pub(super) fn is_template(text: &str) -> bool {
-    text.match_indices('{').any(|(at, _)| {
-        let after_count = text[at + 1..].trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ');
+    text.match_indices('{').any(|(brace_index, _)| {
+        let after_count = text[brace_index + 1..].trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ');
         after_count.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '_' | ':'))
-            && !["\\", "\\p", "\\P", "\\x"].iter().any(|escape| text[..at].ends_with(escape))
+            && !["\\", "\\p", "\\P", "\\x"].iter().any(|escape| text[..brace_index].ends_with(escape))
     })
 }
 
 /// The unanchored regular expression of a template. `{name}` stands for `default`, and `normalize` is applied to literal text.
 pub(super) fn expand_template(text: &str, default: &str, normalize: fn(&str) -> String) -> Result<String> {
     let mut regex = String::new();
-    let mut rest = text;
-    while let Some((literal, after)) = rest.split_once('{') {
+    let mut unparsed = text;
+    while let Some((literal, remainder)) = unparsed.split_once('{') {
         let mut depth = 1;
-        let closes = |c: char| {
+        let is_closing_brace = |c: char| {
             depth += i32::from(c == '{') - i32::from(c == '}');
             depth == 0
         };
-        let (variable, after) = after.split_once(closes).ok_or_else(|| error!("a brace in {text:?} is not closed"))?;
+        let (variable, remainder) =
+            remainder.split_once(is_closing_brace).ok_or_else(|| error!("a brace in {text:?} is not closed"))?;
         let pattern = variable.split_once(':').map_or(default, |(_, pattern)| pattern);
         regex.extend([&regex::escape(&normalize(literal)), "(?:", pattern, ")"]);
-        rest = after;
+        unparsed = remainder;
     }
-    Ok(regex + &regex::escape(&normalize(rest)))
+    Ok(regex + &regex::escape(&normalize(unparsed)))
 }

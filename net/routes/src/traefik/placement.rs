@@ -17,14 +17,15 @@ pub(super) struct Placement<'a> {
     pub(super) middlewares: &'a [String],
     /// The entrypoint's redirect, which responds instead of the router.
     pub(super) redirect: Option<Redirection>,
-    /// Nothing says that Traefik served it over HTTPS.
+    /// Whether HTTPS is only assumed, because nothing in the configuration shows that Traefik served the router over HTTPS.
     pub(super) assumes_https: bool,
     pub(super) errors: Vec<Error>,
 }
 
-/// The placements of one alternative of the router's rule, and the reasons for the entrypoints that have none.
+/// The listeners on which one alternative of the router's rule is served, and the reason for each entrypoint that is skipped.
 ///
-/// `has_tls_twin`: a router of the same service has the same matcher and `tls`, so one without `tls` is the pair's HTTP half.
+/// `has_tls_twin` means that another router of the same service has the same matcher and sets `tls`. A router without `tls` is then the
+/// HTTP half of that pair.
 pub(super) fn placements<'a>(
     router: &'a Router,
     matcher: &Matcher,
@@ -38,13 +39,13 @@ pub(super) fn placements<'a>(
             Err(error) => block(matcher, vec![error]),
         };
     }
-    let undefined = names.iter().filter(|name| !config.entrypoints.contains_key(*name));
-    let mut skipped =
-        Vec::from_iter(undefined.map(|name| {
+    let undefined_names = names.iter().filter(|name| !config.entrypoints.contains_key(*name));
+    let mut skip_reasons =
+        Vec::from_iter(undefined_names.map(|name| {
             error!("the imported configuration has no entrypoint {name:?}: correct the name, or import it")
         }));
-    if !names.is_empty() && skipped.len() == names.len() {
-        return block(matcher, skipped);
+    if !names.is_empty() && skip_reasons.len() == names.len() {
+        return block(matcher, skip_reasons);
     }
     let (mut http, mut https, mut mismatch) = (None, None, None);
     for (name, entrypoint) in &config.entrypoints {
@@ -53,7 +54,7 @@ pub(super) fn placements<'a>(
         }
         let placement = on_entrypoint(router, matcher, entrypoint, config);
         match (entrypoint.listener, placement.schemes) {
-            (None, _) => skipped.push(error!(
+            (None, _) => skip_reasons.push(error!(
                 "the entrypoint {name:?} is not port 80 or 443 of all addresses: publish the service's port, or import \
                  the entrypoint with publishedPort if it is public"
             )),
@@ -63,22 +64,23 @@ pub(super) fn placements<'a>(
             _ => mismatch = Some(error!("the router has TLS on the HTTP port: give it the entrypoint on port 443")),
         }
     }
-    let all = match (http, https) {
-        // A route for HTTPS redirects in this way by itself.
+    let router_placements = match (http, https) {
+        // An HTTPS route already redirects HTTP permanently to the default port, so no separate HTTP route is needed.
         (Some(Placement { redirect: Some(Redirection { port: None, permanent: true, .. }), .. }), Some(https)) => {
             vec![https]
         }
         (http, https) => Vec::from_iter(http.into_iter().chain(https)),
     };
-    skipped.extend(mismatch.filter(|_| all.is_empty()));
-    if all.is_empty() && skipped.is_empty() {
-        skipped
+    skip_reasons.extend(mismatch.filter(|_| router_placements.is_empty()));
+    if router_placements.is_empty() && skip_reasons.is_empty() {
+        skip_reasons
             .push(error!("no entrypoint is port 80 or 443 of all addresses: import the public one with publishedPort"));
     }
-    (all, skipped)
+    (router_placements, skip_reasons)
 }
 
-/// For a router on unknown entrypoints. It gets no certificate, since an ACME order would publish a name that may be private.
+/// Blocks the requests of a router on unknown entrypoints. The router gets no certificate, because an ACME order would publish a name that
+/// may be private.
 fn block<'a>(matcher: &Matcher, errors: Vec<Error>) -> (Vec<Placement<'a>>, Vec<Error>) {
     match matcher.host {
         // A catch-all for a private port must not block other hosts on the public ones.
@@ -135,8 +137,9 @@ fn guess<'a>(router: &'a Router, listeners: &[Schemes], has_tls_twin: bool, conf
 }
 
 fn certificate(router: &Router, tls: &RouterTls, config: &TraefikConfig) -> CertificateNeed {
-    let exists = |name: &String| config.resolvers.as_ref().is_none_or(|all| all.contains(name));
-    if router.is_v1 || tls.resolver.as_ref().is_some_and(exists) {
+    let resolver_exists =
+        |name: &String| config.resolvers.as_ref().is_none_or(|resolver_names| resolver_names.contains(name));
+    if router.is_v1 || tls.resolver.as_ref().is_some_and(resolver_exists) {
         CertificateNeed::Public
     } else {
         CertificateNeed::Private

@@ -30,8 +30,11 @@ impl Provider {
         };
         section.ignore(&["", "swarmmode"]);
         let connection = ["endpoint", "tls", "username", "password", "httpclienttimeout", "network", "usebindportip"];
-        let polling = ["watch", "refreshseconds", "swarmmoderefreshseconds", "allowemptyservices"];
-        section.not_needed(&[&connection[..], &polling].concat(), "the proxy learns of tasks from the swarm itself");
+        let polling_options = ["watch", "refreshseconds", "swarmmoderefreshseconds", "allowemptyservices"];
+        section.not_needed(
+            &[&connection[..], &polling_options].concat(),
+            "the proxy learns of tasks from the swarm itself",
+        );
         section.no_effect(&["domain"], "a frontend needs a rule");
         section.finish()?;
         Ok(provider)
@@ -47,21 +50,22 @@ impl Provider {
     }
 
     fn matches(&self, service: &ServiceInput<'_>) -> Result<bool> {
-        let label = |key: &str| service.labels.get(key).map_or("", String::as_str);
+        let label_value = |key: &str| service.labels.get(key).map_or("", String::as_str);
         for (pattern, is_required) in &self.tags {
             let regex = compile_regex(pattern)?;
-            if label("traefik.tags").split(',').any(|tag| !tag.is_empty() && regex.is_match(tag.trim())) != *is_required
+            if label_value("traefik.tags").split(',').any(|tag| !tag.is_empty() && regex.is_match(tag.trim()))
+                != *is_required
             {
                 return Ok(false);
             }
         }
         let Some(constraints) = &self.constraints else { return Ok(true) };
-        let (matches, trailing) = evaluate(constraints, |name, arguments| match (name, arguments) {
-            ("Label", [key, value]) => Ok(label(key) == value),
-            ("LabelRegex", [key, regex]) => Ok(compile_regex(&translate(regex))?.is_match(label(key))),
+        let (matches, trailing_error) = evaluate(constraints, |name, arguments| match (name, arguments) {
+            ("Label", [key, value]) => Ok(label_value(key) == value),
+            ("LabelRegex", [key, regex]) => Ok(compile_regex(&translate(regex))?.is_match(label_value(key))),
             _ => bail!("use Label or LabelRegex, with a key and a value"),
         })?;
-        trailing.map_or(Ok(matches), Err)
+        trailing_error.map_or(Ok(matches), Err)
     }
 }
 

@@ -7,14 +7,16 @@ use crate::{RequestTest, ValueMatch};
 
 /// The tests of one call, which must all pass. `name` is in lower case. Errors show no value, which may be a token.
 pub(super) fn tests(name: &str, arguments: &[String], syntax: Syntax) -> Result<Vec<RequestTest>> {
-    let value = |text: &str| match name {
+    let to_value_match = |text: &str| match name {
         "headers" if text.is_empty() => ValueMatch::Any,
         _ if name.ends_with("regexp") => ValueMatch::Regex(translate(text)),
         _ => ValueMatch::Exact(text.to_owned()),
     };
     match (name, arguments, syntax == Syntax::Templates) {
-        ("header" | "headerregexp", [key, text], false) => Ok(vec![header(key, value(text))?]),
-        ("query" | "queryregexp", [key, text], false) => Ok(vec![RequestTest::Query(key.clone(), value(text))]),
+        ("header" | "headerregexp", [key, text], false) => Ok(vec![header(key, to_value_match(text))?]),
+        ("query" | "queryregexp", [key, text], false) => {
+            Ok(vec![RequestTest::Query(key.clone(), to_value_match(text))])
+        }
         ("query" | "queryregexp", [key], false) => {
             Ok(vec![RequestTest::Query(key.clone(), ValueMatch::Exact(String::new()))])
         }
@@ -24,7 +26,7 @@ pub(super) fn tests(name: &str, arguments: &[String], syntax: Syntax) -> Result<
             pairs.reverse();
             pairs.sort_by_key(|(key, _)| *key);
             pairs.dedup_by_key(|(key, _)| *key);
-            pairs.into_iter().map(|(key, text)| header(key, value(text))).collect()
+            pairs.into_iter().map(|(key, text)| header(key, to_value_match(text))).collect()
         }
         ("query", _, true) => {
             pairs(arguments.iter().flat_map(|text| text.splitn(2, '=')))?.into_iter().map(query_template).collect()

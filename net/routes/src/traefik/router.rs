@@ -11,7 +11,7 @@ use crate::{
     Declaration, Difference, HostMatch, Matcher, Middleware, PathMatch, Redirect, Route, Schemes, Severity, Tls, values,
 };
 
-/// Reading continues after an error, so that the router blocks exactly the requests that it would have served.
+/// A Traefik router. Parsing continues after an error, so that an invalid router blocks exactly the requests that it would have served.
 #[derive(Clone, Default)]
 pub(super) struct Router {
     pub(super) name: String,
@@ -20,7 +20,8 @@ pub(super) struct Router {
     /// Entrypoint names, in lower case.
     pub(super) entrypoints: Vec<String>,
     pub(super) errors: Vec<Error>,
-    /// It has no rule, but an unknown label that may be meant as one. It cannot block its requests, so other routers must.
+    /// Set if the router has no rule, but has an unknown label that may be a misspelt rule. Without a rule it cannot block its own
+    /// requests, so the service's other routers must block them.
     pub(super) misspelt_rule: Option<Error>,
     pub(super) tls: Option<RouterTls>,
     pub(super) tls_source: Option<Tls>,
@@ -45,7 +46,7 @@ impl Router {
             router.matchers = rule.matchers;
             if let Some(error) = rule.error {
                 router.fail(labels.error("rule", error));
-                // Without a host or a path, nothing says which requests were meant.
+                // Drop matchers without a host or a path, because they do not show which requests the router was meant for.
                 router.matchers.retain(|matcher| matcher.host != HostMatch::Any || matcher.path != PathMatch::Any);
             } else if router.matchers.is_empty() {
                 router.fail(labels.error("rule", error!("no request can match: join alternatives with ||")));
@@ -67,7 +68,7 @@ impl Router {
         result.map_err(|error| self.fail(error)).ok()
     }
 
-    /// Whether its own steps keep clients out, or could not be read.
+    /// Whether the router may restrict access by its own middlewares, conditions or entrypoints, or could not be parsed.
     pub(super) fn may_restrict(&self) -> bool {
         !self.errors.is_empty()
             || self.entrypoints.iter().any(|name| super::entrypoints::by_name(name).is_err())
@@ -88,10 +89,10 @@ impl Router {
     ) {
         let subject = format!("router {}", self.name);
         let count = declaration.routes.len();
-        let mut skipped = Vec::new();
+        let mut skip_reasons = Vec::new();
         for matcher in &self.matchers {
             let (placements, reasons) = placements(self, matcher, has_tls_twin(matcher), config);
-            skipped.extend(reasons);
+            skip_reasons.extend(reasons);
             for placement in placements {
                 let route = self.route(matcher, placement, config, declaration.is_file());
                 let domains =
@@ -103,12 +104,12 @@ impl Router {
         let routes = &declaration.routes[count..];
         let severity = if routes.is_empty() && !self.is_traefik_itself { Severity::Refused } else { Severity::Warning };
         if routes.is_empty() {
-            skipped.extend(self.errors.iter().cloned());
-            declaration.problems.extend(Error::join(&skipped).map(|message| (self.name.clone(), message)));
+            skip_reasons.extend(self.errors.iter().cloned());
+            declaration.problems.extend(Error::join(&skip_reasons).map(|message| (self.name.clone(), message)));
         } else if self.tls_source.is_some() && routes.iter().all(|it| it.route.tls == Tls::Off) {
-            skipped.push(error!("its label skep.routers.NAME.tls has no effect, since it does not serve HTTPS"));
+            skip_reasons.push(error!("its label skep.routers.NAME.tls has no effect, since it does not serve HTTPS"));
         }
-        declaration.differences.extend(skipped.iter().map(|error| Difference::new(severity, &subject, error)));
+        declaration.differences.extend(skip_reasons.iter().map(|error| Difference::new(severity, &subject, error)));
     }
 
     fn route(

@@ -10,9 +10,9 @@ use crate::path::normalize_escapes;
 use crate::{Condition, HostMatch, Matcher, PathMatch, RequestTest, compile_regex, values};
 
 const ALTERNATIVES_MAX: usize = 256;
-/// For one alternative. The complement of one IPv6 address has 129.
+/// The maximum number of client networks in one alternative of a rule. The complement of a single IPv6 address already needs 129.
 const NETWORKS_MAX: usize = 1024;
-/// For one alternative, besides its host, path and networks.
+/// The maximum number of conditions in one alternative of a rule, besides its host, path and networks.
 const CONDITIONS_MAX: usize = 32;
 
 /// How the arguments of a condition are read.
@@ -22,7 +22,8 @@ pub(super) enum Syntax {
     Templates,
     /// Regular expressions for `HostRegexp`, and literal paths, as in Traefik 3.
     Regexes,
-    /// Each argument has the only meaning in which it can match. A plain name in `HostRegexp` has two, and gets the narrower.
+    /// The syntax is unknown, so each argument is read in the only syntax in which it can match. A plain name in `HostRegexp` can match in
+    /// both, and gets the narrower meaning.
     #[default]
     Unknown,
 }
@@ -50,26 +51,26 @@ impl Rule {
 
     /// One condition, such as `Host`, with alternative arguments.
     pub(super) fn condition(name: &str, arguments: &[String], syntax: Syntax) -> Self {
-        let lower = name.to_ascii_lowercase();
+        let lowercase_name = name.to_ascii_lowercase();
         let host = |host| Matcher { host, ..Matcher::default() };
         let path = |path| Matcher { path, ..Matcher::default() };
-        if lower == "clientip" {
+        if lowercase_name == "clientip" {
             let networks: Result<Vec<_>> = arguments.iter().map(|text| values::network(text)).collect();
             return networks.map_or_else(Self::unsupported, Self::clients);
         }
-        if lower.starts_with("header") || lower.starts_with("query") {
-            let rule = |test| checked_test(test).map_or_else(Self::unsupported, Self::one);
-            let all = |tests: Vec<_>| tests.into_iter().map(rule).fold(Self::any(), Self::and);
-            return request_rule::tests(&lower, arguments, syntax).map_or_else(Self::unsupported, all);
+        if lowercase_name.starts_with("header") || lowercase_name.starts_with("query") {
+            let test_to_rule = |test| checked_test(test).map_or_else(Self::unsupported, Self::one);
+            let require_all = |tests: Vec<_>| tests.into_iter().map(test_to_rule).fold(Self::any(), Self::and);
+            return request_rule::tests(&lowercase_name, arguments, syntax).map_or_else(Self::unsupported, require_all);
         }
-        let alternative = |text: &String| {
-            let matcher = match lower.as_str() {
+        let parse_alternative = |text: &String| {
+            let matcher = match lowercase_name.as_str() {
                 "host" | "hostheader" => values::host(text).map(host),
                 "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host),
-                "hostregexp" => host_regex(text, has_template(&lower, text)),
-                "path" if has_template(&lower, text) => path_template(text, "$"),
+                "hostregexp" => host_regex(text, has_template(&lowercase_name, text)),
+                "path" if has_template(&lowercase_name, text) => path_template(text, "$"),
                 "path" => values::path(text).map(PathMatch::Exact).map(path),
-                "pathprefix" if has_template(&lower, text) => path_template(text, ""),
+                "pathprefix" if has_template(&lowercase_name, text) => path_template(text, ""),
                 "pathprefix" if text == "/" => Ok(Matcher::default()),
                 "pathprefix" => values::path_prefix(text).map(PathMatch::Prefix).map(path),
                 "pathregexp" => path_regex(text),
@@ -80,16 +81,18 @@ impl Rule {
             };
             match matcher {
                 // Such a pattern matches no host in Traefik, so a leftover catch-all must not block all hosts.
-                Ok(_) if lower == "hostregexp" && syntax == Syntax::Regexes && is_template(text) => {
-                    Self { matchers: Vec::new(), error: check_syntax(&lower, text, syntax).err() }
+                Ok(_) if lowercase_name == "hostregexp" && syntax == Syntax::Regexes && is_template(text) => {
+                    Self { matchers: Vec::new(), error: check_syntax(&lowercase_name, text, syntax).err() }
                 }
-                Ok(matcher) => Self { matchers: vec![matcher], error: check_syntax(&lower, text, syntax).err() },
+                Ok(matcher) => {
+                    Self { matchers: vec![matcher], error: check_syntax(&lowercase_name, text, syntax).err() }
+                }
                 // An invalid host must not block its path on all other hosts.
-                Err(error) if lower.starts_with("host") => Self { matchers: Vec::new(), error: Some(error) },
+                Err(error) if lowercase_name.starts_with("host") => Self { matchers: Vec::new(), error: Some(error) },
                 Err(error) => Self::unsupported(error),
             }
         };
-        arguments.iter().map(alternative).fold(Self::default(), Self::or)
+        arguments.iter().map(parse_alternative).fold(Self::default(), Self::or)
     }
 
     fn clients(networks: Vec<IpNet>) -> Self {
@@ -104,22 +107,22 @@ impl Rule {
     }
 
     fn other_clients(excluded: &[IpNet]) -> Self {
-        let everyone = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
-        Self::clients(everyone.into_iter().flat_map(|network| subtract(network, excluded)).collect())
+        let all_networks = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
+        Self::clients(all_networks.into_iter().flat_map(|network| subtract(network, excluded)).collect())
     }
 
     /// The requests that fail one of the matcher's conditions.
     fn complement(Matcher { host, path, clients, mut conditions, .. }: Matcher) -> Self {
         conditions.extend((host != HostMatch::Any).then(|| required(RequestTest::Host(host))));
         conditions.extend((path != PathMatch::Any).then(|| required(RequestTest::Path(path))));
-        let opposite = |Condition { test, negated }| match (test, negated) {
+        let negate_condition = |Condition { test, negated }| match (test, negated) {
             (RequestTest::Host(host @ (HostMatch::Exact(_) | HostMatch::Wildcard(_))), true) => {
                 Matcher { host, ..Matcher::default() }
             }
             (test, _) => Matcher { conditions: vec![Condition { test, negated: !negated }], ..Matcher::default() },
         };
-        let others = if clients.is_empty() { Self::default() } else { Self::other_clients(&clients) };
-        conditions.into_iter().map(opposite).map(Self::one).fold(others, Self::or)
+        let other_clients_rule = if clients.is_empty() { Self::default() } else { Self::other_clients(&clients) };
+        conditions.into_iter().map(negate_condition).map(Self::one).fold(other_clients_rule, Self::or)
     }
 }
 
@@ -145,8 +148,9 @@ impl Logic for Rule {
         }
         for a in &self.matchers {
             for b in &other.matchers {
-                let both = intersect(a, b, &mut product.error).filter(|both| !product.matchers.contains(both));
-                product.matchers.extend(both);
+                let intersection =
+                    intersect(a, b, &mut product.error).filter(|intersection| !product.matchers.contains(intersection));
+                product.matchers.extend(intersection);
             }
         }
         product
@@ -216,16 +220,16 @@ fn without_port(host: &str) -> &str {
 }
 
 fn host_regex(text: &str, is_template: bool) -> Result<Matcher> {
-    let matcher = |regex: &str| checked_test(RequestTest::Host(HostMatch::Regex(translate(regex))));
+    let to_matcher = |regex: &str| checked_test(RequestTest::Host(HostMatch::Regex(translate(regex))));
     if text.is_empty() || !text.is_ascii() {
         bail!("HostRegexp needs an expression in ASCII: write international names in Punycode");
     }
     if is_template {
-        // A request's host is compared without these.
+        // A request's host is compared without its port and trailing dot.
         let text = without_port(text).trim_end_matches('.');
-        return matcher(&format!("(?i)^{}$", expand_template(text, "[^.]+", str::to_ascii_lowercase)?));
+        return to_matcher(&format!("(?i)^{}$", expand_template(text, "[^.]+", str::to_ascii_lowercase)?));
     }
-    matcher(text)
+    to_matcher(text)
 }
 
 fn path_template(text: &str, end: &str) -> Result<Matcher> {
@@ -242,15 +246,16 @@ fn path_regex(text: &str) -> Result<Matcher> {
     checked_test(RequestTest::Path(PathMatch::Regex(translate(text))))
 }
 
-/// `None` if no request matches both. Above a limit, it matches too much and sets `error`.
+/// The intersection of two matchers; `None` if no request matches both. If the result would exceed a size limit, it is widened to match too
+/// much and `error` is set.
 fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matcher> {
-    let mut more = b.conditions.clone();
+    let mut extra_conditions = b.conditions.clone();
     let host = match (&a.host, &b.host) {
         (HostMatch::Any, host) | (host, HostMatch::Any) => host,
         (a, b) if a == b => a,
         (HostMatch::Exact(_), HostMatch::Exact(_)) => return None,
         (other, host @ HostMatch::Exact(_)) | (host, other) => {
-            more.push(required(RequestTest::Host(other.clone())));
+            extra_conditions.push(required(RequestTest::Host(other.clone())));
             host
         }
     };
@@ -258,7 +263,7 @@ fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matc
         (PathMatch::Any, path) | (path, PathMatch::Any) => path,
         (a, b) if a == b => a,
         (other @ PathMatch::Regex(_), path) | (path, other @ PathMatch::Regex(_)) => {
-            more.push(required(RequestTest::Path(other.clone())));
+            extra_conditions.push(required(RequestTest::Path(other.clone())));
             path
         }
         (PathMatch::Prefix(prefix), path @ (PathMatch::Prefix(text) | PathMatch::Exact(text)))
@@ -271,10 +276,11 @@ fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matc
     };
     let mut clients = match (a.clients.as_slice(), b.clients.as_slice()) {
         ([], clients) | (clients, []) => clients.to_vec(),
-        (a, b) => Some(without_subnets(within(a, b).chain(within(b, a)).collect())).filter(|both| !both.is_empty())?,
+        (a, b) => Some(without_subnets(within(a, b).chain(within(b, a)).collect()))
+            .filter(|common_networks| !common_networks.is_empty())?,
     };
     let mut conditions = a.conditions.clone();
-    conditions.extend(more.into_iter().filter(|condition| !a.conditions.contains(condition)));
+    conditions.extend(extra_conditions.into_iter().filter(|condition| !a.conditions.contains(condition)));
     if conditions.len() > CONDITIONS_MAX || clients.len() > 2 * NETWORKS_MAX {
         error.get_or_insert_with(|| {
             error!("the rule joins more than {CONDITIONS_MAX} conditions, or too many networks: simplify it")
@@ -303,14 +309,14 @@ fn subtract(network: IpNet, excluded: &[IpNet]) -> Vec<IpNet> {
     if excluded.iter().any(|other| other.contains(&network)) {
         return Vec::new();
     }
-    let inside: Vec<IpNet> = excluded.iter().copied().filter(|other| network.contains(other)).collect();
-    if inside.is_empty() {
+    let excluded_subnets: Vec<IpNet> = excluded.iter().copied().filter(|other| network.contains(other)).collect();
+    if excluded_subnets.is_empty() {
         return vec![network];
     }
     let half = |address| IpNet::new(address, network.prefix_len() + 1).ok();
     [network.network(), network.broadcast()]
         .into_iter()
         .filter_map(half)
-        .flat_map(|half| subtract(half.trunc(), &inside))
+        .flat_map(|half| subtract(half.trunc(), &excluded_subnets))
         .collect()
 }

@@ -5,8 +5,8 @@ use super::rule::{Rule, Syntax, has_template};
 use crate::error::{Result, bail};
 
 pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Rule> {
-    let (rule, trailing) = evaluate(text, |name, arguments| Ok(Rule::condition(name, arguments, syntax)))?;
-    Ok(Rule { error: trailing.or(rule.error), matchers: rule.matchers })
+    let (rule, trailing_error) = evaluate(text, |name, arguments| Ok(Rule::condition(name, arguments, syntax)))?;
+    Ok(Rule { error: trailing_error.or(rule.error), matchers: rule.matchers })
 }
 
 /// The value of `rulesyntax`.
@@ -24,7 +24,7 @@ pub(super) fn detect_syntax(text: &str) -> Syntax {
     if first_call(text, Syntax::Templates).is_some() { Syntax::Templates } else { Syntax::Unknown }
 }
 
-/// Refuses a rule that Traefik rejects in this syntax. Its router could take requests from a protected one.
+/// Rejects a rule that Traefik rejects in this syntax. Otherwise its router could take requests away from a protected router.
 pub(super) fn check_calls(text: &str, syntax: Syntax) -> Result<()> {
     let (other, version) = match syntax {
         Syntax::Templates => (Syntax::Regexes, 3),
@@ -39,15 +39,15 @@ pub(super) fn check_calls(text: &str, syntax: Syntax) -> Result<()> {
 
 /// The name of the first call that has a meaning only in this syntax.
 fn first_call(text: &str, syntax: Syntax) -> Option<String> {
-    let mut found = None;
+    let mut call_name = None;
     let visit = |name: &str, arguments: &[String]| {
-        if found.is_none() && syntax_of(&name.to_ascii_lowercase(), arguments) == syntax {
-            found = Some(name.to_owned());
+        if call_name.is_none() && syntax_of(&name.to_ascii_lowercase(), arguments) == syntax {
+            call_name = Some(name.to_owned());
         }
         Ok(true)
     };
     evaluate(text, visit).ok()?;
-    found
+    call_name
 }
 
 fn syntax_of(name: &str, arguments: &[String]) -> Syntax {

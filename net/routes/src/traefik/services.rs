@@ -143,14 +143,15 @@ fn sticky(owner: &str, mut labels: Labels) -> Result<Option<StickyCookie>> {
     if !labels.is_enabled()? || labels.optional("cookie", values::boolean)? == Some(false) {
         return Ok(None);
     }
-    let path = |text: &str| Ok(values::path(text)?.replace(';', "%3B"));
+    let parse_path = |text: &str| Ok(values::path(text)?.replace(';', "%3B"));
     let same_site =
         |text: &str| match ["None", "Lax", "Strict"].into_iter().find(|known| known.eq_ignore_ascii_case(text)) {
             Some(value) => Ok(format!("SameSite={value}")),
             None => bail!("{text:?} is not none, lax or strict"),
         };
     let name = labels.optional("cookie.name", values::cookie_name)?;
-    let mut attributes = vec![format!("Path={}", labels.optional("cookie.path", path)?.as_deref().unwrap_or("/"))];
+    let mut attributes =
+        vec![format!("Path={}", labels.optional("cookie.path", parse_path)?.as_deref().unwrap_or("/"))];
     let domain = labels.optional("cookie.domain", |text| values::host_name(text.trim_start_matches('.')))?;
     attributes.extend(domain.map(|domain| format!("Domain={domain}")));
     let max_age = labels.optional("cookie.maxage", values::number::<i64>)?.filter(|seconds| *seconds != 0);

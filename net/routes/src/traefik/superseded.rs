@@ -9,22 +9,22 @@ use crate::{HostMatch, Matcher, PathMatch};
 pub(crate) struct SupersededFrontends {
     restricted: Vec<Matcher>,
     open: Vec<Matcher>,
-    /// For the routers that expose a restricted frontend.
+    /// The error to report for each router that exposes a restricted frontend.
     pub(crate) error: Error,
 }
 
 impl SupersededFrontends {
     pub(super) fn new(frontends: Vec<Router>, error: Error) -> Self {
-        let (mut restricted, mut open) = (Vec::new(), Vec::new());
+        let (mut restricted, mut unrestricted) = (Vec::new(), Vec::new());
         for frontend in frontends {
-            let list = if frontend.may_restrict() { &mut restricted } else { &mut open };
-            list.extend(frontend.matchers);
+            let target_group = if frontend.may_restrict() { &mut restricted } else { &mut unrestricted };
+            target_group.extend(frontend.matchers);
         }
         // Without a rule, the restriction is for the whole service.
         if restricted.is_empty() {
             restricted.push(Matcher::default());
         }
-        Self { restricted, open, error }
+        Self { restricted, open: unrestricted, error }
     }
 
     /// Whether an open router reaches a restricted frontend that none of the restricted routers replaces in full.

@@ -12,7 +12,7 @@ const FIXED_PARAMETERS: &str = "the proxy speaks TLS 1.2 and 1.3 with its own ci
 pub(super) struct RouterTls {
     pub(super) resolver: Option<String>,
     pub(super) domains: Vec<HostMatch>,
-    /// `None` for the default options.
+    /// The name of the set of TLS options; `None` for the default options.
     options: Option<String>,
 }
 
@@ -20,10 +20,12 @@ impl RouterTls {
     /// `None` if TLS is off.
     pub(super) fn read(mut labels: Labels) -> Result<Option<Self>> {
         let is_enabled = labels.is_enabled()?;
-        let lower = |text: &str| Ok(text.to_ascii_lowercase());
+        let to_lowercase = |text: &str| Ok(text.to_ascii_lowercase());
         let mut tls = Self {
-            resolver: labels.optional("certresolver", lower)?,
-            options: labels.optional("options", lower)?.filter(|name| !matches!(&**name, "default" | "default@file")),
+            resolver: labels.optional("certresolver", to_lowercase)?,
+            options: labels
+                .optional("options", to_lowercase)?
+                .filter(|name| !matches!(&**name, "default" | "default@file")),
             domains: Vec::new(),
         };
         for (key, names) in Vec::from_iter(labels.values.extract_if(.., |key, _| key.starts_with("domains["))) {
@@ -67,7 +69,7 @@ impl TlsOptions {
     }
 }
 
-/// Reports the parameters of the handshake, which decide nothing about who is admitted.
+/// Reports the TLS handshake parameters, which do not affect which clients are admitted.
 pub(super) fn report_parameters(set: &mut Labels) {
     set.accept_default("minversion", "VersionTLS12");
     set.accept_default("maxversion", "VersionTLS13");

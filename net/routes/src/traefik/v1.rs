@@ -105,43 +105,47 @@ fn condition(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
 
 /// Most sections have the options of the middleware that replaced them.
 fn frontend_steps(mut frontend: Labels) -> Result<Vec<Middleware>> {
-    let section = |kind: &str, labels: Labels| if labels.is_empty() { Ok(Vec::new()) } else { steps(kind, labels) };
+    let section_steps =
+        |kind: &str, labels: Labels| if labels.is_empty() { Ok(Vec::new()) } else { steps(kind, labels) };
     rename_old_labels(&mut frontend)?;
     frontend.accept_default("passtlscert", "false");
     frontend.accept_default("whitelist.usexforwardedfor", "false");
     frontend.accept_default("ratelimit.extractorfunc", "client.ip");
-    let mut all = section("ipwhitelist", frontend.subtree("whitelist"))?;
-    all.extend(redirect(frontend.subtree("redirect"))?);
-    all.extend(section("headers", frontend.subtree("headers"))?);
-    all.extend(section("basicauth", frontend.subtree("auth.basic"))?);
-    all.extend(section("forwardauth", frontend.subtree("auth.forward"))?);
+    let mut middlewares = section_steps("ipwhitelist", frontend.subtree("whitelist"))?;
+    middlewares.extend(redirect(frontend.subtree("redirect"))?);
+    middlewares.extend(section_steps("headers", frontend.subtree("headers"))?);
+    middlewares.extend(section_steps("basicauth", frontend.subtree("auth.basic"))?);
+    middlewares.extend(section_steps("forwardauth", frontend.subtree("auth.forward"))?);
     for (_, limit) in frontend.subtree("ratelimit.rateset").children() {
-        all.extend(steps("ratelimit", limit)?);
+        middlewares.extend(steps("ratelimit", limit)?);
     }
     frontend.finish()?;
-    Ok(all)
+    Ok(middlewares)
 }
 
 fn rename_old_labels(frontend: &mut Labels) -> Result<()> {
     let has_basic = frontend.values.keys().any(|key| key.starts_with("auth.basic"));
     let header_field = if has_basic { "auth.basic.headerfield" } else { "auth.forward.headerfield" };
-    for (old, new) in [
+    for (old_key, new_key) in [
         ("auth.basic", "auth.basic.users"),
         ("whitelistsourcerange", "whitelist.sourcerange"),
         ("auth.headerfield", header_field),
     ] {
-        if let Some(value) = frontend.values.remove(old)
-            && frontend.values.insert(new.to_owned(), value).is_some()
+        if let Some(value) = frontend.values.remove(old_key)
+            && frontend.values.insert(new_key.to_owned(), value).is_some()
         {
-            return Err(frontend.error(old, error!("{new} is set too: remove one")));
+            return Err(frontend.error(old_key, error!("{new_key} is set too: remove one")));
         }
     }
-    let read = |labels: &mut Labels, key: &str| -> Result<Option<Vec<_>>> {
+    let read_headers = |labels: &mut Labels, key: &str| -> Result<Option<Vec<_>>> {
         labels.optional(key, |text| text.split("||").map(values::header_line).collect())
     };
     for key in ["headers.customrequestheaders", "headers.customresponseheaders", "headers.sslproxyheaders"] {
-        let headers =
-            if key == "headers.sslproxyheaders" { frontend.or_default(key, read) } else { read(frontend, key)? };
+        let headers = if key == "headers.sslproxyheaders" {
+            frontend.or_default(key, read_headers)
+        } else {
+            read_headers(frontend, key)?
+        };
         frontend.values.extend(
             headers.into_iter().flatten().map(|(name, value)| (format!("{key}.{}", name.to_ascii_lowercase()), value)),
         );

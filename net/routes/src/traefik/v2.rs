@@ -12,7 +12,7 @@ use crate::{Declaration, HostMatch, Matcher, RequestTest, ServiceInput, Tls, spe
 const DEFAULT_RULE: &str = "Host(`{{ .Name }}`)";
 
 pub(super) struct Reader<'a> {
-    /// `None` for files.
+    /// The service whose labels are read; `None` when reading Traefik's files.
     pub(super) service: Option<&'a ServiceInput<'a>>,
     pub(super) config: &'a TraefikConfig,
 }
@@ -41,10 +41,10 @@ impl Reader<'_> {
         let has_rule = sections.iter().any(|(_, labels)| labels.values.contains_key("rule"));
         let expects_rules = has_rule && self.config.provider.default_rule.is_none();
         for (name, labels) in sections {
-            let is_stray =
+            let is_missing_rule =
                 expects_rules && labels.values.contains_key("middlewares") && !labels.values.contains_key("rule");
             let error = error!("its router has no rule: check the spelling of the router's name, or add a rule");
-            let error = is_stray.then(|| labels.error("middlewares", error));
+            let error = is_missing_rule.then(|| labels.error("middlewares", error));
             for mut router in self.router(&name, labels, extra.subtree(&format!("routers.{name}")), declaration) {
                 router.errors.extend(error.clone());
                 routers.push(router);
@@ -59,19 +59,21 @@ impl Reader<'_> {
     /// The router, and possibly a second one that blocks hosts.
     fn router(&self, name: &str, mut labels: Labels, extra: Labels, declaration: &Declaration) -> Vec<Router> {
         let has_rule = labels.values.contains_key("rule");
-        let defaulted = self.apply_default_rule(&mut labels);
+        let default_rule_result = self.apply_default_rule(&mut labels);
         let rule = labels.values.get("rule").cloned().unwrap_or_default();
-        let declared = labels.optional("rulesyntax", rule_parser::syntax);
+        let declared_syntax = labels.optional("rulesyntax", rule_parser::syntax);
         // Traefik's default syntax does not apply to its default rule.
-        let inherited = if defaulted == Ok(true) { Syntax::Unknown } else { self.config.syntax };
-        let syntax = match declared.clone().ok().flatten().unwrap_or(inherited) {
-            Syntax::Unknown if self.config.syntax != Syntax::Unknown && defaulted != Ok(true) => Syntax::Regexes,
+        let inherited_syntax = if default_rule_result == Ok(true) { Syntax::Unknown } else { self.config.syntax };
+        let syntax = match declared_syntax.clone().ok().flatten().unwrap_or(inherited_syntax) {
+            Syntax::Unknown if self.config.syntax != Syntax::Unknown && default_rule_result != Ok(true) => {
+                Syntax::Regexes
+            }
             Syntax::Unknown => rule_parser::detect_syntax(&rule),
             known => known,
         };
         let mut router = Router::new(name, &mut labels, |text| rule_parser::parse(text, syntax));
-        router.check(defaulted);
-        router.check(declared);
+        router.check(default_rule_result);
+        router.check(declared_syntax);
         if self.config.syntax != Syntax::Unknown {
             router.check(rule_parser::check_calls(&rule, syntax).map_err(|error| labels.error("rule", error)));
         }
@@ -86,11 +88,13 @@ impl Reader<'_> {
             router.check(result);
         }
         router.misspelt_rule = labels.finish().err().filter(|_| !has_rule && !router.middleware_names.is_empty());
-        let blocker = (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&mut router, &rule, &labels)).flatten();
-        std::iter::once(router).chain(blocker).collect()
+        let blocking_router =
+            (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&mut router, &rule, &labels)).flatten();
+        std::iter::once(router).chain(blocking_router).collect()
     }
 
-    /// Returns whether the router needed it. It is unknown without the static configuration.
+    /// Gives a router without a rule the provider's default rule, and returns whether it did. The default rule is unknown without the
+    /// static configuration.
     fn apply_default_rule(&self, labels: &mut Labels) -> Result<bool> {
         let is_needed = self.config.resolvers.is_some() && labels.values.get("rule").is_none_or(String::is_empty);
         let Some(service) = self.service.filter(|_| is_needed) else { return Ok(false) };
@@ -100,21 +104,22 @@ impl Reader<'_> {
     }
 
     fn choose_backend(&self, router: &mut Router, labels: &mut Labels, declaration: &Declaration) -> Result<()> {
-        let named = labels.optional("service", |name| {
+        let named_backend = labels.optional("service", |name| {
             router.is_traefik_itself = name != "noop@internal" && name.ends_with("@internal");
             if name == "noop@internal" { Ok(None) } else { reference(name).map(Some) }
         })?;
         let Some(service) = self.service else {
-            router.backend_name = named.ok_or_else(|| labels.error("service", error!("it is missing: name one")))?;
+            router.backend_name =
+                named_backend.ok_or_else(|| labels.error("service", error!("it is missing: name one")))?;
             return Ok(());
         };
-        // Traefik gives a service without such labels one that is named after it.
-        let implicit = template::normalize(service.name).to_ascii_lowercase();
-        let is_implicit = |name: &String| name.trim_end_matches("@swarm") == implicit;
-        match (named, declaration.backends.len()) {
+        // For a swarm service whose labels define no Traefik service, Traefik creates one that is named after the swarm service.
+        let implicit_name = template::normalize(service.name).to_ascii_lowercase();
+        let is_implicit = |name: &String| name.trim_end_matches("@swarm") == implicit_name;
+        match (named_backend, declaration.backends.len()) {
             (Some(name), count) if count > 0 || !name.as_ref().is_some_and(is_implicit) => router.backend_name = name,
             (_, 0) => {
-                let labels = labels.sibling(format!("traefik.http.services.{implicit}"));
+                let labels = labels.sibling(format!("traefik.http.services.{implicit_name}"));
                 router.backend = Some(backend(self.service, labels, Labels::default(), self.config)?);
             }
             (_, 1) => router.backend_name = declaration.backends.keys().next().cloned(),
@@ -129,7 +134,7 @@ fn read_extra(router: &mut Router, mut extra: Labels) -> Result<()> {
     router.idle_timeout_seconds = extra.optional("idle-timeout", spec::seconds)?;
     router.tls_source = extra.optional("tls", |text| {
         let source = spec::tls_source(text)?;
-        let fits = |matcher: &Matcher| match &matcher.host {
+        let supports_tls_source = |matcher: &Matcher| match &matcher.host {
             HostMatch::Exact(name) => source != Tls::Acme || !values::is_address(name),
             HostMatch::Wildcard(_) => true,
             HostMatch::Any | HostMatch::Regex(_) => false,
@@ -137,7 +142,7 @@ fn read_extra(router: &mut Router, mut extra: Labels) -> Result<()> {
         if source == Tls::Off {
             bail!("to serve only HTTP, give the router only that entrypoint");
         }
-        if !router.matchers.iter().all(fits) {
+        if !router.matchers.iter().all(supports_tls_source) {
             bail!("the rule names no host for this certificate: use Host, or --proxy-fallback-cert");
         }
         Ok(source)
@@ -145,8 +150,8 @@ fn read_extra(router: &mut Router, mut extra: Labels) -> Result<()> {
     extra.finish()
 }
 
-/// Blocks the hosts that a rule matches only in Traefik 3. Serving them could avoid another router's password, and leaving them to
-/// other routers could avoid this one's.
+/// Blocks the hosts that a rule matches only in Traefik 3. Serving them could bypass another router's authentication, and leaving them to
+/// other routers could bypass this router's.
 fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Option<Router> {
     let error = error!(
         "a plain name in HostRegexp is one host in Traefik 2, and every host that contains it in Traefik 3: use Host, or set \
@@ -155,14 +160,14 @@ fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Op
     let mut matchers = rule_parser::parse(rule, Syntax::Regexes).ok()?.matchers;
     matchers.retain(|matcher| !router.matchers.contains(matcher));
     let tests_host = |matcher: &Matcher| matcher.conditions.iter().any(|it| matches!(it.test, RequestTest::Host(_)));
-    // Under a negation, the narrower meaning gives the wider router.
+    // Inside a negation, the narrower interpretation of a host makes the router match more requests.
     if matchers.iter().any(tests_host) {
         router.fail(labels.error("rule", error.clone()));
     }
     matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) || tests_host(matcher));
     (!matchers.is_empty()).then(|| {
-        let mut blocker = Router { matchers, ..router.clone() };
-        blocker.fail(labels.error("rule", error));
-        blocker
+        let mut blocking_router = Router { matchers, ..router.clone() };
+        blocking_router.fail(labels.error("rule", error));
+        blocking_router
     })
 }

@@ -26,7 +26,7 @@ pub(super) fn forward_auth(options: &mut Labels) -> Result<Middleware> {
     }))
 }
 
-/// A negative size is no limit.
+/// Reads a size limit. A negative size means no limit.
 fn size_limit(options: &mut Labels, key: &str) -> Result<Option<u64>> {
     Ok(options.optional(key, values::number::<i64>)?.and_then(|bytes| bytes.try_into().ok()))
 }

@@ -83,8 +83,10 @@ pub(super) fn buffering(options: &mut Labels) -> Result<Vec<Middleware>> {
     }
     options.no_effect(&["memrequestbodybytes", "memresponsebodybytes"], "the proxy buffers in memory only");
     options.no_effect(&["retryexpression"], super::RETRIES);
-    let mut limit = |key| options.optional(key, values::number::<u64>).map(|bytes| bytes.filter(|bytes| *bytes > 0));
-    let (max_request_bytes, max_response_bytes) = (limit("maxrequestbodybytes")?, limit("maxresponsebodybytes")?);
+    let mut read_limit =
+        |key| options.optional(key, values::number::<u64>).map(|bytes| bytes.filter(|bytes| *bytes > 0));
+    let (max_request_bytes, max_response_bytes) =
+        (read_limit("maxrequestbodybytes")?, read_limit("maxresponsebodybytes")?);
     let (is_too_large, mebibytes) = (|bytes| bytes > BUFFERED_BODY_BYTES as u64, BUFFERED_BODY_BYTES >> 20);
     if max_request_bytes.is_none_or(is_too_large) {
         let message = format!(
@@ -96,6 +98,6 @@ pub(super) fn buffering(options: &mut Labels) -> Result<Vec<Middleware>> {
         let message = format!("a response without Content-Length is limited to {mebibytes} MiB");
         options.warn("maxresponsebodybytes", message);
     }
-    let limit = max_request_bytes.map(Middleware::MaxBody);
-    Ok(limit.into_iter().chain([Middleware::Buffer { max_response_bytes }]).collect())
+    let read_limit = max_request_bytes.map(Middleware::MaxBody);
+    Ok(read_limit.into_iter().chain([Middleware::Buffer { max_response_bytes }]).collect())
 }

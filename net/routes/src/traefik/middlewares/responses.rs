@@ -25,22 +25,22 @@ pub(super) fn errors(options: &mut Labels) -> Result<Middleware> {
 
 pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
     let is_enabled = options.optional("", values::boolean)?.unwrap_or(true);
-    let name = |text: &str| Ok(text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
-    let (encodings, default) = (options.list("encodings", name)?, options.list("defaultencoding", name)?);
+    let parse_name = |text: &str| Ok(text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
+    let (encodings, default) = (options.list("encodings", parse_name)?, options.list("defaultencoding", parse_name)?);
     for (key, names) in [("encodings", &encodings), ("defaultencoding", &default)] {
-        if names.iter().any(|name| name != "gzip") {
+        if names.iter().any(|parse_name| parse_name != "gzip") {
             options.warn(key, "the proxy compresses only with gzip");
         }
     }
     let compression = Compression {
-        included_types: options.list("includedcontenttypes", name)?,
-        excluded_types: options.list("excludedcontenttypes", name)?,
+        included_types: options.list("includedcontenttypes", parse_name)?,
+        excluded_types: options.list("excludedcontenttypes", parse_name)?,
         min_bytes: options
             .or_default("minresponsebodybytes", |it, key| it.optional(key, values::number))
             .filter(|bytes| *bytes > 0),
         by_default: default == ["gzip"],
     };
-    let allows_gzip = encodings.is_empty() || encodings.iter().any(|name| name == "gzip");
+    let allows_gzip = encodings.is_empty() || encodings.iter().any(|parse_name| parse_name == "gzip");
     let middleware = if compression == Compression::default() {
         Middleware::Compress
     } else {
@@ -51,6 +51,6 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
 
 pub(super) fn content_type(options: &mut Labels) -> Result<Option<Middleware>> {
     let is_enabled = options.is_enabled()?;
-    let detects = options.optional("autodetect", values::boolean)?.unwrap_or(true);
-    Ok((is_enabled && detects).then_some(Middleware::DetectContentType))
+    let autodetect = options.optional("autodetect", values::boolean)?.unwrap_or(true);
+    Ok((is_enabled && autodetect).then_some(Middleware::DetectContentType))
 }
