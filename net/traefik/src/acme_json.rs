@@ -10,9 +10,9 @@ use serde_json::Value;
 pub const FILE_BYTES_MAX: usize = 32 << 20;
 const HOSTS_MAX: usize = 5000;
 
-/// An entry of the file.
+/// A certificate entry of `acme.json`.
 pub struct StoredCertificate {
-    /// The names for which Traefik ordered it, in lower case. They are printable, but may be invalid.
+    /// The host names for which Traefik ordered the certificate, in lower case. They are printable, but may be invalid.
     pub hosts: BTreeSet<String>,
     /// The chain, followed by the private key; `None` if one is missing or is not base64.
     pub pem: Option<Vec<u8>>,
@@ -45,8 +45,8 @@ fn read_entry(entry: &Value) -> StoredCertificate {
     let names = field(domain, &["SANs"]).as_array().into_iter().flatten().chain([field(domain, &["Main"])]);
     let normalize = |name: &str| name.trim().trim_end_matches('.').to_lowercase().replace(char::is_control, "?");
     // Early releases of Traefik 1 nest the chain and the key.
-    let holder = Some(field(entry, &["Certificate"])).filter(|nested| nested.is_object()).unwrap_or(entry);
-    let decode = |names: &[&str]| STANDARD.decode(field(holder, names).as_str()?).ok();
+    let pem_object = Some(field(entry, &["Certificate"])).filter(|nested| nested.is_object()).unwrap_or(entry);
+    let decode = |names: &[&str]| STANDARD.decode(field(pem_object, names).as_str()?).ok();
     StoredCertificate {
         hosts: names.filter_map(Value::as_str).map(normalize).filter(|name| !name.is_empty()).collect(),
         pem: decode(&["Certificate"]).zip(decode(&["Key", "PrivateKey"])).map(|(chain, key)| [chain, key].join(&b'\n')),
@@ -56,8 +56,8 @@ fn read_entry(entry: &Value) -> StoredCertificate {
 /// Like Go's JSON decoder, this ignores case.
 fn field<'a>(object: &'a Value, names: &[&str]) -> &'a Value {
     let mut fields = object.as_object().into_iter().flatten();
-    let found = fields.find(|(key, _)| names.iter().any(|name| key.eq_ignore_ascii_case(name)));
-    found.map_or(&Value::Null, |(_, value)| value)
+    let entry = fields.find(|(key, _)| names.iter().any(|name| key.eq_ignore_ascii_case(name)));
+    entry.map_or(&Value::Null, |(_, value)| value)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::version1;
 /// Whether a repeated flag adds to its value.
 fn is_list(key: &str) -> bool {
     const ENDS: [&str; 6] = [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
-    ENDS.iter().any(|end| key.ends_with(end))
+    ENDS.iter().any(|suffix| key.ends_with(suffix))
         || ["defaultentrypoints", "constraints", "docker.constraints"].contains(&key)
 }
 
@@ -16,20 +16,21 @@ pub(crate) fn is_traefik_program(path: &str) -> bool {
 
 /// `command` is the entrypoint followed by the arguments. An error quotes no value.
 pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
-    // An unset variable leaves an empty argument, at which Traefik stops reading. At the end, that loses nothing.
+    // An unset variable leaves an empty argument, at which Traefik stops reading. Empty arguments at the end are harmless, because nothing
+    // follows them.
     let count = command.iter().rposition(|argument| !argument.is_empty()).map_or(0, |last| last + 1);
-    let mut rest =
+    let mut remaining_args =
         command.iter().take(count).skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh").peekable();
     let mut options = Options::new();
-    while let Some(argument) = rest.next() {
+    while let Some(argument) = remaining_args.next() {
         let flag = argument.trim_start_matches('-');
         if flag.is_empty() || flag == argument {
             return Err("its command is not a plain list of flags".to_owned());
         }
-        // A switch does not take the next argument, so `--switch false` does not mean what it seems to.
+        // A boolean flag does not consume the next argument, so `--switch false` does not turn it off.
         let is_value = |next: &&String| !next.starts_with('-') && !["true", "false"].contains(&next.as_str());
         let (key, value) =
-            flag.split_once('=').unwrap_or_else(|| (flag, rest.next_if(is_value).map_or("true", |it| it)));
+            flag.split_once('=').unwrap_or_else(|| (flag, remaining_args.next_if(is_value).map_or("true", |it| it)));
         let key = key.to_ascii_lowercase();
         match options.get_mut(&key) {
             _ if key == "entrypoints" => options.extend(version1::parse_entrypoint(value)?),

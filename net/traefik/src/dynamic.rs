@@ -81,7 +81,7 @@ impl Merged {
             );
         }
         report.sources.push(path.to_owned());
-        let mut repeated = BTreeSet::new();
+        let mut duplicate_names = BTreeSet::new();
         for (key, value) in options {
             let parts = Vec::from_iter(key.split('.').take(3));
             if parts.len() < 3 && ["", "true"].contains(&value.as_str()) {
@@ -99,17 +99,18 @@ impl Merged {
             } else if self.origins.entry(parts.join(".")).or_insert_with(|| path.to_owned()) == path {
                 self.options.insert(key, value);
             } else {
-                repeated.insert(parts.join("."));
+                duplicate_names.insert(parts.join("."));
             }
         }
         // Traefik's names are case-sensitive, so skep cannot be sure to choose the same definition.
-        for (name, first) in self.origins.iter().filter(|(name, _)| repeated.contains(*name)) {
-            report.add_unread(path, format!("{name} is also defined in {first}: rename or remove one"));
+        for (name, first_file) in self.origins.iter().filter(|(name, _)| duplicate_names.contains(*name)) {
+            report.add_unread(path, format!("{name} is also defined in {first_file}: rename or remove one"));
         }
     }
 }
 
-/// A `usersfile` that cannot be read stays, which refuses the routers that use it.
+/// Inlines the users of each `usersfile` option. If the file cannot be read, the option is left in place, so that the routers that use it
+/// are rejected.
 fn inline_users(options: &mut Options, reader: Reader<'_>, report: &mut Report) {
     for name in flat::children(options, "http.middlewares") {
         let [file_key, users_key] =
@@ -121,9 +122,9 @@ fn inline_users(options: &mut Options, reader: Reader<'_>, report: &mut Report) 
                 return Err("a line is not NAME:HASH".to_owned());
             }
             let inline = options.get(&users_key).into_iter().flat_map(|list| list.split(',')).map(str::trim);
-            // The last password of a user counts.
-            let all = lines.into_iter().chain(inline).filter(|user| !user.is_empty());
-            let by_name = BTreeMap::from_iter(all.map(|user| (user.split(':').next(), user)));
+            // If a user is listed more than once, the last password applies.
+            let all_users = lines.into_iter().chain(inline).filter(|user| !user.is_empty());
+            let by_name = BTreeMap::from_iter(all_users.map(|user| (user.split(':').next(), user)));
             Ok(Vec::from_iter(by_name.into_values()).join(","))
         });
         match users {

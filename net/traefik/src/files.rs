@@ -19,11 +19,11 @@ pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Entry, String>;
 
 /// Reads a path in a service's container. A path that is not mounted counts as missing, although the image may have it.
 pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str) -> Result<Entry, String> {
-    let full = if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", service.directory) };
-    let path = segments(&full);
+    let absolute_path = if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", service.directory) };
+    let path = segments(&absolute_path);
     let mounts = || service.mounts.iter().map(|(target, mount)| (segments(target), mount));
-    let closest = mounts().filter(|(target, _)| path.starts_with(target)).max_by_key(|(target, _)| target.len());
-    let entry = match closest {
+    let closest_mount = mounts().filter(|(target, _)| path.starts_with(target)).max_by_key(|(target, _)| target.len());
+    let entry = match closest_mount {
         Some((target, Mount::Content(bytes))) if target == path => Entry::File(bytes.clone()),
         Some((_, Mount::Unreadable(reason))) => return Err(reason.clone()),
         Some((target, Mount::Host(source))) => {

@@ -23,7 +23,7 @@ const WITHOUT_FLAGS: [(&str, Severity, &str); 11] = [
 ];
 const VERSION1_FILES: &str = "skep does not read the frontends in Traefik 1's files: move them to labels or routes";
 
-/// Adds the flags to the report, and a finding for each of these options that has none.
+/// Adds the equivalent `swarm update` flags to the report, and a finding for each static option that has no such flag.
 pub(crate) fn suggest(options: &Options, report: &mut Report) {
     suggest_networks(options, "forwardedheaders", "--proxy-trusted-from", report);
     suggest_networks(options, "proxyprotocol", "--proxy-protocol-from", report);
@@ -83,25 +83,26 @@ fn suggest_acme(options: &Options, report: &mut Report) {
             }
         }
     }
-    let value = |section: &str, key: &str| options.get(&format!("{section}.{key}")).filter(|it| !it.is_empty());
-    sections.sort_by_key(|section| value(section, "caserver").is_some_and(|url| url.contains("staging")));
-    let Some(first) = sections.first() else { return };
-    report.add_flag("--acme-email", value(first, "email").map_or("ADDRESS", |it| it));
-    if let Some(url) = value(first, "caserver") {
+    let option_value = |section: &str, key: &str| options.get(&format!("{section}.{key}")).filter(|it| !it.is_empty());
+    sections.sort_by_key(|section| option_value(section, "caserver").is_some_and(|url| url.contains("staging")));
+    let Some(first_section) = sections.first() else { return };
+    report.add_flag("--acme-email", option_value(first_section, "email").map_or("ADDRESS", |it| it));
+    if let Some(url) = option_value(first_section, "caserver") {
         report.add_flag("--acme-directory", url);
     }
-    let has = |key: &str| sections.iter().any(|section| is_enabled(options, &format!("{section}.{key}")));
-    match (has("httpchallenge"), has("tlschallenge")) {
+    let any_section_enables =
+        |key: &str| sections.iter().any(|section| is_enabled(options, &format!("{section}.{key}")));
+    match (any_section_enables("httpchallenge"), any_section_enables("tlschallenge")) {
         (true, false) => report.add_flag("--acme-challenge", "http-01"),
         (false, true) => report.add_flag("--acme-challenge", "tls-alpn-01"),
         _ => {}
     }
     for section in &sections {
-        if ["email", "caserver"].iter().any(|key| value(section, key) != value(first, key)) {
+        if ["email", "caserver"].iter().any(|key| option_value(section, key) != option_value(first_section, key)) {
             report.add(
                 Severity::Warning,
                 section,
-                format!("a swarm has one ACME account: the flags are those of {first}"),
+                format!("a swarm has one ACME account: the flags are those of {first_section}"),
             );
         }
         for option in children(options, section) {
@@ -114,7 +115,7 @@ fn suggest_acme(options: &Options, report: &mut Report) {
                     report.add_flag("--acme-dns", "DNS_SECRET");
                     (
                         Severity::Warning,
-                        match value(&key, "provider").map(String::as_str) {
+                        match option_value(&key, "provider").map(String::as_str) {
                             Some("cloudflare" | "rfc2136" | "httpreq") => {
                                 "its credentials and options are not imported: put them in a secret for --acme-dns"
                             }
@@ -124,11 +125,11 @@ fn suggest_acme(options: &Options, report: &mut Report) {
                         },
                     )
                 }
-                "eab" if section == first => {
+                "eab" if section == first_section => {
                     report.add_flag("--acme-eab", "EAB_SECRET");
                     (Severity::Warning, "its key is not imported: put it in a secret for --acme-eab")
                 }
-                "cacertificates" if section == first => {
+                "cacertificates" if section == first_section => {
                     report.add_flag("--acme-ca", "CA_FILE");
                     (Severity::Warning, "they are not imported: name their file with --acme-ca")
                 }

@@ -27,19 +27,23 @@ pub(crate) fn extension(path: &str) -> String {
 pub(crate) fn parse(path: &str, text: &str) -> Result<Options, String> {
     let document = match extension(path).as_str() {
         "toml" => toml::from_str::<Value>(text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            format!("invalid TOML in line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
+            let before_error = text.bytes().take(error.span().map_or(0, |span| span.start));
+            format!(
+                "invalid TOML in line {}: {}",
+                before_error.filter(|byte| *byte == b'\n').count() + 1,
+                error.message()
+            )
         })?,
         "yml" | "yaml" | "json" => yaml_serde::from_str(text).map_err(|error| format!("invalid YAML: {error}"))?,
         _ => return Err("its format is unknown: give it the extension .yml, .yaml or .toml".to_owned()),
     };
-    let mut flat = Flattener::default();
+    let mut flattener = Flattener::default();
     match document {
-        Value::Null | Value::Mapping(_) => flat.add("", &document)?,
+        Value::Null | Value::Mapping(_) => flattener.add("", &document)?,
         _ => return Err("it is not a mapping of options: name a configuration file of Traefik".to_owned()),
     }
-    flat.options.remove("");
-    Ok(flat.options)
+    flattener.options.remove("");
+    Ok(flattener.options)
 }
 
 #[derive(Default)]
@@ -69,15 +73,15 @@ impl Flattener {
         let (count, mut names) = (self.options.len(), BTreeSet::new());
         for (name, value) in merged_entries(mapping)? {
             let name = name.to_ascii_lowercase();
-            let full = if key.is_empty() { name.clone() } else { format!("{key}.{name}") };
+            let full_key = if key.is_empty() { name.clone() } else { format!("{key}.{name}") };
             // Deeper keys are free text, such as the names of headers.
             if name.contains('.') && key.matches('.').count() < 2 {
                 return Err(format!("the key {name:?} contains a dot: rename it, or nest its parts"));
             }
             if !names.insert(name) {
-                return Err(format!("two keys differ from {full} only in case: rename or remove one"));
+                return Err(format!("two keys differ from {full_key} only in case: rename or remove one"));
             }
-            self.add(&full, value)?;
+            self.add(&full_key, value)?;
         }
         if self.options.len() == count { self.insert(key, "true".to_owned()) } else { Ok(()) }
     }
@@ -129,7 +133,7 @@ pub(crate) fn is_enabled(options: &Options, section: &str) -> bool {
     }
 }
 
-/// The next parts of the keys below `section`.
+/// The names of the direct children of `section`.
 pub(crate) fn children(options: &Options, section: &str) -> BTreeSet<String> {
     let names = options.keys().filter_map(|key| key.strip_prefix(section)?.strip_prefix('.')?.split('.').next());
     names.map(str::to_owned).collect()

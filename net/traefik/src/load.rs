@@ -23,13 +23,13 @@ pub struct Configuration {
 pub struct Sources<'a> {
     /// The name of the service that runs Traefik; `None` to find it.
     pub service: Option<&'a str>,
-    /// Replaces that service's static configuration.
+    /// A file to use instead of the Traefik service's static configuration.
     pub static_file: Option<&'a str>,
-    /// Files and directories that replace those of its file provider.
+    /// Files and directories to use instead of those of Traefik's file provider.
     pub dynamic_paths: &'a [String],
-    /// Reads the paths above.
+    /// Reads `static_file` and `dynamic_paths`.
     pub named: Reader<'a>,
-    /// Reads the paths that mounts and options lead to.
+    /// Reads the host paths that the service's mounts and Traefik's options refer to.
     pub host: Reader<'a>,
 }
 
@@ -41,27 +41,29 @@ pub(crate) fn load(
     report: &mut Report,
 ) -> Configuration {
     let traefik = find_traefik(services, sources, report);
-    let referenced = |path: &str| match traefik {
+    let read_referenced = |path: &str| match traefik {
         Some(service) => read_in_container(service, sources.host, path),
         None => (sources.host)(path),
     };
-    let found = match (sources.static_file, traefik) {
+    let loaded_options = match (sources.static_file, traefik) {
         (Some(path), _) => Some(read_static_file(sources.named, path, report)),
-        (None, Some(service)) => Some(read_service(service, &referenced, report)),
+        (None, Some(service)) => Some(read_service(service, &read_referenced, report)),
         (None, None) => None,
     };
-    let found = found.map(|options| complete(options, traefik));
-    let provided = found.as_ref().and_then(|options| {
+    let loaded_options = loaded_options.map(|options| complete(options, traefik));
+    let provider_path = loaded_options.as_ref().and_then(|options| {
         let keys = ["providers.file.directory", "providers.file.filename"];
         keys.iter().find_map(|key| options.get(*key).filter(|path| !path.is_empty()))
     });
     let environment = traefik.map(|service| service.environment.as_slice()).unwrap_or_default();
-    let dynamic_options = match (sources.dynamic_paths, provided) {
-        ([], Some(path)) => dynamic::read(std::slice::from_ref(path), &referenced, &referenced, environment, report),
+    let dynamic_options = match (sources.dynamic_paths, provider_path) {
+        ([], Some(path)) => {
+            dynamic::read(std::slice::from_ref(path), &read_referenced, &read_referenced, environment, report)
+        }
         ([], None) => use_stored(&stored.dynamic_options, "dynamic", report),
-        (paths, _) => dynamic::read(paths, sources.named, &referenced, environment, report),
+        (paths, _) => dynamic::read(paths, sources.named, &read_referenced, environment, report),
     };
-    let static_options = found.unwrap_or_else(|| use_stored(&stored.static_options, "static", report));
+    let static_options = loaded_options.unwrap_or_else(|| use_stored(&stored.static_options, "static", report));
     if static_options.is_empty() && !report.is_incomplete {
         let message = format!(
             "none was found, so the redirects and middlewares of entrypoints are unknown: include Traefik's service, or \
@@ -113,7 +115,7 @@ fn read_static_file(reader: Reader<'_>, path: &str, report: &mut Report) -> Opti
 }
 
 /// Traefik 2 and 3 use only the first of a file, flags and variables. Traefik 1 applies the flags to the file.
-fn read_service(service: &Service, container: Reader<'_>, report: &mut Report) -> Options {
+fn read_service(service: &Service, container_reader: Reader<'_>, report: &mut Report) -> Options {
     let mut flags = match arguments::parse_flags(&service.command) {
         Ok(flags) => flags,
         Err(reason) => {
@@ -122,13 +124,16 @@ fn read_service(service: &Service, container: Reader<'_>, report: &mut Report) -
         }
     };
     let variables = arguments::parse_variables(&service.environment);
-    let path = flags.remove("configfile").or_else(|| find_default_file(service, container));
-    let file = path.filter(|path| path != "/dev/null").map(|path| read_static_file(container, &path, report));
+    let path = flags.remove("configfile").or_else(|| find_default_file(service, container_reader));
+    let file = path.filter(|path| path != "/dev/null").map(|path| read_static_file(container_reader, &path, report));
     let mut options = file.unwrap_or_default();
-    let merges = service.traefik_version() == Some("1") || [&options, &flags].into_iter().any(version1::is_version1);
-    for (kind, more) in [("arguments", flags), ("variables", variables)].into_iter().filter(|it| !it.1.is_empty()) {
-        if options.is_empty() || merges && kind == "arguments" {
-            options.extend(more);
+    let merges_flags =
+        service.traefik_version() == Some("1") || [&options, &flags].into_iter().any(version1::is_version1);
+    for (kind, extra_options) in
+        [("arguments", flags), ("variables", variables)].into_iter().filter(|it| !it.1.is_empty())
+    {
+        if options.is_empty() || merges_flags && kind == "arguments" {
+            options.extend(extra_options);
             report.sources.push(format!("the {kind} of service {}", service.name));
         } else {
             let message =
@@ -144,12 +149,12 @@ fn read_service(service: &Service, container: Reader<'_>, report: &mut Report) -
 }
 
 /// The first of Traefik's default files that exists, or that may exist in a mount that cannot be read.
-fn find_default_file(service: &Service, container: Reader<'_>) -> Option<String> {
-    let variable = |start: &str| service.environment.iter().rev().find_map(|it| it.strip_prefix(start));
-    let home = format!("{}/.config", variable("HOME=").unwrap_or("/root"));
-    let directories = ["/etc/traefik", variable("XDG_CONFIG_HOME=").unwrap_or_default(), &home, "."];
+fn find_default_file(service: &Service, container_reader: Reader<'_>) -> Option<String> {
+    let env_value = |prefix: &str| service.environment.iter().rev().find_map(|it| it.strip_prefix(prefix));
+    let home = format!("{}/.config", env_value("HOME=").unwrap_or("/root"));
+    let directories = ["/etc/traefik", env_value("XDG_CONFIG_HOME=").unwrap_or_default(), &home, "."];
     let paths = directories.map(|it| ["toml", "yaml", "yml"].map(|extension| format!("{it}/traefik.{extension}")));
-    paths.into_iter().flatten().find(|path| !matches!(container(path), Ok(Entry::Missing)))
+    paths.into_iter().flatten().find(|path| !matches!(container_reader(path), Ok(Entry::Missing)))
 }
 
 /// Adds what only the service shows: Traefik's version, and the ports at which its entrypoints are published.

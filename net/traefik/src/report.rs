@@ -22,11 +22,11 @@ pub struct Report {
     pub is_incomplete: bool,
     /// All routes.
     pub routes: Vec<CheckedRoute>,
-    /// The most severe last.
+    /// The differences, with the most severe last.
     pub differences: BTreeSet<Finding>,
     /// The services whose tasks are replaced when the proxy starts to serve them.
     pub restarts: Vec<String>,
-    /// For `swarm update`, each as `--flag=VALUE`. A value in capitals is for the user to replace.
+    /// The flags to pass to `swarm update`, each as `--flag=VALUE`. A value in capitals is a placeholder for the user to replace.
     pub flags: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ pub struct CheckedRoute {
     pub name: String,
     /// The service that declares it.
     pub service: String,
-    /// False if it is refused.
+    /// Whether skep would serve the route; false if it is rejected.
     pub served: bool,
 }
 
@@ -115,9 +115,9 @@ impl Report {
         } else if is_target && !service.is_on_ingress {
             self.restarts.push(service.name.clone());
         }
-        let defines =
+        let defines_router_or_middleware =
             |key: &String| [".routers.", ".middlewares."].iter().any(|part| key.to_ascii_lowercase().contains(part));
-        if service.is_traefik() && service.labels.keys().any(defines) {
+        if service.is_traefik() && service.labels.keys().any(defines_router_or_middleware) {
             let message = "their routers and middlewares end with Traefik's service: before you remove it, move those that \
                            you need to another service or to a dynamic file";
             self.add_for(&service.name, Severity::Warning, "labels", message);

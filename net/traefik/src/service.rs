@@ -17,7 +17,7 @@ pub struct Service {
     pub labels: BTreeMap<String, String>,
     /// The labels of its containers.
     pub container_labels: BTreeMap<String, String>,
-    /// Each in the syntax of `--route`.
+    /// The service's routes, each in the syntax of `--route`.
     pub routes: Vec<String>,
     /// The container's TCP ports, each with its published port, or 0 if the swarm chooses that.
     pub ports: Vec<(u16, u16)>,
@@ -29,7 +29,7 @@ pub struct Service {
     pub image: String,
     /// The container's entrypoint, followed by its arguments.
     pub command: Vec<String>,
-    /// Each as `NAME=VALUE`.
+    /// The environment variables, each as `NAME=VALUE`.
     pub environment: Vec<String>,
     /// The container's working directory; empty for the root.
     pub directory: String,

@@ -2,29 +2,32 @@
 
 use crate::flat::FILE_BYTES_MAX;
 
-/// `environment` has the `NAME=VALUE` of Traefik's service. An error quotes no value.
+/// Fills in the `env` actions of a template. `environment` has the `NAME=VALUE` variables of Traefik's service. Errors never quote a value.
 pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, String> {
     let mut output = String::new();
-    for (mut rest, number) in text.split_inclusive('\n').zip(1..) {
-        let refuse = |reason: &str| {
+    for (mut rest, line_number) in text.split_inclusive('\n').zip(1..) {
+        let format_error = |reason: &str| {
             format!(
-                "line {number} is a Go template {reason}: name a copy with the values filled in with --traefik-dynamic"
+                "line {line_number} is a Go template {reason}: name a copy with the values filled in with --traefik-dynamic"
             )
         };
         let is_comment = rest.trim_start().starts_with('#');
         while let Some((literal, action)) = rest.split_once("{{") {
             let Some((name, after)) = parse_action(action) else {
-                // In a comment, only a block can affect other lines.
+                // In a comment line, only a template block can affect other lines.
                 if is_comment && !action.contains("end") {
                     break;
                 }
-                return Err(refuse("other than {{ env \"NAME\" }}"));
+                return Err(format_error("other than {{ env \"NAME\" }}"));
             };
             let value =
                 environment.iter().rev().find_map(|it| it.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-            // Traefik may have a value from its image, from the shell that deployed it, or from the swarm's templates.
+            // The real value is unknown here. Traefik may get it from its image, from the shell that deployed it, or from the swarm's
+            // templates.
             if !is_comment && (value.is_empty() || value.contains("{{")) {
-                return Err(refuse(&format!("that needs {name}, for which Traefik's service has no fixed value")));
+                return Err(format_error(&format!(
+                    "that needs {name}, for which Traefik's service has no fixed value"
+                )));
             }
             output.extend([literal, value]);
             if output.len() > FILE_BYTES_MAX {
