@@ -41,18 +41,18 @@ impl Framing {
         }
     }
 
-    pub(crate) fn encode_frame(self, channel: Channel, piece: &[u8]) -> Bytes {
+    pub(crate) fn encode_frame(self, channel: Channel, payload: &[u8]) -> Bytes {
         if self == Self::Raw {
-            return Bytes::copy_from_slice(piece);
+            return Bytes::copy_from_slice(payload);
         }
-        let mut framed = BytesMut::with_capacity(piece.len() + 8);
+        let mut frame = BytesMut::with_capacity(payload.len() + 8);
         // A single read or write is never 4 GiB long.
-        let length = u32::try_from(piece.len()).unwrap_or(u32::MAX);
-        framed.put_u8(channel as u8);
-        framed.put_bytes(0, 3);
-        framed.put_u32(length);
-        framed.put_slice(piece);
-        framed.freeze()
+        let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+        frame.put_u8(channel as u8);
+        frame.put_bytes(0, 3);
+        frame.put_u32(length);
+        frame.put_slice(payload);
+        frame.freeze()
     }
 }
 

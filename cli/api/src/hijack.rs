@@ -26,7 +26,8 @@ use crate::frames::RAW_STREAM;
 pub(crate) const LIVENESS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a client to read the response headers. On a busy host it can stall for seconds.
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a client that is sending input, which may not read until all of it has been accepted.
+/// How long to wait for a client that is sending input to read the response headers. Such a client may not read until the server has
+/// accepted all of its input.
 const HEAD_READ_TIMEOUT_WITH_INPUT: Duration = Duration::from_secs(1);
 
 /// The read half of a hijacked connection.
@@ -84,13 +85,13 @@ impl Hijack {
         let head = self.response_head(content_type);
         let (claim, mut connection_rx) = mpsc::channel(1);
         tokio::spawn(async move {
-            let Some((reader, mut writer, local)) = connection_rx.recv().await else {
+            let Some((reader, mut writer, unix_fd)) = connection_rx.recv().await else {
                 return tracing::debug!("client disconnected before the connection was hijacked");
             };
-            let pieces = Box::pin(session(reader));
+            let chunks = Box::pin(session(reader));
             let connected = async {
-                send_response_head(&head, &mut writer, local).await?;
-                write_output(pieces, writer, LIVENESS_PROBE_INTERVAL).await
+                send_response_head(&head, &mut writer, unix_fd).await?;
+                write_output(chunks, writer, LIVENESS_PROBE_INTERVAL).await
             };
             if let Err(error) = connected.await {
                 tracing::debug!(%error, "hijacked connection closed");
@@ -140,7 +141,7 @@ async fn wait_for_write_event(socket: Option<&UnixStream>) {
 
 /// Writes output to the client until the stream ends or the client disconnects.
 pub(crate) async fn write_output<S>(
-    mut pieces: S,
+    mut chunks: S,
     mut writer: impl AsyncWrite + Unpin,
     probe_interval: Duration,
 ) -> io::Result<()>
@@ -149,8 +150,8 @@ where
 {
     loop {
         // Cancel safe: a chunk is either received whole or stays in the stream.
-        match timeout(probe_interval, pieces.next()).await {
-            Ok(Some(piece)) => writer.write_all(&piece?).await?,
+        match timeout(probe_interval, chunks.next()).await {
+            Ok(Some(chunk)) => writer.write_all(&chunk?).await?,
             Ok(None) => return writer.shutdown().await,
             // An empty write fails if the peer has disconnected, but not if it has only closed its write half. With
             // TLS, it is the flush that reaches the socket.

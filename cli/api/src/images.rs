@@ -140,8 +140,8 @@ struct PlatformParams {
 /// Parses a platform in the JSON form used since API 1.46, and returns it in command-line form.
 fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
-    let invalid = |error| Failure::bad_request(format!("failed to parse platform: {error}"));
-    let mut platform: Platform = serde_json::from_str(text).map_err(invalid)?;
+    let parse_error = |error| Failure::bad_request(format!("failed to parse platform: {error}"));
+    let mut platform: Platform = serde_json::from_str(text).map_err(parse_error)?;
     platform.variant = platform.variant.filter(|variant| !variant.is_empty());
     Ok(Some(platform.to_string()))
 }
@@ -150,7 +150,7 @@ fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
 fn parse_single_platform(platforms: &[String]) -> Result<Option<String>> {
     match platforms {
         [] => Ok(None),
-        [one] => parse_platform_json(Some(one)),
+        [platform] => parse_platform_json(Some(platform)),
         _ => Err(Failure::bad_request("specify no more than one platform: an image is stored for a single platform")),
     }
 }

@@ -4,15 +4,15 @@
 //! connection → version → route → request → Engine → answer, shaped for that version
 //! ```
 //!
-//! There is one module per object type, in the order of Docker's API reference. Shared code is in `failure`, `query`,
-//! `version` and `answer`; streaming is in `transfer`, `records`, `frames` and `hijack`.
+//! There is one module per object type, in the order of Docker's API reference. Shared code is in `failure`, `query`, `version` and
+//! `response`; streaming is in `transfer`, `json_stream`, `frames` and `hijack`.
 //!
 //! Invariants:
 //! - **Nothing is done here that the engine could do**: a handler parses a request, calls the engine, and writes the
 //!   response.
 //! - An unsupported option is rejected by name, never ignored.
 //! - A client that is slow, disconnects or never finishes a request uses bounded memory and leaks nothing.
-//! - The API reaches no file that the command line would not.
+//! The API gives access only to files that the command line can also access.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 

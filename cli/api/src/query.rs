@@ -44,8 +44,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
-        let axum::extract::Query(read) = axum::extract::Query::from_request_parts(parts, state).await?;
-        Ok(Self(read))
+        let axum::extract::Query(params) = axum::extract::Query::from_request_parts(parts, state).await?;
+        Ok(Self(params))
     }
 }
 
@@ -63,11 +63,11 @@ impl<S: Send + Sync> FromRequestParts<S> for QueryPairs {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
-        Query::from_request_parts(parts, state).await.map(|Query(all)| Self(all))
+        Query::from_request_parts(parts, state).await.map(|Query(pairs)| Self(pairs))
     }
 }
 
-/// `filters`: JSON within a parameter.
+/// Parses the `filters` query parameter, whose value is JSON.
 ///
 /// # Errors
 /// The filters cannot be parsed.
@@ -87,8 +87,8 @@ impl<S: Send + Sync> FromRequestParts<S> for FiltersParam {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
-        let all = QueryPairs::from_request_parts(parts, state).await?;
-        parse_filters(all.of("filters").first().map(String::as_str)).map(Self)
+        let pairs = QueryPairs::from_request_parts(parts, state).await?;
+        parse_filters(pairs.of("filters").first().map(String::as_str)).map(Self)
     }
 }
 
@@ -133,7 +133,7 @@ impl<S: Send + Sync> FromRequest<S> for IgnoredBody {
 /// Reads a whole body, subject to the size limit and the timeout.
 async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     match tokio::time::timeout(BODY_READ_TIMEOUT, Bytes::from_request(request, state)).await {
-        Ok(read) => read.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text())),
+        Ok(result) => result.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text())),
         Err(_) => Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
     }
 }
@@ -141,13 +141,13 @@ async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes>
 /// Reads a body that has to be JSON. Unlike Docker, this accepts a missing `Content-Type` and the default one of `curl -d`.
 async fn read_json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     let header = request.headers().get(axum::http::header::CONTENT_TYPE);
-    let declared = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
+    let declared_type = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
     let body = read_body(request, state).await?;
-    let media_type = declared.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let media_type = declared_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     if body.is_empty() || matches!(&*media_type, "" | "application/json" | "application/x-www-form-urlencoded") {
         return Ok(body);
     }
-    Err(Failure::bad_request(format!("unsupported Content-Type header ({declared}): must be 'application/json'")))
+    Err(Failure::bad_request(format!("unsupported Content-Type header ({declared_type}): must be 'application/json'")))
 }
 
 /// The error for a body that is not JSON, with Docker's wording for the two mistakes that clients test for.
@@ -164,19 +164,19 @@ fn json_syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
     })
 }
 
-fn parse_json_body<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
-    let invalid = |error: serde_json::Error| Failure::bad_request(format!("invalid JSON: {error}"));
+fn parse_json_body<T: DeserializeOwned>(text: &[u8], uri: &Uri) -> Result<T> {
+    let invalid_json_error = |error: serde_json::Error| Failure::bad_request(format!("invalid JSON: {error}"));
     let mut body: Value = serde_json::from_slice(text).map_err(|error| json_syntax_error(text, &error))?;
     if let Value::Object(fields) = &mut body {
-        remove_query_fields(fields, address);
+        remove_query_fields(fields, uri);
     }
-    T::deserialize(Lenient(body)).map_err(invalid)
+    T::deserialize(Lenient(body)).map_err(invalid_json_error)
 }
 
 /// Removes fields that are not part of the request: dockerode copies all its options, including its own, into both the
 /// query and the body. Query parameters start with a lowercase letter, which body fields rarely do.
-fn remove_query_fields(fields: &mut Map<String, Value>, address: &Uri) {
-    let parameters = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(address);
+fn remove_query_fields(fields: &mut Map<String, Value>, uri: &Uri) {
+    let parameters = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri);
     let parameters = parameters.map(|parameters| parameters.0).unwrap_or_default();
     let is_parameter = |name: &str| {
         name.starts_with(|first: char| first.is_ascii_lowercase()) && parameters.iter().any(|(other, _)| other == name)

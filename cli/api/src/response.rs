@@ -9,15 +9,15 @@ pub(crate) fn to_json_value(response: &impl Serialize) -> Value {
 
 /// Removes `fields` from a JSON object.
 pub(crate) fn remove_fields(response: &mut Value, fields: &[&str]) {
-    if let Value::Object(all) = response {
-        all.retain(|name, _| !fields.contains(&name.as_str()));
+    if let Value::Object(object) = response {
+        object.retain(|name, _| !fields.contains(&name.as_str()));
     }
 }
 
 /// Removes those of `fields` that are null or empty.
 pub(crate) fn remove_empty_fields(response: &mut Value, fields: &[&str]) {
-    if let Value::Object(all) = response {
-        all.retain(|name, value| !fields.contains(&name.as_str()) || !is_empty(value));
+    if let Value::Object(object) = response {
+        object.retain(|name, value| !fields.contains(&name.as_str()) || !is_empty(value));
     }
 }
 

@@ -174,12 +174,12 @@ async fn run_server(
         stopping: CancellationToken::new(),
         conversations: TaskTracker::new(),
     };
-    let mut present = server.present.subscribe();
+    let mut activity = server.present.subscribe();
     let mut stop = pin!(stop);
     loop {
-        let (closing, mut open) = (CancellationToken::new(), JoinSet::new());
+        let (closing, mut accept_tasks) = (CancellationToken::new(), JoinSet::new());
         for listener in listeners {
-            open.spawn(server.clone().accept_connections(listener, closing.clone()));
+            accept_tasks.spawn(server.clone().accept_connections(listener, closing.clone()));
         }
         // Cancel safe: both futures only wait.
         let stop_requested = tokio::select! {
@@ -187,24 +187,24 @@ async fn run_server(
             () = wait_until_idle(server.present.subscribe(), options.idle) => false,
         };
         closing.cancel();
-        listeners = open.join_all().await;
+        listeners = accept_tasks.join_all().await;
         // A client may have connected at the last moment.
-        if stop_requested || *present.borrow() == ActivityCounts::default() {
+        if stop_requested || *activity.borrow() == ActivityCounts::default() {
             break;
         }
     }
     drop(listeners);
     server.stopping.cancel();
     // Connections that do not finish in time are dropped with the runtime.
-    tokio::time::timeout(SHUTDOWN_GRACE, present.wait_for(|present| present.active == 0)).await.ok();
+    tokio::time::timeout(SHUTDOWN_GRACE, activity.wait_for(|activity| activity.active == 0)).await.ok();
     Ok(())
 }
 
-/// Returns once the server has been idle for `idle`.
-async fn wait_until_idle(mut present: watch::Receiver<ActivityCounts>, idle: Option<Duration>) {
-    let Some(idle) = idle else { return std::future::pending().await };
-    while present.wait_for(|present| *present == ActivityCounts::default()).await.is_ok() {
-        if tokio::time::timeout(idle, present.changed()).await.is_err() {
+/// Returns once the server has been idle for `idle_timeout`.
+async fn wait_until_idle(mut activity: watch::Receiver<ActivityCounts>, idle_timeout: Option<Duration>) {
+    let Some(idle_timeout) = idle_timeout else { return std::future::pending().await };
+    while activity.wait_for(|activity| *activity == ActivityCounts::default()).await.is_ok() {
+        if tokio::time::timeout(idle_timeout, activity.changed()).await.is_err() {
             return;
         }
     }
@@ -239,8 +239,8 @@ impl Server {
     /// Accepts connections until `closing` is cancelled.
     async fn accept_connections(self, listener: LimitedListener, closing: CancellationToken) -> LimitedListener {
         // Cancel safe: a connection leaves the backlog only when `accept_with_permit` returns it.
-        while let Some(admitted) = closing.run_until_cancelled(self.accept_with_permit(&listener)).await {
-            match admitted {
+        while let Some(accept_result) = closing.run_until_cancelled(self.accept_with_permit(&listener)).await {
+            match accept_result {
                 Ok((accepted, permit)) => {
                     drop(self.conversations.spawn(self.clone().handshake_and_serve(accepted, permit)))
                 }
@@ -267,8 +267,8 @@ impl Server {
                 Arc::clone(&listener.permits).acquire_owned().await.map_err(io::Error::other)?
             }
         };
-        let arrival = listener.socket.accept().await?;
-        Ok((arrival, ConnectionPermit::new(permit, &self.present)))
+        let accepted = listener.socket.accept().await?;
+        Ok((accepted, ConnectionPermit::new(permit, &self.present)))
     }
 
     async fn handshake_and_serve(self, accepted: AcceptedConnection, permit: ConnectionPermit) {
@@ -279,25 +279,26 @@ impl Server {
     }
 
     async fn serve_http(self, connection: Connection) {
-        let (router, dialect, present) = (self.router, self.dialect, self.present);
-        let service =
-            service_fn(move |request| PRESENT.scope(present.clone(), handle_request(router.clone(), dialect, request)));
+        let (router, dialect, activity) = (self.router, self.dialect, self.present);
+        let service = service_fn(move |request| {
+            PRESENT.scope(activity.clone(), handle_request(router.clone(), dialect, request))
+        });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         // Scripts match header names in Docker's capitalization.
         http.title_case_headers(true);
-        let mut conversation = http.serve_connection(TokioIo::new(connection), service).with_upgrades();
+        let mut http_connection = http.serve_connection(TokioIo::new(connection), service).with_upgrades();
         // Cancel safe: the connection future is polled again below.
-        let ended = match self.stopping.run_until_cancelled(&mut conversation).await {
-            Some(ended) => ended,
+        let result = match self.stopping.run_until_cancelled(&mut http_connection).await {
+            Some(result) => result,
             None => {
-                Pin::new(&mut conversation).graceful_shutdown();
-                (&mut conversation).await
+                Pin::new(&mut http_connection).graceful_shutdown();
+                (&mut http_connection).await
             }
         };
-        let Err(error) = ended else { return };
+        let Err(error) = result else { return };
         let claim = error.source().and_then(|source| source.downcast_ref::<ConnectionClaim>());
-        match (claim, conversation.into_parts()) {
+        match (claim, http_connection.into_parts()) {
             (Some(claim), Some(parts)) => {
                 let connection = parts.io.into_inner();
                 claim.transfer_connection(parts.read_buf, connection.duplicate_unix_socket_fd(), connection);

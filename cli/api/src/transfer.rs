@@ -31,11 +31,11 @@ const CHUNK_QUEUE_LEN: usize = 4;
 /// How long a client may stall in the middle of an archive while a thread waits for it.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum number of concurrent archive transfers. Each holds a blocking thread for as long as its client likes, and a
-/// build holds two; the rest of the runtime's 512 serve short calls.
+/// Maximum number of concurrent archive transfers. Each transfer holds a blocking thread for as long as its client takes, and a build holds
+/// two. The rest of the async runtime's 512 blocking threads serve short calls.
 const ARCHIVES_MAX: usize = 128;
 
-/// Never closed. A request waits for a permit without holding a thread.
+/// Limits concurrent archive transfers. A request waits for a permit without holding a thread. The semaphore is never closed.
 static ARCHIVE_PERMITS: Semaphore = Semaphore::const_new(ARCHIVES_MAX);
 
 /// Counts of the activity that keeps the server from exiting when idle.
@@ -60,27 +60,27 @@ pub(crate) struct ActivityGuard {
 
 impl ActivityGuard {
     fn for_request() -> Self {
-        Self::increment_activity_count(|present| &mut present.active)
+        Self::increment_activity_count(|counts| &mut counts.active)
     }
 
     /// Counts an exec process as activity.
     pub(crate) fn for_exec() -> Self {
-        Self::increment_activity_count(|present| &mut present.programs)
+        Self::increment_activity_count(|counts| &mut counts.programs)
     }
 
-    fn increment_activity_count(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
-        let present = PRESENT.try_with(watch::Sender::clone).ok();
-        if let Some(present) = &present {
-            present.send_modify(|present| *count(present) += 1);
+    fn increment_activity_count(select_counter: fn(&mut ActivityCounts) -> &mut usize) -> Self {
+        let counts = PRESENT.try_with(watch::Sender::clone).ok();
+        if let Some(counts) = &counts {
+            counts.send_modify(|counts| *select_counter(counts) += 1);
         }
-        Self { present, count }
+        Self { present: counts, count: select_counter }
     }
 }
 
 impl Drop for ActivityGuard {
     fn drop(&mut self) {
-        if let Some(present) = &self.present {
-            present.send_modify(|present| *(self.count)(present) -= 1);
+        if let Some(counts) = &self.present {
+            counts.send_modify(|counts| *(self.count)(counts) -= 1);
         }
     }
 }
@@ -112,31 +112,31 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
     let permit = ARCHIVE_PERMITS.acquire().await.ok();
-    let (sender, mut pieces) = mpsc::channel(CHUNK_QUEUE_LEN);
+    let (sender, mut chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
     let output = ChunkWriter { sender, stall_timeout, runtime: Handle::current() };
-    let working = spawn_blocking(move || {
+    let worker = spawn_blocking(move || {
         let _permit = permit;
         let mut writer = io::BufWriter::with_capacity(CHUNK_SIZE, output);
-        let done = work(&mut writer).map_err(Into::into);
-        let flushed = writer.flush();
-        done.and_then(|()| flushed.map_err(|error| Failure::bad_request(error.to_string())))
+        let work_result = work(&mut writer).map_err(Into::into);
+        let flush_result = writer.flush();
+        work_result.and_then(|()| flush_result.map_err(|error| Failure::bad_request(error.to_string())))
     });
-    let Some(first) = pieces.recv().await else {
+    let Some(first_chunk) = chunks.recv().await else {
         // The work wrote nothing; return its error, if any.
-        working.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
+        worker.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
         return Ok(response_with_type(content_type, Body::empty()));
     };
     // A stalled client must also get an error if it resumes, or it would take the partial body as complete.
-    let cut_off = stream::once(working).filter_map(|ended| {
-        let stream_error = match ended {
+    let trailing_error = stream::once(worker).filter_map(|join_result| {
+        let stream_error = match join_result {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => Some(io::Error::other(failure.message().to_owned())),
             Err(error) => Some(io::Error::other(error)),
         };
         future::ready(stream_error.map(Err))
     });
-    let pieces = stream::iter([first]).chain(ReceiverStream::new(pieces)).map(Ok);
-    Ok(response_with_type(content_type, Body::from_stream(pieces.chain(cut_off))))
+    let chunks = stream::iter([first_chunk]).chain(ReceiverStream::new(chunks)).map(Ok);
+    Ok(response_with_type(content_type, Body::from_stream(chunks.chain(trailing_error))))
 }
 
 fn response_with_type(content_type: &'static str, body: Body) -> Response {
@@ -147,16 +147,16 @@ fn response_with_type(content_type: &'static str, body: Body) -> Response {
 struct ChunkWriter {
     sender: mpsc::Sender<Bytes>,
     stall_timeout: Duration,
-    /// Container files are read on dedicated threads, which have no runtime context.
+    /// The async runtime's handle, stored because container files are read on dedicated threads that have no runtime context.
     runtime: Handle,
 }
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_SIZE)]);
-        let length = piece.len();
+        let chunk = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_SIZE)]);
+        let length = chunk.len();
         // The buffered writer retries after a failure; do not wait for the timeout again.
-        send_blocking(&self.runtime, &self.sender, piece, self.stall_timeout)
+        send_blocking(&self.runtime, &self.sender, chunk, self.stall_timeout)
             .inspect_err(|_| self.stall_timeout = Duration::ZERO)?;
         Ok(length)
     }
@@ -199,14 +199,14 @@ pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Sen
 /// Yields an error when no data arrives within the timeout.
 fn with_stall_timeout(bytes: BodyDataStream, stall_timeout: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::unfold((bytes, stall_timeout), async |(mut bytes, stall_timeout)| {
-        let piece = match timeout(stall_timeout, bytes.next()).await {
-            Ok(piece) => piece?.map_err(io::Error::other),
+        let chunk = match timeout(stall_timeout, bytes.next()).await {
+            Ok(chunk) => chunk?.map_err(io::Error::other),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "timed out reading the archive: the client stopped sending it",
             )),
         };
-        Some((piece, (bytes, stall_timeout)))
+        Some((chunk, (bytes, stall_timeout)))
     })
 }
 

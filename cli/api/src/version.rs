@@ -51,24 +51,26 @@ impl<S: Send + Sync> FromRequestParts<S> for Version {
 /// The version is too old or too new; the messages are Docker's.
 pub(crate) fn strip_version_prefix(mut request: Request) -> Result<Request> {
     let path = request.uri().path();
-    let Some((text, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else { return Ok(request) };
-    if !text.starts_with(|first: char| first.is_ascii_digit()) {
+    let Some((version_text, unversioned_path)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else {
+        return Ok(request);
+    };
+    if !version_text.starts_with(|first: char| first.is_ascii_digit()) {
         return Ok(request);
     }
-    let version: Version = text.parse()?;
+    let version: Version = version_text.parse()?;
     let (oldest, newest) = (Version::OLDEST, Version::NEWEST);
-    let refused = |message: String| Err(Failure::new(StatusCode::BAD_REQUEST, message));
+    let bad_request = |message: String| Err(Failure::new(StatusCode::BAD_REQUEST, message));
     if version < oldest {
-        return refused(format!(
+        return bad_request(format!(
             "client version {version} is too old. Minimum supported API version is {oldest}, please upgrade your client to a newer version"
         ));
     }
     if version > newest {
-        return refused(format!("client version {version} is too new. Maximum supported API version is {newest}"));
+        return bad_request(format!("client version {version} is too new. Maximum supported API version is {newest}"));
     }
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     let address: PathAndQuery =
-        format!("/{rest}{query}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
+        format!("/{unversioned_path}{query}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
     *request.uri_mut() = Uri::from(address);
     request.extensions_mut().insert(version);
     Ok(request)

@@ -48,11 +48,11 @@ pub(super) async fn attach_to_container(
     request: Request,
 ) -> Result<Response> {
     let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
-    let attached = PreparedAttach::new(&node, &id, &params).await?;
-    let framing = Framing::for_terminal(attached.has_terminal);
-    let silence = attached.silence;
-    let connected = move |typed| attached.into_output_stream(typed, silence, framing);
-    Ok(hijack.respond_and_run_session(framing.content_type(version), connected))
+    let prepared = PreparedAttach::new(&node, &id, &params).await?;
+    let framing = Framing::for_terminal(prepared.has_terminal);
+    let on_stdin_eof = prepared.silence;
+    let run_session = move |reader| prepared.into_output_stream(reader, on_stdin_eof, framing);
+    Ok(hijack.respond_and_run_session(framing.content_type(version), run_session))
 }
 
 /// `GET /containers/ID/attach/ws`: stdout and stderr in one stream, in the order the process writes them.
@@ -64,21 +64,21 @@ pub(super) async fn attach_websocket(
     upgrade: WebSocketUpgrade,
 ) -> Result<Response> {
     // Before API 1.42, a client could not select streams.
-    let all = Flag(version < Version(42));
-    let or_all = |flag: Flag| Flag(flag.0 || all.0);
+    let all_streams = Flag(version < Version(42));
+    let selected_or_all = |flag: Flag| Flag(flag.0 || all_streams.0);
     let params = AttachParams {
-        stdin: or_all(params.stdin),
-        stdout: or_all(params.stdout),
-        stderr: or_all(params.stderr),
+        stdin: selected_or_all(params.stdin),
+        stdout: selected_or_all(params.stdout),
+        stderr: selected_or_all(params.stderr),
         ..params
     };
-    let attached = PreparedAttach::new(&node, &id, &params).await?;
-    Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, attached, version)))
+    let prepared = PreparedAttach::new(&node, &id, &params).await?;
+    Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, prepared, version)))
 }
 
-async fn serve_websocket(socket: WebSocket, attached: PreparedAttach, version: Version) {
+async fn serve_websocket(socket: WebSocket, prepared: PreparedAttach, version: Version) {
     let (mut sink, messages) = socket.split();
-    let typed = messages.filter_map(|message| {
+    let client_input = messages.filter_map(|message| {
         future::ready(match message {
             Ok(Message::Binary(bytes)) => Some(Ok(bytes)),
             Ok(Message::Text(text)) => Some(Ok(Bytes::copy_from_slice(text.as_bytes()))),
@@ -86,14 +86,14 @@ async fn serve_websocket(socket: WebSocket, attached: PreparedAttach, version: V
             Err(error) => Some(Err(io::Error::other(error))),
         })
     });
-    let typed = Box::new(StreamReader::new(Box::pin(typed)));
+    let client_input = Box::new(StreamReader::new(Box::pin(client_input)));
     // Closing the websocket detaches the client.
-    let mut pieces = attached.into_output_stream(typed, StdinEofAction::Leaves, Framing::Raw);
-    let mut rest = Vec::new();
+    let mut chunks = prepared.into_output_stream(client_input, StdinEofAction::Leaves, Framing::Raw);
+    let mut partial_char = Vec::new();
     loop {
         // Cancel safe: a chunk is either received whole or stays in the stream.
-        let message = match timeout(LIVENESS_PROBE_INTERVAL, pieces.next()).await {
-            Ok(Some(Ok(piece))) => to_websocket_message(piece, &mut rest, version),
+        let message = match timeout(LIVENESS_PROBE_INTERVAL, chunks.next()).await {
+            Ok(Some(Ok(chunk))) => to_websocket_message(chunk, &mut partial_char, version),
             Ok(_) => break,
             Err(_) => Message::Ping(Bytes::new()),
         };
@@ -104,17 +104,17 @@ async fn serve_websocket(socket: WebSocket, attached: PreparedAttach, version: V
     sink.close().await.ok();
 }
 
-/// Wraps output in a websocket message: binary, or text before API 1.28. For text, `rest` buffers a UTF-8 character
-/// split across chunks.
-fn to_websocket_message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
+/// Wraps output in a websocket message: binary, or text before API 1.28. For text, `utf8_buffer` holds a UTF-8 character split across
+/// chunks.
+fn to_websocket_message(output: Bytes, utf8_buffer: &mut Vec<u8>, version: Version) -> Message {
     if version >= Version(28) {
-        return Message::Binary(piece);
+        return Message::Binary(output);
     }
-    rest.extend_from_slice(&piece);
-    let end = rest.utf8_chunks().last().map(|chunk| chunk.invalid()).unwrap_or_default();
-    let is_cut = std::str::from_utf8(end).is_err_and(|error| error.error_len().is_none());
-    let partial_char = rest.split_off(rest.len() - if is_cut { end.len() } else { 0 });
-    let text = mem::replace(rest, partial_char);
+    utf8_buffer.extend_from_slice(&output);
+    let invalid_tail = utf8_buffer.utf8_chunks().last().map(|chunk| chunk.invalid()).unwrap_or_default();
+    let is_truncated = std::str::from_utf8(invalid_tail).is_err_and(|error| error.error_len().is_none());
+    let partial_char = utf8_buffer.split_off(utf8_buffer.len() - if is_truncated { invalid_tail.len() } else { 0 });
+    let text = mem::replace(utf8_buffer, partial_char);
     Message::Text(String::from_utf8_lossy(&text).into_owned().into())
 }
 
@@ -136,7 +136,7 @@ impl PreparedAttach {
         let stdin = params.stdin.0 && params.stream.0;
         let streams = Attach { stdin, stdout: params.stdout.0, stderr: params.stderr.0 };
         let attachment = node.engine.attach_ahead(id, streams).await?;
-        let logged = match params.logs.0 {
+        let log_entries = match params.logs.0 {
             true => {
                 let until = Some(Timestamp::now());
                 let (stdout, stderr) = (streams.stdout, streams.stderr);
@@ -148,20 +148,20 @@ impl PreparedAttach {
         Ok(Self {
             has_terminal: attachment.has_terminal,
             silence: StdinEofAction::from_flags(attachment.takes_input, attachment.ends_input),
-            logged,
+            logged: log_entries,
             attachment: Some(attachment).filter(|_| params.stream.0),
             keys,
         })
     }
 
     fn into_output_stream(self, reader: ClientReader, on_stdin_eof: StdinEofAction, framing: Framing) -> OutputChunks {
-        let logged = self.logged.map(move |entry| match entry {
+        let log_frames = self.logged.map(move |entry| match entry {
             Ok(entry) => Ok(framing.encode_frame(logs::to_frame_channel(entry.stream), &entry.line)),
             Err(error) => Err(to_io_error(&error)),
         });
-        let Some(attachment) = self.attachment else { return logged.boxed() };
+        let Some(attachment) = self.attachment else { return log_frames.boxed() };
         let keys = self.has_terminal.then(|| DetachKeys::new(self.keys.as_deref()));
-        logged
+        log_frames
             .chain(stream_attached_output(
                 attachment,
                 StdinForwarder { typed: reader, keys, silence: on_stdin_eof },
@@ -184,13 +184,13 @@ fn stream_attached_output(
             Err(error) => return stream::iter([Err(to_io_error(&error))]).left_stream(),
         };
         let input = session.input();
-        let detached = async move {
+        let wait_for_detach = async move {
             if forwarder.forward_until_detach(&input).await {
                 input.send(Input::Leave).await.ok();
             }
         };
-        let pieces = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
-        pieces.take_until(detached).right_stream()
+        let frames = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
+        frames.take_until(wait_for_detach).right_stream()
     };
     stream::once(started).flatten()
 }

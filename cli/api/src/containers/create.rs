@@ -51,7 +51,8 @@ pub(super) async fn create_container(
         _ => error.into(),
     })?;
     created.warnings.extend(warnings);
-    // The response to a start has no body. The creation has succeeded even if the container is already gone.
+    // SELinux warnings are returned here because the response to a start request has no body. Errors are ignored: the creation has
+    // succeeded even if the container is already gone.
     let (engine, id) = (node.engine.clone(), created.id.clone());
     created.warnings.extend(run_for_request(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
     Ok((StatusCode::CREATED, Json(created)))

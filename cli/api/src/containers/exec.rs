@@ -57,7 +57,7 @@ pub(super) async fn start_exec(
     let exec = execs.find_exec(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
     run_for_request(move || engine.check_ready_for_exec(&container)).await?;
-    // Taken here, where the calling client is known.
+    // Create the guard in the request's task, because it needs the task-local activity counter.
     let activity = ActivityGuard::for_exec();
     let size = start_request.console_size.filter(|_| start_request.tty).map(|[rows, columns]| (rows, columns));
     if start_request.detach {
@@ -67,11 +67,11 @@ pub(super) async fn start_exec(
         };
     }
     let framing = Framing::for_terminal(start_request.tty);
-    let connected = move |reader| {
+    let run_session = move |reader| {
         let started = execs.start_exec(node.engine, Arc::clone(&exec), size, activity);
         stream_exec_output(started, &exec.request, reader, framing)
     };
-    Ok(hijack.respond_and_run_session(framing.content_type(version), connected))
+    Ok(hijack.respond_and_run_session(framing.content_type(version), run_session))
 }
 
 /// Streams the process's output until it exits or the client detaches, or the error if it did not start.
@@ -105,12 +105,12 @@ fn stream_exec_output(
                 .left_stream();
             }
         };
-        let detached = async move { forwarder.forward_until_detach(&input).await };
-        let pieces = ReceiverStream::new(outputs).filter_map(move |output| {
+        let wait_for_detach = async move { forwarder.forward_until_detach(&input).await };
+        let frames = ReceiverStream::new(outputs).filter_map(move |output| {
             let is_attached = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
             future::ready(Some(output).filter(|_| is_attached).and_then(|output| frame_output(Ok(output), framing)))
         });
-        pieces.take_until(detached).right_stream()
+        frames.take_until(wait_for_detach).right_stream()
     };
     stream::once(session).flatten()
 }

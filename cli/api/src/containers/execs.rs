@@ -69,7 +69,7 @@ enum ExecStage {
     Ended(i32),
 }
 
-/// The starting client's handle on an exec process.
+/// The handle on an exec process, held by the client that started it.
 pub(super) struct StartedExec {
     /// The exec process's input once it runs, or the error that prevented it from starting.
     pub(super) input: oneshot::Receiver<Result<SessionInput, Error>>,
@@ -92,14 +92,14 @@ impl Execs {
         let options = ExecOptions { id: Some(id.clone()), ..options };
         let mut instances = lock(&self.0.instances);
         if instances.len() >= MAX_EXECS {
-            let oldest = instances.iter().position(|exec| !exec.is_running());
-            let busy = || {
+            let oldest_idle_index = instances.iter().position(|exec| !exec.is_running());
+            let too_many_error = || {
                 Failure::new(
                     StatusCode::SERVICE_UNAVAILABLE,
                     "too many exec processes are running; stop some and try again",
                 )
             };
-            instances.remove(oldest.ok_or_else(busy)?);
+            instances.remove(oldest_idle_index.ok_or_else(too_many_error)?);
         }
         instances.push_back(Arc::new(Exec { id: id.clone(), request, container, options, state: Mutex::default() }));
         Ok(id)
@@ -146,13 +146,13 @@ impl Execs {
 
     /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
     fn delay_idle_shutdown(&self, activity: ActivityGuard) {
-        let lingering = self.0.minders.spawn(async move {
+        let linger_task = self.0.minders.spawn(async move {
             sleep(LINGER_AFTER_EXIT).await;
             drop(activity);
         });
-        let previous = lock(&self.0.lingering).replace(lingering.abort_handle());
-        if let Some(previous) = previous {
-            previous.abort();
+        let previous_task = lock(&self.0.lingering).replace(linger_task.abort_handle());
+        if let Some(previous_task) = previous_task {
+            previous_task.abort();
         }
     }
 }
@@ -161,11 +161,12 @@ impl Exec {
     /// Marks the instance as starting and returns its options. Fails if it was already started.
     fn mark_starting(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
         let mut state = lock(&self.state);
-        let conflict = |reason| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {reason}", self.id)));
+        let conflict_error =
+            |reason| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {reason}", self.id)));
         match state.stage {
             ExecStage::Asked => state.stage = ExecStage::Starting,
-            ExecStage::Starting | ExecStage::Running { .. } => return conflict("is already running"),
-            ExecStage::Ended(_) => return conflict("has already run"),
+            ExecStage::Starting | ExecStage::Running { .. } => return conflict_error("is already running"),
+            ExecStage::Ended(_) => return conflict_error("has already run"),
         }
         let terminal_size = state.size.take().or(size).or(self.options.terminal_size);
         Ok(ExecOptions { terminal_size, ..self.options.clone() })
@@ -267,18 +268,18 @@ async fn supervise_exec(
 /// Forwards output until the process exits, and returns the exit code. Closes its stdin when the client disconnects.
 async fn forward_output(mut session: AsyncSession, output_tx: &mpsc::Sender<Output>) -> i32 {
     let input = session.input();
-    // Concurrent with the reading: a process may not accept input until its output is drained.
+    // This runs concurrently with reading the output, because a process may not accept input until its output is drained.
     let mut client_gone = pin!(async {
         output_tx.closed().await;
         input.send(Input::EndOfStdin).await.ok();
     });
-    let mut is_watched = true;
+    let mut is_client_connected = true;
     loop {
         // Cancel safe: `next` loses nothing.
         let output = tokio::select! {
             output = session.next() => output,
-            () = &mut client_gone, if is_watched => {
-                is_watched = false;
+            () = &mut client_gone, if is_client_connected => {
+                is_client_connected = false;
                 continue;
             }
         };

@@ -64,10 +64,10 @@ pub(super) async fn get_archive(
 ) -> Result<Response> {
     let path = params.into_required_path()?;
     let stat_header = path_stat_header(&node, &id, &path).await?;
-    let packing = stream_blocking_response("application/x-tar", move |archive| {
+    let archive_response = stream_blocking_response("application/x-tar", move |archive| {
         node.engine.copy_from_container(&id, &path, archive)
     });
-    let mut response = packing.await?;
+    let mut response = archive_response.await?;
     response.headers_mut().insert(PATH_STAT, stat_header);
     Ok(response)
 }

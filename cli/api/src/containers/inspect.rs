@@ -69,18 +69,18 @@ pub(super) async fn list_containers(
     };
     let body = run_for_request(move || {
         let containers = node.engine.list_containers(&request)?;
-        let images = || containers.iter().map(|container| container.image_id.as_str());
-        let manifests = load_manifest_descriptors(&node.engine, images(), version)?;
-        let manifests: Vec<Option<Descriptor>> = images().map(|image| manifests.get(image).cloned()).collect();
-        let listed = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
+        let image_ids = || containers.iter().map(|container| container.image_id.as_str());
+        let manifests = load_manifest_descriptors(&node.engine, image_ids(), version)?;
+        let manifests: Vec<Option<Descriptor>> = image_ids().map(|image| manifests.get(image).cloned()).collect();
+        let summaries = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
             health: health_for_api_version(container.health, version),
             image_manifest_descriptor,
             ..container
         });
-        let listed: Vec<Summary> = listed.collect();
+        let summaries: Vec<Summary> = summaries.collect();
         // Serialize on this thread and into one buffer: the response is large when there are many containers.
-        let mut text = Vec::with_capacity(SUMMARY_BYTES * (listed.len() + 1));
-        serde_json::to_writer(&mut text, &listed)
+        let mut text = Vec::with_capacity(SUMMARY_BYTES * (summaries.len() + 1));
+        serde_json::to_writer(&mut text, &summaries)
             .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
         Ok::<_, Error>(text)
     });
@@ -88,9 +88,9 @@ pub(super) async fn list_containers(
 }
 
 /// The health field of a list entry in this API version.
-fn health_for_api_version(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
-    let none = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
-    (version >= Version(52)).then(|| found.unwrap_or_else(none))
+fn health_for_api_version(health: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
+    let no_healthcheck = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
+    (version >= Version(52)).then(|| health.unwrap_or_else(no_healthcheck))
 }
 
 fn add_manifest_descriptor(container: &mut Value, manifest: Option<&Descriptor>) {

@@ -130,13 +130,13 @@ pub(super) struct ResizeParams {
 impl ResizeParams {
     /// Rows and columns. Docker accepts 32 bits; a terminal has 16.
     pub(super) fn parse_terminal_size(&self) -> Result<(u16, u16)> {
-        let number = |name: &str, text: &str| {
-            let invalid = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
-            let number: i128 = text.parse().map_err(|_| invalid("invalid syntax"))?;
-            let number = u32::try_from(number).map_err(|_| invalid("value out of range"))?;
-            Ok::<_, Failure>(u16::try_from(number).unwrap_or(u16::MAX))
+        let parse_dimension = |name: &str, text: &str| {
+            let invalid_error = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
+            let parse_dimension: i128 = text.parse().map_err(|_| invalid_error("invalid syntax"))?;
+            let parse_dimension = u32::try_from(parse_dimension).map_err(|_| invalid_error("value out of range"))?;
+            Ok::<_, Failure>(u16::try_from(parse_dimension).unwrap_or(u16::MAX))
         };
-        Ok((number("height", &self.h)?, number("width", &self.w)?))
+        Ok((parse_dimension("height", &self.h)?, parse_dimension("width", &self.w)?))
     }
 }
 
@@ -172,9 +172,9 @@ pub(super) async fn wait_for_container(
         "removed" => WaitCondition::Removed,
         other => return Err(Failure::bad_request(format!("invalid condition: {other:?}"))),
     };
-    let ended = node.engine.wait(&id, until).await?;
-    let body = ended.map(|ended| {
-        let response = match ended {
+    let wait_result = node.engine.wait(&id, until).await?;
+    let body = wait_result.map(|wait_result| {
+        let response = match wait_result {
             Ok(exit_code) => json!({ "StatusCode": exit_code }),
             Err(error) => json!({ "StatusCode": -1, "Error": { "Message": chain_of(&error) } }),
         };

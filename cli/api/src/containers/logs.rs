@@ -47,11 +47,11 @@ impl LogsParams {
             return Err(Failure::bad_request("Bad parameters: you must choose at least one stream"));
         }
         // Some clients send 0 to mean no limit.
-        let time = |text: &str| (!matches!(text, "" | "0")).then(|| parse_time_arg(text, now)).transpose();
+        let parse_time = |text: &str| (!matches!(text, "" | "0")).then(|| parse_time_arg(text, now)).transpose();
         Ok(LogOptions {
             follow: self.follow.0,
-            since: time(&self.since)?,
-            until: time(&self.until)?.filter(|until| until.as_second() != skep_engine::docker::NEVER_SECONDS),
+            since: parse_time(&self.since)?,
+            until: parse_time(&self.until)?.filter(|until| until.as_second() != skep_engine::docker::NEVER_SECONDS),
             // As in Docker, a non-numeric value means all lines.
             tail: self.tail.parse().ok(),
             stdout: self.stdout.0,
@@ -96,13 +96,13 @@ pub(super) async fn stream_container_logs(
     headers: HeaderMap,
 ) -> Result<Response> {
     let options = params.to_log_options(Timestamp::now())?;
-    let records = params.negotiate_json_format(&headers, version)?;
+    let json_format = params.negotiate_json_format(&headers, version)?;
     let framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
     let entries = node.engine.logs(&id, options).await?;
-    let pieces = entries.map(move |entry| {
-        Ok::<_, Infallible>(match (entry, records) {
-            (Ok(entry), Some(records)) => records.encode_record(&params.entry_to_json(&entry)),
-            (Err(error), Some(records)) => records.encode_record(&json!({ "Error": chain_of(&error) })),
+    let chunks = entries.map(move |entry| {
+        Ok::<_, Infallible>(match (entry, json_format) {
+            (Ok(entry), Some(json_format)) => json_format.encode_record(&params.entry_to_json(&entry)),
+            (Err(error), Some(json_format)) => json_format.encode_record(&json!({ "Error": chain_of(&error) })),
             (Ok(entry), None) => framing.encode_frame(to_frame_channel(entry.stream), &params.format_line(&entry)),
             (Err(error), None) => {
                 let message = format!("Error grabbing logs: {}\n", chain_of(&error));
@@ -110,9 +110,10 @@ pub(super) async fn stream_container_logs(
             }
         })
     });
-    let framed = HeaderValue::from_static(framing.content_type(version));
-    let content_type = [(header::CONTENT_TYPE, records.map_or(framed, JsonStreamFormat::content_type))];
-    Ok((content_type, Body::from_stream(pieces)).into_response())
+    let framed_content_type = HeaderValue::from_static(framing.content_type(version));
+    let content_type =
+        [(header::CONTENT_TYPE, json_format.map_or(framed_content_type, JsonStreamFormat::content_type))];
+    Ok((content_type, Body::from_stream(chunks)).into_response())
 }
 
 pub(super) fn to_frame_channel(stream: LogStream) -> Channel {

@@ -22,8 +22,8 @@ const STDIN_BUFFER_SIZE: usize = 8 << 10;
 /// # Errors
 /// The key sequence is invalid.
 pub(super) fn parse_detach_keys(names: &str) -> Result<Option<Vec<u8>>> {
-    let refused = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
-    (!names.is_empty()).then(|| skep_engine::streams::parse_detach_keys(names)).transpose().map_err(refused)
+    let invalid_keys_error = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
+    (!names.is_empty()).then(|| skep_engine::streams::parse_detach_keys(names)).transpose().map_err(invalid_keys_error)
 }
 
 /// What to do when the client's input reaches EOF.
@@ -67,7 +67,7 @@ impl StdinForwarder {
                 Ok(count) => count,
                 Err(_) => break true,
             };
-            let (bytes, leaves) = match &mut self.keys {
+            let (bytes, should_detach) = match &mut self.keys {
                 Some(keys) => keys.scan_input(&buffer[..count]),
                 None => (buffer[..count].to_vec(), false),
             };
@@ -75,7 +75,7 @@ impl StdinForwarder {
                 // The process has exited, but its remaining output must still be sent.
                 return pending().await;
             }
-            if leaves {
+            if should_detach {
                 return true;
             }
         };

@@ -43,9 +43,9 @@ pub(super) async fn stream_container_stats(
     }
     let samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
     // The stream ends when the container does.
-    let stats_stream = samples.scan(None, |before: &mut Option<Stats>, sample| {
-        let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));
-        before.clone_from(&stats);
+    let stats_stream = samples.scan(None, |previous_stats: &mut Option<Stats>, sample| {
+        let stats = sample.ok().map(|sample| to_docker_stats(sample, previous_stats.as_ref()));
+        previous_stats.clone_from(&stats);
         future::ready(stats)
     });
     let count = match (is_streaming, params.one_shot.0) {

@@ -53,17 +53,17 @@ pub(super) async fn load_images(
     let request = LoadImages { platform: parse_single_platform(&all.of("platform"))?, names: None };
     let is_quiet = params.quiet.is_none_or(|quiet| quiet.0);
     let lines = streams::progress(move |reporter| async move {
-        let listener = Arc::clone(&reporter);
-        let loading = transfer::read_body_blocking(body, move |archive| {
-            let progress: &dyn Progress = if is_quiet { &NoProgress } else { &*listener };
+        let load_reporter = Arc::clone(&reporter);
+        let load_future = transfer::read_body_blocking(body, move |archive| {
+            let progress: &dyn Progress = if is_quiet { &NoProgress } else { &*load_reporter };
             node.engine.load_images(&request, archive, progress)
         });
-        for text in loading.await?.iter().flat_map(words::loaded) {
+        for text in load_future.await?.iter().flat_map(words::loaded) {
             reporter.report(Line::stream(format!("{text}\n")));
         }
         Ok::<(), Failure>(())
     });
-    // Without progress, Docker sends the status only when the images are there. Clients rely on that.
+    // In quiet mode, Docker sends the HTTP status only after the images are loaded. Clients rely on that.
     match is_quiet {
         true => Ok(transfer::stream_progress_response(stream::iter(lines.collect::<Vec<_>>().await))),
         false => Ok(transfer::stream_progress_response(lines)),

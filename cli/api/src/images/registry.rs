@@ -31,12 +31,12 @@ pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result
 
 /// `POST /images/create?fromImage=…`
 pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &HeaderMap) -> Result<Response> {
-    let (reference, has_all) = parse_image_and_tag(&params.from_image, &params.tag)?;
+    let (reference, all_tags) = parse_image_and_tag(&params.from_image, &params.tag)?;
     let platform = PlatformChoice::read(params.platform.as_deref())?;
     let mut options = registry_options(&node, headers).await?;
     platform.apply(&mut options);
     let lines = streams::progress(move |reporter| async move {
-        let references = match has_all {
+        let references = match all_tags {
             true => node.engine.remote_tags(&reference, &options).await?,
             false => vec![reference.clone()],
         };
@@ -45,7 +45,7 @@ pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &Head
             let (version, text) = words::pull_started_message(reference);
             reporter.announce(Line { id: Some(version), ..Line::status(text) });
             let pulled = match node.engine.pull_image(reference, &options, &*reporter).await {
-                Err(error) if has_all && error.is_no_image() => {
+                Err(error) if all_tags && error.is_no_image() => {
                     reporter.report(Line::status(words::SKIPPED));
                     continue;
                 }
@@ -54,7 +54,7 @@ pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &Head
             reporter.report(Line::status(format!("Digest: {}", pulled.digest)));
             up_to_date &= pulled.up_to_date;
         }
-        let name = if has_all { reference.familiar_name() } else { reference.familiar_reference() };
+        let name = if all_tags { reference.familiar_name() } else { reference.familiar_reference() };
         reporter.report(Line::status(words::pull_finished_message(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
@@ -88,7 +88,7 @@ pub(super) async fn push_image(
     Query(params): Query<PushParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let (reference, has_all) = parse_image_and_tag(&name, &params.tag)?;
+    let (reference, all_tags) = parse_image_and_tag(&name, &params.tag)?;
     if reference.digest().is_some() {
         return Err(Failure::bad_request("cannot push a digest reference"));
     }
@@ -96,7 +96,7 @@ pub(super) async fn push_image(
     let options = registry_options(&node, &headers).await?;
     let lines = streams::progress(move |reporter| async move {
         reporter.report(Line::status(words::push_started_message(&reference)));
-        let references = match has_all {
+        let references = match all_tags {
             true => {
                 let engine = node.engine.clone();
                 run_for_request(move || engine.local_tags(&reference)).await?
@@ -129,12 +129,12 @@ pub(super) async fn search_images(
     Query(params): Query<SearchParams>,
     headers: HeaderMap,
 ) -> Result<Json<Vec<Value>>> {
-    let invalid = |_| Failure::bad_request(format!("invalid limit specified: {:?}", params.limit));
-    let limit = if params.limit.is_empty() { 0 } else { params.limit.parse::<i64>().map_err(invalid)? };
+    let invalid_limit_error = |_| Failure::bad_request(format!("invalid limit specified: {:?}", params.limit));
+    let limit = if params.limit.is_empty() { 0 } else { params.limit.parse::<i64>().map_err(invalid_limit_error)? };
     let filters = query::parse_filters(params.filters.as_deref())?;
     let request = SearchImages { term: params.term, limit, filters };
-    let found = node.engine.search_images(&request, &registry_options(&node, &headers).await?).await?;
-    Ok(Json(found.into_iter().map(search_result_to_json).collect()))
+    let results = node.engine.search_images(&request, &registry_options(&node, &headers).await?).await?;
+    Ok(Json(results.into_iter().map(search_result_to_json).collect()))
 }
 
 fn search_result_to_json(found: SearchResult) -> Value {

@@ -55,8 +55,8 @@ pub(super) async fn list_images(
         let mut images = node.engine.list_images(&request)?;
         images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
         let manifests = load_manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
-        let shaped = |image: &Summary| summary_to_json(image, manifests.get(image.id.as_str()), with_identity);
-        Ok::<_, Error>(images.iter().map(shaped).collect())
+        let to_json = |image: &Summary| summary_to_json(image, manifests.get(image.id.as_str()), with_identity);
+        Ok::<_, Error>(images.iter().map(to_json).collect())
     });
     response.await.map(Json)
 }
@@ -90,8 +90,8 @@ pub(crate) fn load_manifest_descriptors<'a>(
 fn build_image_identity_json<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
     let names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
     let repositories: BTreeSet<String> = names.collect();
-    let pulled: Vec<Value> = repositories.iter().map(|name| json!({ "Repository": name })).collect();
-    (!pulled.is_empty()).then(|| json!({ "Pull": pulled }))
+    let pull_sources: Vec<Value> = repositories.iter().map(|name| json!({ "Repository": name })).collect();
+    (!pull_sources.is_empty()).then(|| json!({ "Pull": pull_sources }))
 }
 
 /// Adapts an image summary to the client's API version.
@@ -144,9 +144,9 @@ fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
         for text in [&mut config.hostname, &mut config.domainname, &mut config.image] {
             text.get_or_insert_default();
         }
-        let attached = [&mut config.attach_stdin, &mut config.attach_stdout, &mut config.attach_stderr];
-        let terminal = [&mut config.tty, &mut config.open_stdin, &mut config.stdin_once];
-        for flag in attached.into_iter().chain(terminal) {
+        let attach_flags = [&mut config.attach_stdin, &mut config.attach_stdout, &mut config.attach_stderr];
+        let terminal_flags = [&mut config.tty, &mut config.open_stdin, &mut config.stdin_once];
+        for flag in attach_flags.into_iter().chain(terminal_flags) {
             flag.get_or_insert_default();
         }
     }
@@ -162,8 +162,8 @@ fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
     let mut response = to_json_value(&image);
     if version >= Version(52) {
         remove_empty_fields(&mut response, &["Parent", "Comment", "DockerVersion", "Author"]);
-        let unset = ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "User", "Volumes", "WorkingDir"];
-        remove_empty_fields(&mut response["Config"], &unset);
+        let omit_if_empty = ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "User", "Volumes", "WorkingDir"];
+        remove_empty_fields(&mut response["Config"], &omit_if_empty);
     }
     if let Some(identity) = build_image_identity_json(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
         response["Identity"] = identity;
@@ -237,20 +237,20 @@ pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters)
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
 
-/// `POST /build/prune`. Removes the whole build cache, with or without `all`.
+/// `POST /build/prune`. Removes the whole build cache, with or without `query_pairs`.
 pub(super) async fn prune_build_cache(
     State(node): State<Node>,
     FiltersParam(filters): FiltersParam,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
 ) -> Result<Json<Value>> {
-    let is_set = |limit: &str| all.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
+    let is_set = |limit: &str| query_pairs.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
     if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_set(limit)) {
         let message = format!("{limit} is not supported: the build cache can only be pruned as a whole");
         return Err(Error::new(ErrorKind::NotSupported, message).into());
     }
-    let reclaimed = run_for_request(move || node.engine.prune_builds(&filters)).await?;
-    let deleted = (reclaimed > 0).then_some(["buildah"]);
-    Ok(Json(json!({ "CachesDeleted": deleted, "SpaceReclaimed": reclaimed })))
+    let reclaimed_bytes = run_for_request(move || node.engine.prune_builds(&filters)).await?;
+    let deleted = (reclaimed_bytes > 0).then_some(["buildah"]);
+    Ok(Json(json!({ "CachesDeleted": deleted, "SpaceReclaimed": reclaimed_bytes })))
 }
 
 #[derive(Default, Deserialize)]

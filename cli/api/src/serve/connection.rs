@@ -31,15 +31,15 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    pub(super) fn new(slot: OwnedSemaphorePermit, present: &watch::Sender<ActivityCounts>) -> Self {
-        present.send_modify(|present| present.active += 1);
-        Self { present: present.clone(), _slot: slot }
+    pub(super) fn new(slot: OwnedSemaphorePermit, activity: &watch::Sender<ActivityCounts>) -> Self {
+        activity.send_modify(|activity| activity.active += 1);
+        Self { present: activity.clone(), _slot: slot }
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.present.send_modify(|present| present.active -= 1);
+        self.present.send_modify(|counts| counts.active -= 1);
     }
 }
 

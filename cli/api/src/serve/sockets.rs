@@ -60,8 +60,8 @@ impl ListeningSocket {
     ) -> Result<Self, ServeError> {
         match listening {
             Listening::Unix(path) => {
-                let bound = bind_unix_socket(&path, options, run_root).await;
-                let (listener, name) = bound.map_err(listen_error(format!("unix://{}", path.display())))?;
+                let bind_result = bind_unix_socket(&path, options, run_root).await;
+                let (listener, name) = bind_result.map_err(listen_error(format!("unix://{}", path.display())))?;
                 Ok(Self::Unix { _name: Some(name), listener })
             }
             Listening::Tcp(address) => {
@@ -70,14 +70,14 @@ impl ListeningSocket {
                 Ok(Self::Tcp { listener, tls })
             }
             Listening::Open(socket) => {
-                let unusable = || listen_error("an inherited socket".to_owned());
-                match sockopt::socket_domain(&socket).map_err(io::Error::from).map_err(unusable())? {
+                let inherited_socket_error = || listen_error("an inherited socket".to_owned());
+                match sockopt::socket_domain(&socket).map_err(io::Error::from).map_err(inherited_socket_error())? {
                     AddressFamily::UNIX => {
-                        let listener = unix_listener_from_fd(socket).map_err(unusable())?;
+                        let listener = unix_listener_from_fd(socket).map_err(inherited_socket_error())?;
                         Ok(Self::Unix { _name: None, listener })
                     }
                     _ => {
-                        let (listener, address) = tcp_listener_from_fd(socket).map_err(unusable())?;
+                        let (listener, address) = tcp_listener_from_fd(socket).map_err(inherited_socket_error())?;
                         Ok(Self::Tcp { listener, tls: options.tcp.tls_acceptor(address)? })
                     }
                 }
@@ -186,7 +186,7 @@ impl Drop for SocketFile {
 }
 
 fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
-    fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()))
+    fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// Binds a Unix socket, replacing a stale one.
@@ -202,7 +202,7 @@ async fn bind_unix_socket(
         let mode = fs::metadata(run_root)?.mode();
         fs::set_permissions(run_root, Permissions::from_mode(mode | 0o011))?;
     }
-    // Two servers starting at once would each consider the other's socket stale.
+    // Without the lock, two servers starting at once would each consider the other's socket stale.
     let _lock = lock_directory(directory).await?;
     remove_stale_socket(path).await?;
     let socket = UnixSocket::new_stream()?;
@@ -214,7 +214,8 @@ async fn bind_unix_socket(
     Ok((socket.listen(LISTEN_BACKLOG)?, name))
 }
 
-/// Goes on without the lock after two seconds: a server holds it only briefly, but any user can lock a directory such as /run.
+/// Locks the directory, but continues without the lock after two seconds. A server holds the lock only briefly, but any user can lock a
+/// directory such as `/run`.
 async fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
     for _ in 0..200 {
@@ -228,19 +229,21 @@ async fn lock_directory(directory: &Path) -> io::Result<File> {
 }
 
 async fn remove_stale_socket(path: &Path) -> io::Result<()> {
-    let refused = |kind, message: &str| Err(io::Error::new(kind, message));
+    let fail_with = |kind, message: &str| Err(io::Error::new(kind, message));
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Ok(found) if found.file_type().is_socket() => {}
+        Ok(metadata) if metadata.file_type().is_socket() => {}
         // Docker, and skep 0.1.0, create a directory for a bind mount of a missing socket.
-        Ok(found) if found.is_dir() && fs::remove_dir(path).is_ok() => return Ok(()),
-        Ok(_) => return refused(io::ErrorKind::AlreadyExists, "the path exists and is not a socket: remove it first"),
+        Ok(metadata) if metadata.is_dir() && fs::remove_dir(path).is_ok() => return Ok(()),
+        Ok(_) => {
+            return fail_with(io::ErrorKind::AlreadyExists, "the path exists and is not a socket: remove it first");
+        }
         Err(error) => return Err(error),
     }
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        _ => refused(io::ErrorKind::AddrInUse, "another process is listening on it: stop that process first"),
+        _ => fail_with(io::ErrorKind::AddrInUse, "another process is listening on it: stop that process first"),
     }
 }
 

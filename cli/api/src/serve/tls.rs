@@ -31,14 +31,14 @@ impl TlsFiles {
         for certificate in load_certificates(&self.authorities)? {
             authorities.add(certificate).map_err(certificate_error(&self.authorities))?;
         }
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), Arc::clone(&provider))
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), Arc::clone(&provider))
             .build()
             .map_err(certificate_error(&self.authorities))?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(certificate_error(&self.key))?;
         let server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(certificate_error(&self.certificate))?
-            .with_client_cert_verifier(clients)
+            .with_client_cert_verifier(client_verifier)
             .with_single_cert(load_certificates(&self.certificate)?, key)
             .map_err(certificate_error(&self.certificate))?;
         Ok(http1_acceptor(server))

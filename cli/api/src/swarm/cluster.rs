@@ -44,11 +44,11 @@ async fn init_swarm(
     if version < Version(40) {
         request.data_path_port = 0;
     }
-    let founded = node.engine.swarm_init(&request, &node.program).await.map_err(conflict_as_unavailable)?;
-    Ok(Json(founded.node_id))
+    let new_swarm = node.engine.swarm_init(&request, &node.program).await.map_err(conflict_as_unavailable)?;
+    Ok(Json(new_swarm.node_id))
 }
 
-/// A skep extension.
+/// Query parameters of `POST /swarm/join`. They are a skep extension.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct JoinParams {
@@ -61,9 +61,9 @@ async fn join_swarm(
     Body(request): Body<JoinRequest>,
 ) -> Result<()> {
     let timeout = (!params.no_check.0).then_some(JOIN_CHECK_TIMEOUT);
-    let joined = node.engine.swarm_join_with_check(&request, &node.program, timeout).await;
-    for warning in joined.map_err(conflict_as_unavailable)?.warnings {
-        // Clients expect no response body.
+    let join_result = node.engine.swarm_join_with_check(&request, &node.program, timeout).await;
+    for warning in join_result.map_err(conflict_as_unavailable)?.warnings {
+        // The warning is only logged, because clients expect no response body.
         tracing::warn!(problem = warning.problem, remedy = warning.remedy, "this node has joined a swarm");
     }
     Ok(())
@@ -79,7 +79,7 @@ async fn leave_swarm(State(node): State<Node>, Query(params): Query<LeaveParams>
     if let Some(warning) =
         node.engine.swarm_leave(params.force.0, &node.program).await.map_err(conflict_as_unavailable)?
     {
-        // Clients expect no response body.
+        // The warning is only logged, because clients expect no response body.
         tracing::warn!(warning, "this node has left the swarm");
     }
     Ok(())

@@ -48,10 +48,10 @@ impl LogsParams {
                 return Err(Failure::bad_request("Bad parameters: you must choose at least one stream"));
             }
         };
-        let no_number = |_| Failure::bad_request("tail value must be a positive integer or \"all\"");
+        let invalid_tail_error = |_| Failure::bad_request("tail value must be a positive integer or \"all\"");
         let tail = match self.tail.as_str() {
             "" | "all" => None,
-            number => Some(number.parse().map_err(no_number)?),
+            number => Some(number.parse().map_err(invalid_tail_error)?),
         };
         let since = (!self.since.is_empty()).then(|| parse_time_arg(&self.since, Timestamp::now())).transpose()?;
         Ok(ReadServiceLogs { follow: self.follow.0, tail, since, stream })
@@ -64,11 +64,11 @@ pub(super) async fn stream_service_logs(
     Path(id): Path<String>,
     Query(params): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = params.to_read_logs_request()?;
+    let logs_request = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let service = swarm.service(&id).await?;
     let framing = framing_for_task(&service.spec.task_template);
-    stream_merged_logs(swarm, &service.id, &read, framing, version, &params).await
+    stream_merged_logs(swarm, &service.id, &logs_request, framing, version, &params).await
 }
 
 pub(super) async fn stream_task_logs(
@@ -77,11 +77,11 @@ pub(super) async fn stream_task_logs(
     Path(id): Path<String>,
     Query(params): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = params.to_read_logs_request()?;
+    let logs_request = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let task = swarm.task(&id).await?;
     let framing = framing_for_task(&task.spec);
-    stream_merged_logs(swarm, &task.id, &read, framing, version, &params).await
+    stream_merged_logs(swarm, &task.id, &logs_request, framing, version, &params).await
 }
 
 fn framing_for_task(task: &TaskSpec) -> Framing {
@@ -98,17 +98,17 @@ async fn stream_merged_logs(
 ) -> Result<Response> {
     let lines = swarm.service_logs(id, read).await?;
     let details = params.details.0.then(BTreeMap::new);
-    let writer = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details };
-    let pieces = stream::unfold((lines, writer), async |(mut lines, mut writer)| {
+    let formatter = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details };
+    let frames = stream::unfold((lines, formatter), async |(mut lines, mut formatter)| {
         loop {
             let entry = lines.next().await?;
-            if let Some(piece) = writer.encode_log_frame(entry).await {
-                return Some((Ok::<_, Infallible>(piece), (lines, writer)));
+            if let Some(frame) = formatter.encode_log_frame(entry).await {
+                return Some((Ok::<_, Infallible>(frame), (lines, formatter)));
             }
         }
     });
     let content_type = [(header::CONTENT_TYPE, HeaderValue::from_static(framing.content_type(version)))];
-    Ok((content_type, Body::from_stream(pieces)).into_response())
+    Ok((content_type, Body::from_stream(frames)).into_response())
 }
 
 /// Formats log lines the way Docker's clients parse them.

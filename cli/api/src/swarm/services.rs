@@ -51,7 +51,8 @@ async fn list_services(
     Ok(Json(services))
 }
 
-/// Clients compare the references to secrets and configs with those they sent, so content that never changed has no version.
+/// Omits the content version from references to secrets and configs whose content never changed, because clients compare the references
+/// with those they sent.
 fn omit_first_content_version(service: &mut Service) {
     let specs = [Some(&mut service.spec), service.previous_spec.as_mut()].into_iter().flatten();
     for container in specs.filter_map(|spec| spec.task_template.container_spec.as_mut()) {
@@ -80,9 +81,14 @@ async fn inspect_service(
     if params.insert_defaults.0 {
         insert_defaults(&mut service.spec);
     } else if let Some(resources) = &mut service.spec.task_template.resources
-        && resources.limits.as_ref().zip(resources.reservations.as_ref()).is_some_and(|(one, other)| one != other)
+        && resources
+            .limits
+            .as_ref()
+            .zip(resources.reservations.as_ref())
+            .is_some_and(|(limits, reservations)| limits != reservations)
     {
-        // For a service without a recorded request form: Terraform would plan to remove the empty one at every run.
+        // Omit empty limits or reservations, which Terraform would plan to remove at every run. This matters for a service whose original
+        // request form was not recorded.
         for amounts in [&mut resources.limits, &mut resources.reservations] {
             *amounts = amounts.take().filter(|amounts| *amounts != Amounts::default());
         }
@@ -175,8 +181,8 @@ async fn update_service(
         if api < compat::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
-            let current = swarm.service(&id).await?.spec.task_template.container_spec;
-            compat::preserve_newer_fields(api, container, current.unwrap_or_default());
+            let current_container_spec = swarm.service(&id).await?.spec.task_template.container_spec;
+            compat::preserve_newer_fields(api, container, current_container_spec.unwrap_or_default());
         }
         swarm.update_service(&id, version, &spec, &registries, pinning).await?
     };

@@ -54,30 +54,31 @@ pub(super) async fn handle_build_request(
     let (output, input) = io::pipe().map_err(Error::Pipe)?;
     let (client, client_guard) = io::pipe().map_err(Error::Pipe)?;
     let (sender, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
-    let (last, build_request) = (sender.clone(), request.clone());
-    let work = async move {
+    let (result_sender, build_request) = (sender.clone(), request.clone());
+    let build_future = async move {
         // Closed when this future is dropped, that is, when the client disconnects.
         let _client_guard = client_guard;
-        let built = transfer::read_body_blocking(body, move |archive| {
+        let build_result = transfer::read_body_blocking(body, move |archive| {
             // Spawn only now, so that a request waiting for a permit holds no thread.
             let forwarder = spawn_blocking(move || forward_build_output(output, &sender));
-            let built = run_buildah_build(&node.engine, &request, archive, (input, client));
+            let build_result = run_buildah_build(&node.engine, &request, archive, (input, client));
             // All build output is sent before the result.
-            match (built, Handle::current().block_on(forwarder)) {
+            match (build_result, Handle::current().block_on(forwarder)) {
                 (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
-                (built, _) => built,
+                (build_result, _) => build_result,
             }
         });
-        let end: Vec<Result<Line>> = match built.await {
+        let final_lines: Vec<Result<Line>> = match build_result.await {
             Ok(id) => format_build_success_lines(&build_request, &id).into_iter().map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
         };
-        for line in end {
-            last.send(line).await.ok();
+        for line in final_lines {
+            result_sender.send(line).await.ok();
         }
     };
     // Polling the output stream also drives the build.
-    let lines = stream::select(ReceiverStream::new(lines), stream::once(work).filter_map(|()| future::ready(None)));
+    let lines =
+        stream::select(ReceiverStream::new(lines), stream::once(build_future).filter_map(|()| future::ready(None)));
     Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
 }
 
@@ -88,9 +89,9 @@ fn run_buildah_build(
     archive: &mut dyn Read,
     (output_pipe, client): (PipeWriter, PipeReader),
 ) -> Result<ImageId, Error> {
-    let errors = Stdio::from(output_pipe.try_clone().map_err(Error::Pipe)?);
+    let stderr = Stdio::from(output_pipe.try_clone().map_err(Error::Pipe)?);
     let output = if request.quiet { Stdio::null() } else { Stdio::from(output_pipe) };
-    let streams = BuildStreams { input: Stdio::null(), output, errors, wanted: Some(client.into()) };
+    let streams = BuildStreams { input: Stdio::null(), output, errors: stderr, wanted: Some(client.into()) };
     match request.context.is_empty() {
         true => engine.build_archive(request, archive, streams),
         false => engine.build_image(request, streams),
@@ -112,7 +113,7 @@ fn forward_build_output(output: impl Read, sender: &mpsc::Sender<Result<Line>>) 
     failure
 }
 
-/// Docker's message, which clients match, for buildah's `building at STEP "RUN COMMAND": …: exit status CODE`.
+/// Converts buildah's `building at STEP "RUN COMMAND": …: exit status CODE` to Docker's error message, which clients match on.
 fn parse_failed_step_error(line: &str) -> Option<String> {
     let (command, reason) = line.split_once("building at STEP \"RUN ")?.1.rsplit_once("\": ")?;
     let code: u8 = reason.trim_end().rsplit_once("exit status ")?.1.parse().ok()?;
@@ -124,11 +125,11 @@ fn format_build_success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     if request.quiet {
         return vec![Line::stream(format!("{id}\n"))];
     }
-    let short: String = id.0.hex().chars().take(12).collect();
+    let short_id: String = id.0.hex().chars().take(12).collect();
     let aux = Line { aux: Some(json!({ "ID": id.to_string() })), ..Line::default() };
-    let tagged =
+    let tag_lines =
         request.tags.iter().map(|tag| Line::stream(format!("Successfully tagged {}\n", tag.familiar_reference())));
-    [aux, Line::stream(format!("Successfully built {short}\n"))].into_iter().chain(tagged).collect()
+    [aux, Line::stream(format!("Successfully built {short_id}\n"))].into_iter().chain(tag_lines).collect()
 }
 
 /// A ulimit as Docker's client sends it.
@@ -142,20 +143,20 @@ struct Ulimit {
 
 /// Parses the query parameters into a build request.
 fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
-    let one = |name: &str| params.of(name).into_iter().next().unwrap_or_default();
-    let is_set = |name: &str| Flag::of(&one(name)).0;
-    if one("version") == "2" {
+    let first_value = |name: &str| params.of(name).into_iter().next().unwrap_or_default();
+    let is_set = |name: &str| Flag::of(&first_value(name)).0;
+    if first_value("version") == "2" {
         return Err(Error::new(ErrorKind::NotSupported, NO_BUILDKIT).into());
     }
-    for (name, instead) in
+    for (name, alternative) in
         [("outputs", "save the image afterwards"), ("cgroupparent", "limit the build by its other parameters")]
     {
-        if !matches!(one(name).as_str(), "" | "null" | "[]") {
-            let message = format!("{name} is not supported by builds with buildah: {instead}");
+        if !matches!(first_value(name).as_str(), "" | "null" | "[]") {
+            let message = format!("{name} is not supported by builds with buildah: {alternative}");
             return Err(Error::new(ErrorKind::NotSupported, message).into());
         }
     }
-    let context = one("remote");
+    let context = first_value("remote");
     if !context.is_empty() && !REMOTE_CONTEXT_PREFIXES.iter().any(|prefix| context.starts_with(prefix)) {
         return Err(Failure::bad_request(format!(
             "remote={context} is not a URL; upload a local context as a tar archive"
@@ -220,10 +221,10 @@ fn to_build_flags(params: &QueryPairs) -> Result<Vec<(String, String)>> {
 /// Parses a JSON query parameter. Missing or empty yields the default.
 fn parse_json_param<T: DeserializeOwned + Default>(params: &QueryPairs, name: &str) -> Result<T> {
     let text = params.of(name).into_iter().next().filter(|text| !text.is_empty());
-    let read =
+    let parsed =
         text.map(|text| serde_json::from_str(&text).and_then(|value| T::deserialize(Lenient(value)))).transpose();
-    let read = read.map_err(|error| Failure::bad_request(format!("error reading {name}: {error}")))?;
-    Ok(read.unwrap_or_default())
+    let parsed = parsed.map_err(|error| Failure::bad_request(format!("error reading {name}: {error}")))?;
+    Ok(parsed.unwrap_or_default())
 }
 
 /// A client's login for a registry.
@@ -242,7 +243,7 @@ fn registry_config_to_auth_file(header: &[u8]) -> String {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let text = GeneralPurpose::new(&URL_SAFE, config).decode(header).unwrap_or_default();
     let logins: BTreeMap<String, Login> = serde_json::from_slice(&text).unwrap_or_default();
-    let entry = |login: Login| {
+    let to_auth_entry = |login: Login| {
         let auth = match login.auth.is_empty() {
             true => STANDARD.encode(format!("{}:{}", login.username, login.password)),
             false => login.auth,
@@ -252,7 +253,8 @@ fn registry_config_to_auth_file(header: &[u8]) -> String {
             false => json!({ "auth": auth, "identitytoken": login.identitytoken }),
         }
     };
-    let entries: BTreeMap<String, _> = logins.into_iter().map(|(registry, login)| (registry, entry(login))).collect();
+    let entries: BTreeMap<String, _> =
+        logins.into_iter().map(|(registry, login)| (registry, to_auth_entry(login))).collect();
     json!({ "auths": entries }).to_string()
 }
 

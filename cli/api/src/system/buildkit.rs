@@ -17,9 +17,11 @@ const PROTOCOL: &str = "h2c";
 /// The `Builder-Version` ping header: `2` is BuildKit. Clients before Docker 23 get `1`, since they would reach
 /// BuildKit through `/build`, which only runs classic builds.
 pub(super) fn builder_version(builds: &BuildRelay, headers: &HeaderMap) -> &'static str {
-    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
-    let release = agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-    match builds.server().is_ok() && release.is_none_or(|release| release >= 23) {
+    let user_agent =
+        headers.get(header::USER_AGENT).and_then(|user_agent| user_agent.to_str().ok()).unwrap_or_default();
+    let major_version =
+        user_agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    match builds.server().is_ok() && major_version.is_none_or(|major_version| major_version >= 23) {
         true => "2",
         false => "1",
     }
@@ -51,9 +53,9 @@ where
         Some(protocol) => return Err(Failure::bad_request(format!("protocol {protocol:?} not supported"))),
         None => return Err(Failure::bad_request("no upgrade proto in request")),
     }
-    let switched = hyper::upgrade::on(&mut request);
+    let on_upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
-        match switched.await {
+        match on_upgrade.await {
             Ok(connection) => serve(TokioIo::new(connection)).await,
             Err(error) => tracing::debug!(%error, "client disconnected before the connection was upgraded"),
         }

@@ -32,17 +32,17 @@ pub(super) async fn stream_events(
     headers: HeaderMap,
 ) -> Result<Response> {
     let now = Timestamp::now();
-    let at = |text: &str| (!text.is_empty()).then(|| parse_time_arg(text, now)).transpose();
-    let (since, until) = (at(&params.since)?, at(&params.until)?);
+    let parse_time = |text: &str| (!text.is_empty()).then(|| parse_time_arg(text, now)).transpose();
+    let (since, until) = (parse_time(&params.since)?, parse_time(&params.until)?);
     let request = ReadEvents { since, until, filters: parse_filters(params.filters.as_deref())? };
     let source = node.engine.events(request).await?;
     let default_format = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
-    let records = JsonStreamFormat::from_accept_header(&headers).unwrap_or(default_format);
+    let json_format = JsonStreamFormat::from_accept_header(&headers).unwrap_or(default_format);
     let messages = source.try_filter_map(|source| future::ready(Ok(to_event_message(source))));
-    let messages = messages.map_ok(move |event| records.encode_record(&event)).inspect_err(|error| {
+    let messages = messages.map_ok(move |event| json_format.encode_record(&event)).inspect_err(|error| {
         tracing::warn!(%error, "a client's events end");
     });
-    Ok(([(header::CONTENT_TYPE, records.content_type())], Body::from_stream(messages)).into_response())
+    Ok(([(header::CONTENT_TYPE, json_format.content_type())], Body::from_stream(messages)).into_response())
 }
 
 /// Notices are only logged: the protocol cannot carry them. Events keep the legacy action and ID fields in every

@@ -25,8 +25,8 @@ pub(super) async fn get_disk_usage(
         true => Kind::ALL.to_vec(),
         false => type_names.iter().map(|name| Kind::of_word(name)).collect::<Result<_, Error>>()?,
     };
-    let measured = kinds.clone();
-    let mut usage = run_for_request(move || node.engine.disk_usage(&measured)).await?;
+    let kinds_to_measure = kinds.clone();
+    let mut usage = run_for_request(move || node.engine.disk_usage(&kinds_to_measure)).await?;
     usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
     let is_verbose = params.of("verbose").first().is_some_and(|text| Flag::of(text).0);
     Ok(Json(usage_json_for_api_version(&usage, &kinds, version, is_verbose)))
@@ -35,22 +35,22 @@ pub(super) async fn get_disk_usage(
 /// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
 /// their legacy fields.
 fn usage_json_for_api_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
-    let mut legacy = legacy_usage_fields(usage, kinds);
+    let mut legacy_fields = legacy_usage_fields(usage, kinds);
     if version < Version(52) {
-        return legacy;
+        return legacy_fields;
     }
     let mut response = Map::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds.contains(kind)) {
-        let mut sums = to_json_value(&kind.totals(usage));
-        if is_verbose && legacy[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
-            sums["Items"] = legacy[kind.field()].take();
+        let mut totals = to_json_value(&kind.totals(usage));
+        if is_verbose && legacy_fields[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
+            totals["Items"] = legacy_fields[kind.field()].take();
         }
-        response.insert(totals_field_name(kind).to_owned(), sums);
+        response.insert(totals_field_name(kind).to_owned(), totals);
     }
-    if let Value::Object(legacy) = legacy
+    if let Value::Object(legacy_fields) = legacy_fields
         && !is_verbose
     {
-        response.extend(legacy);
+        response.extend(legacy_fields);
     }
     Value::Object(response)
 }
