@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 
 use crate::destination::{Destination, parse_ssh_destination};
 
-/// The default of `--host`.
+/// The environment variable that provides the default for `--host`.
 pub const HOST_VARIABLE: &str = "SKEP_HOST";
 /// The flags that may precede the command and take a value.
 const FLAGS_WITH_VALUE: [&str; 5] = ["-l", "--log-level", "--root", "--run-root", "--cgroup-parent"];
@@ -24,24 +24,27 @@ impl Invocation {
     /// Reads the arguments after the program's name, and the value of [`HOST_VARIABLE`]. `None` if neither names a host.
     #[must_use]
     pub fn detect(arguments: &[OsString], variable: Option<OsString>) -> Option<Self> {
-        let (mut flags, mut forwarded) = (Vec::new(), Vec::new());
-        let mut rest = arguments.iter().peekable();
-        while let Some(argument) = rest.next_if(|argument| argument.as_encoded_bytes().starts_with(b"-")) {
+        let (mut host_flag_values, mut forwarded_args) = (Vec::new(), Vec::new());
+        let mut remaining_args = arguments.iter().peekable();
+        while let Some(argument) = remaining_args.next_if(|argument| argument.as_encoded_bytes().starts_with(b"-")) {
             let text = argument.to_string_lossy();
             if text == "-H" || text == "--host" {
-                flags.push(rest.next().cloned().unwrap_or_default());
+                host_flag_values.push(remaining_args.next().cloned().unwrap_or_default());
             } else if let Some(value) = ["--host=", "-H=", "-H"].iter().find_map(|flag| text.strip_prefix(flag)) {
-                flags.push(value.into());
+                host_flag_values.push(value.into());
             } else {
-                forwarded.push(argument.clone());
-                forwarded.extend(rest.next_if(|_| FLAGS_WITH_VALUE.contains(&&*text)).cloned());
+                forwarded_args.push(argument.clone());
+                forwarded_args.extend(remaining_args.next_if(|_| FLAGS_WITH_VALUE.contains(&&*text)).cloned());
             }
         }
-        let (has_host_flag, command_index) = (!flags.is_empty(), forwarded.len());
-        let hosts =
-            if has_host_flag { flags.join(",".as_ref()) } else { variable.filter(|hosts| !hosts.is_empty())? };
-        forwarded.extend(rest.cloned());
-        Some(Self { hosts, arguments: forwarded, command_index, has_host_flag })
+        let (has_host_flag, command_index) = (!host_flag_values.is_empty(), forwarded_args.len());
+        let hosts = if has_host_flag {
+            host_flag_values.join(",".as_ref())
+        } else {
+            variable.filter(|hosts| !hosts.is_empty())?
+        };
+        forwarded_args.extend(remaining_args.cloned());
+        Some(Self { hosts, arguments: forwarded_args, command_index, has_host_flag })
     }
 
     /// Whether the hosts come from `--host`, and not from the variable.

@@ -1,6 +1,6 @@
 //! Finds the user's registry credentials in the files and credential helpers of Docker and Podman.
 //!
-//! The order is that of `skep-image`, which compiles only for Linux.
+//! The search order is the same as in `skep-image`, which cannot be used here because it compiles only for Linux.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -16,7 +16,7 @@ use skep_common::subprocess::wait_or_kill;
 use crate::message::Login;
 
 const DOCKER_HUB: &str = "docker.io";
-/// A helper may prompt for a password.
+/// The timeout for a credential helper. It is long because the helper may prompt for a password.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Deserialize)]
@@ -44,12 +44,12 @@ struct HelperAnswer {
 
 pub(crate) fn find(registry: &str, repository: &str) -> Result<Option<Login>> {
     for path in list_files() {
-        let failed = || format!("cannot read the credentials for {registry} from {}", path.display());
+        let error_context = || format!("cannot read the credentials for {registry} from {}", path.display());
         let text = match std::fs::read_to_string(&path) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
-            text => text.with_context(failed)?,
+            text => text.with_context(error_context)?,
         };
-        if let Some(login) = find_in_file(&text, registry, repository).with_context(failed)? {
+        if let Some(login) = find_in_file(&text, registry, repository).with_context(error_context)? {
             return Ok(Some(login));
         }
     }
@@ -65,19 +65,19 @@ pub(crate) fn registry_of(image: &str) -> &str {
 }
 
 fn list_files() -> impl Iterator<Item = PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let in_home = |path| variable("HOME").map(|home| home.join(path));
-    let docker = variable("DOCKER_CONFIG").or_else(|| in_home(".docker")).map(|path| path.join("config.json"));
-    let podman = [variable("XDG_RUNTIME_DIR"), variable("XDG_CONFIG_HOME").or_else(|| in_home(".config"))];
-    let podman = podman.into_iter().flatten().map(|path| path.join("containers/auth.json"));
-    variable("REGISTRY_AUTH_FILE").into_iter().chain(docker).chain(podman)
+    let env_path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let home_path = |path| env_path("HOME").map(|home| home.join(path));
+    let docker_config = env_path("DOCKER_CONFIG").or_else(|| home_path(".docker")).map(|path| path.join("config.json"));
+    let podman_paths = [env_path("XDG_RUNTIME_DIR"), env_path("XDG_CONFIG_HOME").or_else(|| home_path(".config"))];
+    let podman_paths = podman_paths.into_iter().flatten().map(|path| path.join("containers/auth.json"));
+    env_path("REGISTRY_AUTH_FILE").into_iter().chain(docker_config).chain(podman_paths)
 }
 
 fn find_in_file(text: &str, registry: &str, repository: &str) -> Result<Option<Login>> {
     if text.trim().is_empty() {
         return Ok(None);
     }
-    // The parser's message may quote a password.
+    // Report only the line number, because the parser's message may quote a password.
     let file: AuthFile = serde_json::from_str(text).map_err(|error| anyhow!("line {} is invalid", error.line()))?;
     let helper = file.cred_helpers.into_iter().flatten().find(|(key, _)| normalize_key(key) == registry);
     if let Some(name) = helper.map(|(_, name)| name).or(file.creds_store).filter(|name| !name.is_empty())
@@ -87,14 +87,14 @@ fn find_in_file(text: &str, registry: &str, repository: &str) -> Result<Option<L
     }
     let path = format!("{registry}/{repository}/");
     let entries = file.auths.into_iter().flatten().filter(|(_, entry)| *entry != Entry::default());
-    let rank = |key: &str| {
+    let rank_key = |key: &str| {
         let name = normalize_key(key);
-        // A URL serves its whole registry, whatever its path.
+        // A key that is a URL applies to its whole registry, regardless of the URL's path.
         let is_url = key.contains("://") && name.split('/').next().map(normalize_key) == Some(registry);
         path.starts_with(&format!("{name}/")).then_some(name.len()).or(is_url.then_some(0))
     };
-    let matching = entries.filter_map(|(key, entry)| Some((rank(&key)?, entry)));
-    matching.max_by_key(|(rank, _)| *rank).map(|(_, entry)| decode_entry(entry)).transpose()
+    let matching_entries = entries.filter_map(|(key, entry)| Some((rank_key(&key)?, entry)));
+    matching_entries.max_by_key(|(rank_key, _)| *rank_key).map(|(_, entry)| decode_entry(entry)).transpose()
 }
 
 fn decode_entry(Entry { auth, login }: Entry) -> Result<Login> {
@@ -106,7 +106,7 @@ fn decode_entry(Entry { auth, login }: Entry) -> Result<Login> {
     Ok(Login { username: username.to_owned(), password: password.to_owned(), ..login })
 }
 
-/// `https://host/v1/` is `host`.
+/// Normalizes a key of a credentials file. For example, `https://host/v1/` becomes `host`.
 fn normalize_key(key: &str) -> &str {
     let key = key.split_once("://").map_or(key, |(_, rest)| rest).trim_end_matches('/');
     let key = key.strip_suffix("/v1").or_else(|| key.strip_suffix("/v2")).unwrap_or(key);
@@ -118,7 +118,7 @@ fn run_helper(name: &str, registry: &str) -> Result<Option<Login>> {
     let server = if registry == DOCKER_HUB { "https://index.docker.io/v1/" } else { registry };
     let mut command = Command::new(format!("docker-credential-{name}"));
     let mut helper = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    // A helper need not read its input.
+    // Ignore write errors, because a credential helper need not read its input.
     helper.stdin.take().context("no pipe")?.write_all(server.as_bytes()).ok();
     let status = wait_or_kill(&mut helper, HELPER_TIMEOUT)?.context("it does not answer")?;
     let output = std::io::read_to_string(helper.stdout.take().context("no pipe")?)?;

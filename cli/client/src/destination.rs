@@ -11,30 +11,31 @@ pub struct Destination {
     pub port: Option<u16>,
 }
 
-/// Neither the user nor the host can be taken for an option of `ssh`, or for shell syntax in a `ProxyCommand`.
+/// Parses an SSH destination. Rejects a user or host that could be mistaken for an option of `ssh`, or for shell syntax in a
+/// `ProxyCommand`.
 ///
 /// # Errors
-/// The text has another form.
+/// The text is not a valid `ssh://[USER@]HOST[:PORT]`.
 pub fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
-    let invalid = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
-    let rest = text.strip_prefix("ssh://").ok_or_else(invalid)?.trim_end_matches('/');
+    let syntax_error = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
+    let rest = text.strip_prefix("ssh://").ok_or_else(syntax_error)?.trim_end_matches('/');
     let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
     let (host, port) = match address.strip_prefix('[') {
-        Some(bracketed) => match bracketed.split_once(']').ok_or_else(invalid)? {
+        Some(bracketed) => match bracketed.split_once(']').ok_or_else(syntax_error)? {
             (host, "") => (host, None),
-            (host, port) => (host, Some(port.strip_prefix(':').ok_or_else(invalid)?)),
+            (host, port) => (host, Some(port.strip_prefix(':').ok_or_else(syntax_error)?)),
         },
         None => address.split_once(':').map_or((address, None), |(host, port)| (host, Some(port))),
     };
-    let is_plain = |name: &str, more: &str| {
+    let is_plain = |name: &str, extra_chars: &str| {
         let is_allowed =
-            |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter) || more.contains(letter);
+            |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter) || extra_chars.contains(letter);
         !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed)
     };
     if !is_plain(host, ":%") || user.is_some_and(|user| !is_plain(user, "@")) {
-        return Err(invalid());
+        return Err(syntax_error());
     }
-    let port = port.map(|port| port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)).transpose()?;
+    let port = port.map(|port| port.parse().ok().filter(|port| *port != 0).ok_or_else(syntax_error)).transpose()?;
     Ok(Destination { user: user.map(str::to_owned), host: host.to_owned(), port })
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Local {
     stdin: Stream,
     events: Sender<Event>,
     project: OnceLock<Project>,
-    /// The names without a value in the env files that were sent.
+    /// The variables that are named without a value in the env files sent to the manager.
     env_file_variables: Mutex<BTreeSet<String>>,
     listeners: Mutex<BTreeMap<SocketAddr, Arc<TcpListener>>>,
     /// Held while images are built or sent, which may involve temporary files.
@@ -61,7 +61,7 @@ impl Local {
     pub(crate) fn serve_requests(self: Arc<Self>, connection: &Connection) {
         while let Ok(stream) = connection.accept() {
             let local = Arc::clone(&self);
-            // The command reports a stream that breaks.
+            // Ignore errors, because the remote command reports a broken stream.
             thread::spawn(move || local.serve(stream).ok());
         }
     }
@@ -110,7 +110,8 @@ impl Local {
         self.events.send(Event::Failed(error)).ok();
     }
 
-    /// Only the true end of the input finishes the stream, so that the command never takes a part for the whole.
+    /// Forwards stdin to the remote command. The stream is finished only at EOF, not after an error, so that the command never mistakes
+    /// truncated input for complete input.
     fn forward_stdin(&self, request: Stream) {
         drop(request);
         match copy(Blocking(io::stdin()), self.stdin.clone()) {
@@ -152,9 +153,9 @@ impl Local {
 
     fn listen(&self, address: SocketAddr) -> Result<SocketAddr> {
         let listener = TcpListener::bind(address)?;
-        let bound = listener.local_addr()?;
-        lock(&self.listeners).insert(bound, Arc::new(listener));
-        Ok(bound)
+        let bound_address = listener.local_addr()?;
+        lock(&self.listeners).insert(bound_address, Arc::new(listener));
+        Ok(bound_address)
     }
 
     fn accept(&self, address: SocketAddr) -> Result<TcpStream> {
@@ -172,8 +173,8 @@ impl Local {
 
     fn serve_images(&self, stream: Stream) -> Result<()> {
         let _working = lock(&self.image_work);
-        let pushed = self.command_line.pushed_image().map(images::Source::Image);
-        let source = self.project.get().map(images::Source::Project).or(pushed).context("no project was loaded");
+        let pushed_image = self.command_line.pushed_image().map(images::Source::Image);
+        let source = self.project.get().map(images::Source::Project).or(pushed_image).context("no project was loaded");
         let source = answer_with(&stream, source, |_| ())?;
         images::serve(stream, source, self.skep.as_deref())
     }
@@ -184,12 +185,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn answer(stream: &Stream, outcome: Result<impl Serialize>) -> Result<()> {
-    let sent = message::send(stream.clone(), &outcome.map_err(|error| skep_common::error::chain_of(error.as_ref())));
-    // Nothing was written of an answer that is too large.
-    Ok(sent.or_else(|error| message::send(stream.clone(), &Err::<(), _>(error.to_string())))?)
+    let send_result =
+        message::send(stream.clone(), &outcome.map_err(|error| skep_common::error::chain_of(error.as_ref())));
+    // An oversized response fails before any of it is written, so the error can be sent instead.
+    Ok(send_result.or_else(|error| message::send(stream.clone(), &Err::<(), _>(error.to_string())))?)
 }
 
-/// Answers with the error or with a summary of the value, and passes the outcome on.
+/// Responds with the error or with a summary of the value, and returns `outcome` to the caller.
 fn answer_with<T, S: Serialize>(stream: &Stream, outcome: Result<T>, summary: impl FnOnce(&T) -> S) -> Result<T> {
     answer(stream, outcome.as_ref().map(summary).map_err(|error| anyhow!("{error:#}")))?;
     outcome

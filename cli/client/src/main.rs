@@ -24,15 +24,16 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &[OsString]) -> Result<i32> {
-    let is_only = |flags: &[&str]| matches!(arguments, [only] if flags.iter().any(|flag| only == flag));
+    let is_sole_argument = |flags: &[&str]| matches!(arguments, [only] if flags.iter().any(|flag| only == flag));
     let invocation = Invocation::detect(arguments, std::env::var_os(HOST_VARIABLE));
-    if is_only(&["-v", "--version"]) {
+    if is_sole_argument(&["-v", "--version"]) {
         writeln!(io::stdout(), "skep version {VERSION} (client only, remote protocol {PROTOCOL})")?;
-    } else if invocation.is_none() && (arguments.is_empty() || is_only(&["-h", "--help", "help"])) {
+    } else if invocation.is_none() && (arguments.is_empty() || is_sole_argument(&["-h", "--help", "help"])) {
         writeln!(io::stdout(), "{USAGE}")?;
     } else {
-        let missing = "this client needs a manager: put -H ssh://[USER@]HOST before the command, or set SKEP_HOST";
-        return skep_client::run(&invocation.context(missing)?, None);
+        let missing_host_message =
+            "this client needs a manager: put -H ssh://[USER@]HOST before the command, or set SKEP_HOST";
+        return skep_client::run(&invocation.context(missing_host_message)?, None);
     }
     Ok(0)
 }

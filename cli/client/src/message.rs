@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Both ends must have the same number. Raise it with any incompatible change of the frames, the messages or the project bundle.
+/// The protocol version, which must be equal on both ends. Raise it with any incompatible change of the frames, the messages or the project
+/// bundle.
 pub const PROTOCOL: u32 = 1;
 /// Begins the first line of `skep remote`, before the protocol number and the version. That line is the same in all protocols.
 pub const GREETING: &str = "skep-remote-protocol ";
@@ -16,7 +17,7 @@ pub const BYTES_MAX: usize = 64 << 20;
 /// The client's variables that affect how output looks.
 pub const DISPLAY_VARIABLES: [&str; 3] = ["NO_COLOR", "TERM", "TZ"];
 
-/// From the client, on the control stream.
+/// A message that the client sends on the control stream.
 #[derive(Serialize, Deserialize)]
 pub enum Control {
     /// Is this host a working manager? The answer is a `Result<(), String>`.
@@ -53,7 +54,7 @@ pub enum Request {
     RawTerminal(bool),
     /// A variable's value, if it is set.
     Variable(String),
-    /// The start of a file. The answer is the number of bytes that follow it.
+    /// Read the beginning of a file. The response is a byte count, followed by that many bytes.
     ReadFile {
         /// The file's path as written on the command line.
         path: String,

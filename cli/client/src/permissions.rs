@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use crate::message::{Request, StackFiles};
 
-/// The client's arguments. Only the manager knows the flags, so this goes by the ways in which a value can be written.
+/// The client's arguments. Only the manager has the flag definitions, so the checks match the syntactic forms in which a value can be
+/// written.
 pub(crate) struct CommandLine(pub Vec<String>);
 
 impl CommandLine {
@@ -44,22 +45,22 @@ impl CommandLine {
     }
 
     fn is_set(&self, flag: &str) -> bool {
-        let last = self.0.iter().rev().find_map(|argument| argument.strip_prefix(flag));
-        last.is_some_and(|value| ["", "=1", "=t", "=true"].contains(&value.to_lowercase().as_str()))
+        let last_flag_suffix = self.0.iter().rev().find_map(|argument| argument.strip_prefix(flag));
+        last_flag_suffix.is_some_and(|value| ["", "=1", "=t", "=true"].contains(&value.to_lowercase().as_str()))
     }
 
     /// The values of `--long VALUE`, `--long=VALUE`, `-s VALUE` and `-sVALUE`. Other short flags may precede the letter.
     fn values<'a>(&'a self, long: &'a [&str], short: Option<char>) -> impl Iterator<Item = &'a str> {
         self.0.iter().enumerate().filter_map(move |(index, argument)| {
-            let attached = if argument.starts_with("--") {
-                let (name, attached) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
-                long.contains(&name).then_some(attached)?
+            let inline_value = if argument.starts_with("--") {
+                let (name, inline_value) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
+                long.contains(&name).then_some(inline_value)?
             } else {
                 argument.strip_prefix('-')?.split_once(short?)?.1
             };
-            match attached {
+            match inline_value {
                 "" => self.0.get(index + 1).map(String::as_str),
-                _ => Some(attached.strip_prefix('=').unwrap_or(attached)),
+                _ => Some(inline_value.strip_prefix('=').unwrap_or(inline_value)),
             }
         })
     }
@@ -73,8 +74,9 @@ impl CommandLine {
     }
 
     fn names_all(&self, StackFiles { files, env_files, profiles }: &StackFiles) -> bool {
-        let named: Vec<&str> = self.values(&["--compose-file"], Some('c')).flat_map(|list| list.split(',')).collect();
-        files.iter().all(|file| named.contains(&file.as_str()))
+        let named_files: Vec<&str> =
+            self.values(&["--compose-file"], Some('c')).flat_map(|list| list.split(',')).collect();
+        files.iter().all(|file| named_files.contains(&file.as_str()))
             && env_files.iter().all(|file| self.names_env_file(file))
             && profiles.iter().all(|profile| self.values(&["--profile"], None).any(|value| value == profile))
     }

@@ -24,7 +24,7 @@ const FORWARDED: [(i32, &str); 5] =
 /// Long enough to type a passphrase or confirm a host key.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What other threads report to the main thread.
+/// An event that another thread reports to the main thread.
 pub(crate) enum Event {
     /// The outcome of the login with this index.
     Connected(usize, Result<Option<Link>>),
@@ -63,22 +63,22 @@ pub fn run(invocation: &Invocation, skep: Option<Vec<OsString>>) -> Result<i32> 
     let (hosts, arguments) = (invocation.destinations()?, invocation.arguments()?);
     let (sender, events) = mpsc::channel();
     let session = Session { sender: sender.clone(), events };
-    let watched = FORWARDED.into_iter().map(|(signal, _)| signal).chain([SIGWINCH]);
-    signals::watch(watched, move |signal| drop(sender.send(Event::Signal(signal))))?;
-    for (index, to) in hosts.iter().enumerate() {
-        match session.log_in(to, index, index + 1 < hosts.len()) {
+    let watched_signals = FORWARDED.into_iter().map(|(signal, _)| signal).chain([SIGWINCH]);
+    signals::watch(watched_signals, move |signal| drop(sender.send(Event::Signal(signal))))?;
+    for (index, destination) in hosts.iter().enumerate() {
+        match session.log_in(destination, index, index + 1 < hosts.len()) {
             Ok(Login::Interrupted(signal)) => return Ok(128 + signal),
             Ok(Login::Ready(ssh, link)) => {
                 let connection = link.connection.clone();
                 let local = Arc::new(Local::new(arguments, skep, link.stdio[0].clone(), session.sender.clone()));
-                let outcome = session.run_command(link, &local, &to.host);
+                let outcome = session.run_command(link, &local, &destination.host);
                 connection.close("the command has ended");
                 local.wait_for_cleanup();
                 ssh.wait();
                 return outcome;
             }
-            Err(error) if hosts.len() == 1 => bail!("cannot use {}: {error:#}", to.host),
-            Err(error) => crate::warn(&format!("cannot use {}: {error:#}", to.host)),
+            Err(error) if hosts.len() == 1 => bail!("cannot use {}: {error:#}", destination.host),
+            Err(error) => crate::warn(&format!("cannot use {}: {error:#}", destination.host)),
         }
     }
     bail!("none of the {} hosts can be used, so the command did not run", hosts.len())
@@ -91,9 +91,9 @@ impl Session {
     }
 
     /// The last host is not probed: running the command there gives a more precise error.
-    fn log_in(&self, to: &Destination, index: usize, probes: bool) -> Result<Login> {
-        let (mut ssh, greet) = Ssh::start(to)?;
-        let connect = move || greet()?.map(|connection| Link::accept(connection, probes)).transpose();
+    fn log_in(&self, destination: &Destination, index: usize, should_probe: bool) -> Result<Login> {
+        let (mut ssh, wait_for_greeting) = Ssh::start(destination)?;
+        let connect = move || wait_for_greeting()?.map(|connection| Link::accept(connection, should_probe)).transpose();
         self.spawn(move || Event::Connected(index, connect()));
         loop {
             match self.events.recv_timeout(LOGIN_TIMEOUT).ok().context("the login took more than two minutes")? {
@@ -113,16 +113,16 @@ impl Session {
         message::send(&mut control, &start).map_err(|error| connection_lost(host, &error))?;
         self.spawn(move || forward_output(stdout, io::stdout()));
         self.spawn(move || forward_output(stderr, io::stderr()));
-        let exit = control.clone();
-        self.spawn(move || Event::Exited(message::receive(exit)));
-        let (requests, local) = (connection.clone(), Arc::clone(local));
-        thread::spawn(move || local.serve_requests(&requests));
+        let exit_stream = control.clone();
+        self.spawn(move || Event::Exited(message::receive(exit_stream)));
+        let (request_connection, local) = (connection.clone(), Arc::clone(local));
+        thread::spawn(move || local.serve_requests(&request_connection));
         self.wait_for_exit(&connection, &mut control, host)
     }
 
     fn wait_for_exit(&self, connection: &Connection, control: &mut Stream, host: &str) -> Result<i32> {
         let (mut code, mut open_outputs, mut raw_mode) = (None, 2, None);
-        let lost = |error: io::Error| connection_lost(host, &error);
+        let connection_lost_error = |error: io::Error| connection_lost(host, &error);
         loop {
             match self.events.recv()? {
                 Event::Signal(signal) if signal != SIGWINCH && (code.is_some() || connection.is_stalled()) => {
@@ -134,8 +134,8 @@ impl Session {
                     raw_mode = is_raw.then(RawMode::enter).transpose().context("cannot set up the terminal")?;
                     message::send(stream, &Ok::<(), String>(())).ok();
                 }
-                Event::OutputEnded(outcome) => outcome.map(|()| open_outputs -= 1).map_err(lost)?,
-                Event::Exited(outcome) => code = Some(outcome.map_err(lost)?),
+                Event::OutputEnded(outcome) => outcome.map(|()| open_outputs -= 1).map_err(connection_lost_error)?,
+                Event::Exited(outcome) => code = Some(outcome.map_err(connection_lost_error)?),
                 Event::Failed(error) => return Err(error),
                 Event::Connected(..) => {}
             }
@@ -147,10 +147,10 @@ impl Session {
 }
 
 impl Link {
-    fn accept(connection: Connection, probes: bool) -> Result<Self> {
+    fn accept(connection: Connection, should_probe: bool) -> Result<Self> {
         let mut control = connection.accept()?;
         let stdio = [connection.accept()?, connection.accept()?, connection.accept()?];
-        if probes {
+        if should_probe {
             message::send(&mut control, &Control::Probe)?;
             message::receive::<Result<(), String>>(&mut control)?.map_err(anyhow::Error::msg)?;
         }
@@ -167,7 +167,7 @@ fn forward_signal(control: &mut Stream, signal: i32) {
 
 fn forward_output(mut stream: Stream, output: impl AsFd) -> Event {
     match copy(&mut stream, Blocking(output)) {
-        // Closing the stream gives the command its broken pipe.
+        // Closing the stream passes the broken pipe on to the remote command.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Event::OutputEnded(Ok(())),
         Err(error) if error.raw_os_error().is_some() => Event::Failed(anyhow!("cannot write the output: {error}")),
         outcome => Event::OutputEnded(outcome),

@@ -14,48 +14,53 @@ use crate::destination::Destination;
 use crate::message::{GREETING, PROTOCOL};
 use crate::{Connection, VERSION};
 
-/// ssh stays in the terminal's process group, so that it can prompt, but Ctrl-C is meant for the remote command.
+/// The shell script that starts ssh. ssh stays in the terminal's process group so that it can prompt. It ignores SIGINT and SIGQUIT,
+/// because Ctrl-C is meant for the remote command.
 const LOCAL_SCRIPT: &str = r#"command -v ssh >/dev/null || { echo "ssh is not in PATH: install OpenSSH's client" >&2; exit 255; }; trap '' INT QUIT; exec ssh "$@""#;
 /// Quoted so that any login shell passes it to `sh` unchanged.
 const REMOTE_COMMAND: &str = "sh -c 'PATH=$PATH:/usr/local/bin:/usr/bin; exec skep remote'";
 const OPTIONS: [&str; 5] = ["-T", "-x", "-oConnectTimeout=10", "-oClearAllForwardings=yes", "-oRemoteCommand=none"];
-/// What releases without `skep remote` print.
+/// The error message of releases that lack `skep remote`.
 const UNKNOWN_COMMAND: &str = "unknown command: skep remote";
-/// How much a login script may print.
+/// The maximum number of bytes that login scripts may print before the greeting.
 const NOISE_BYTES_MAX: u64 = 1 << 20;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An ssh process, which ends when this is dropped.
 pub(crate) struct Ssh {
     child: Child,
-    /// At the end of stderr, whether it had [`UNKNOWN_COMMAND`].
+    /// Receives, once ssh's stderr closes, whether it contained [`UNKNOWN_COMMAND`].
     is_old_release: Receiver<bool>,
 }
 
 impl Ssh {
-    /// Also returns a function that waits for the greeting. Its result is `None` if ssh ends first.
-    pub(crate) fn start(to: &Destination) -> Result<(Self, impl FnOnce() -> Result<Option<Connection>> + use<>)> {
+    /// Starts ssh. Also returns a function that waits for the greeting, and returns `None` if ssh exits first.
+    pub(crate) fn start(
+        destination: &Destination,
+    ) -> Result<(Self, impl FnOnce() -> Result<Option<Connection>> + use<>)> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", LOCAL_SCRIPT, "sh"]).args(OPTIONS);
-        command.args(to.user.iter().flat_map(|user| ["-l", user])).args(to.port.map(|port| format!("-p{port}")));
-        command.args(["--", &to.host, REMOTE_COMMAND]);
+        command
+            .args(destination.user.iter().flat_map(|user| ["-l", user]))
+            .args(destination.port.map(|port| format!("-p{port}")));
+        command.args(["--", &destination.host, REMOTE_COMMAND]);
         // ssh makes its stderr non-blocking, so it must not share ours.
-        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = spawned.context("cannot start ssh")?;
+        let spawn_result = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = spawn_result.context("cannot start ssh")?;
         let (Some(stdin), Some(stdout), Some(stderr)) = (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
             bail!("ssh has no pipes");
         };
-        let (sender, is_old_release) = mpsc::channel();
+        let (sender, old_release_receiver) = mpsc::channel();
         thread::spawn(move || sender.send(forward_errors(BufReader::new(stderr))));
-        let greet = move || {
+        let wait_for_greeting = move || {
             let mut stdout = BufReader::new(stdout);
             Ok(read_greeting(&mut stdout)?.then(|| Connection::new(stdout, stdin)))
         };
-        Ok((Self { child, is_old_release }, greet))
+        Ok((Self { child, is_old_release: old_release_receiver }, wait_for_greeting))
     }
 
-    /// Why there was no greeting.
+    /// Returns an error that explains why ssh exited without a greeting.
     pub(crate) fn explain_exit(&mut self) -> anyhow::Error {
         let status = wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok().flatten();
         if self.is_old_release.recv_timeout(EXIT_TIMEOUT) == Ok(true) {
@@ -80,7 +85,7 @@ impl Ssh {
 impl Drop for Ssh {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
-            // With SIGTERM, a password prompt restores the terminal.
+            // Use SIGTERM, so that ssh restores the terminal if it is prompting for a password.
             kill_process(Pid::from_child(&self.child), Signal::TERM).ok();
             wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok();
         }

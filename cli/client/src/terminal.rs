@@ -10,18 +10,18 @@ use crate::message::{DISPLAY_VARIABLES, Start};
 
 /// Describes this process's streams and display settings, for a command.
 pub(crate) fn describe(arguments: Vec<String>) -> Start {
-    let variable = |name: &str| {
+    let read_variable = |name: &str| {
         let value = std::env::var(name).ok().or_else(|| (name == "TZ").then(system_time_zone)?)?;
         Some((name.to_owned(), value))
     };
-    let identity = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
-    let stdout = identity(io::stdout().as_fd()).filter(|(_, inode)| *inode != 0);
+    let device_and_inode = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
+    let stdout = device_and_inode(io::stdout().as_fd()).filter(|(_, inode)| *inode != 0);
     Start {
         arguments,
-        variables: DISPLAY_VARIABLES.into_iter().filter_map(variable).collect(),
+        variables: DISPLAY_VARIABLES.into_iter().filter_map(read_variable).collect(),
         terminals: [io::stdin().is_terminal(), io::stdout().is_terminal(), io::stderr().is_terminal()],
         size: size(),
-        merges_output: stdout.is_some() && stdout == identity(io::stderr().as_fd()),
+        merges_output: stdout.is_some() && stdout == device_and_inode(io::stderr().as_fd()),
     }
 }
 
@@ -41,17 +41,17 @@ pub(crate) struct RawMode(Termios);
 
 impl RawMode {
     pub(crate) fn enter() -> io::Result<Self> {
-        let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
-        Ok(Self(before))
+        let original_mode = tcgetattr(io::stdin())?;
+        let mut raw_mode = original_mode.clone();
+        raw_mode.make_raw();
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw_mode)?;
+        Ok(Self(original_mode))
     }
 }
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // A terminal that has hung up has no mode.
+        // Ignore errors: the mode cannot be restored on a terminal that has hung up.
         tcsetattr(io::stdin(), OptionalActions::Now, &self.0).ok();
     }
 }
@@ -59,7 +59,7 @@ impl Drop for RawMode {
 /// An unbuffered standard stream that blocks, even if another program has set `O_NONBLOCK` on it.
 pub(crate) struct Blocking<F>(pub F);
 
-/// Sleeps, because poll(2) does not work on terminals on macOS.
+/// Retries `call` while it would block. It sleeps between attempts, because poll(2) does not work on terminals on macOS.
 fn retry(mut call: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
     loop {
         match call() {

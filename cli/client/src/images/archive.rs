@@ -55,7 +55,7 @@ pub(super) fn send_layers(
             None => spool.add(name, entry)?,
         }
     }
-    // The writer fails if its padding is not read.
+    // Drain the archive, because the exporting process fails if the trailing padding is not read.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     let (config, layers) = spool.find_image(diff_ids)?;
     for (diff_id, name) in diff_ids.iter().zip(&layers) {
@@ -71,11 +71,11 @@ pub(super) fn send_layers(
 
 /// Sends a layer, and compresses it unless it is gzip or zstd already.
 fn send_layer(stream: &mut impl Write, diff_id: &str, mut layer: impl Read) -> io::Result<()> {
-    let mut start = Vec::new();
-    layer.by_ref().take(4).read_to_end(&mut start)?;
+    let mut magic_bytes = Vec::new();
+    layer.by_ref().take(4).read_to_end(&mut magic_bytes)?;
     message::send(&mut *stream, &ClientMessage::Layer(diff_id.to_owned()))?;
-    let layer = start.as_slice().chain(layer);
-    match start.as_slice() {
+    let layer = magic_bytes.as_slice().chain(layer);
+    match magic_bytes.as_slice() {
         [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => send_content(stream, layer),
         _ => send_content(stream, GzEncoder::new(layer, Compression::new(GZIP_LEVEL))),
     }
@@ -92,7 +92,7 @@ impl Spool {
     const FAILURE: &str = "cannot write a temporary file: set TMPDIR to a directory with room for the image";
 
     fn create() -> Result<Self> {
-        // /tmp is often held in memory.
+        // Default to `/var/tmp`, because `/tmp` is often held in memory.
         let directory = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
         let file = tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile()).context(Self::FAILURE)?;
         Ok(Self { file, files: BTreeMap::new() })

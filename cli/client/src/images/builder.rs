@@ -26,7 +26,7 @@ pub(super) enum Builder<'a> {
 pub(super) struct LocalImage {
     /// The ID under which the builder exports it.
     pub(super) id: String,
-    /// The digest that its configuration must have, if it could be found only by a tag.
+    /// The digest that the image's configuration must have. Set if the image could be found only by a tag.
     pub(super) expected_config: Option<String>,
     pub(super) platform: String,
     pub(super) diff_ids: Vec<String>,
@@ -52,7 +52,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// skep if it has buildah or BuildKit, or else Docker.
+    /// Chooses the builder: skep if buildah or BuildKit is available to it, otherwise Docker.
     pub(super) fn for_builds(skep: Option<&'a [OsString]>) -> Result<Self> {
         let candidates = Self::candidates(skep)?;
         let skep_can_build = is_installed("buildah") || env::var_os("BUILDKIT_HOST").is_some_and(|it| !it.is_empty());
@@ -83,19 +83,19 @@ impl<'a> Builder<'a> {
         let mut command = Command::new("docker");
         if let Self::Skep(binary, flags) = self {
             command = Command::new(binary);
-            // This machine's store is meant, whichever engine Docker's settings select.
+            // Use this host's image store, regardless of the engine that Docker's settings select.
             command.args(flags).env_remove("DOCKER_HOST").env("DOCKER_CONTEXT", "default");
         }
-        // `docker` may be a link to skep.
+        // Unset `SKEP_HOST` for every builder, because `docker` may be a link to skep.
         command.args(arguments).env_remove("SKEP_HOST").stdin(Stdio::null());
         command
     }
 
-    /// Whether `build` is buildx, whose builders may keep the image to themselves without `--load`.
+    /// Whether `build` runs buildx, which may not add the image to the local store without `--load`.
     fn uses_buildx(self) -> bool {
-        let lists_load = |help: &[u8]| String::from_utf8_lossy(help).contains("--load ");
+        let mentions_load_flag = |help: &[u8]| String::from_utf8_lossy(help).contains("--load ");
         matches!(self, Self::Docker)
-            && self.command(&["build", "--help"]).output().is_ok_and(|it| lists_load(&it.stdout))
+            && self.command(&["build", "--help"]).output().is_ok_and(|it| mentions_load_flag(&it.stdout))
     }
 
     /// Builds an image. Progress goes to standard error.
@@ -116,7 +116,7 @@ impl<'a> Builder<'a> {
         match (self.inspect(&id), self, build.names.keys().next()) {
             // Some versions of buildx report the configuration's digest, which the containerd store cannot look up.
             (Err(_), Self::Docker, Some(name)) => Ok(LocalImage { expected_config: Some(id), ..self.inspect(name)? }),
-            (found, ..) => found,
+            (inspect_result, ..) => inspect_result,
         }
     }
 

@@ -30,13 +30,13 @@ use crate::message;
 /// The images to send.
 #[derive(Debug, Clone, Copy)]
 pub enum Source<'a> {
-    /// Build those of the services that have a `build` section.
+    /// Build the images of the services that have a `build` section.
     Project(&'a Project),
     /// An existing image with this name.
     Image(&'a str),
 }
 
-/// Runs the client's side of a transfer. `skep` is the full binary and its global flags, if this is one.
+/// Runs the client's side of an image transfer. `skep` is the binary and its global flags if this process is the full skep binary.
 ///
 /// # Errors
 /// The stream broke. Other failures are sent to the manager, which reports them.
@@ -46,8 +46,9 @@ pub fn serve(mut stream: impl Read + Write, source: Source<'_>, skep: Option<&[O
         Source::Project(project) => send_project_images(&mut stream, project, &request, skep),
         Source::Image(name) => send_named_image(&mut stream, name, skep),
     };
-    let last = outcome.map_or_else(|error| ClientMessage::Failed(format!("{error:#}")), |()| ClientMessage::Done);
-    Ok(message::send(&mut stream, &last)?)
+    let final_message =
+        outcome.map_or_else(|error| ClientMessage::Failed(format!("{error:#}")), |()| ClientMessage::Done);
+    Ok(message::send(&mut stream, &final_message)?)
 }
 
 /// Builds all images before it sends the first, so that a failed build changes nothing on the manager.

@@ -30,7 +30,7 @@ pub fn normalize_platform(platform: &str) -> String {
 /// Checks that one of the `nodes` platforms runs images for `platform`.
 ///
 /// # Errors
-/// None does.
+/// No node's platform can run such images.
 pub fn require_node_platform(platform: &str, nodes: &BTreeSet<String>) -> Result<()> {
     ensure!(
         nodes.contains(&normalize_platform(platform)),
@@ -49,22 +49,27 @@ pub(super) fn plan_builds<'a>(project: &'a Project, nodes: &BTreeSet<String>) ->
     let mut builds: Vec<PlannedBuild<'a>> = Vec::new();
     for key in project.services_in_dependency_order() {
         let Some(service @ Service { build: Some(build), .. }) = project.services.get(key) else { continue };
-        let refuse = |reason: String| anyhow!(project.key_error(&["services", key, "build"], reason));
+        let build_error = |reason: String| anyhow!(project.key_error(&["services", key, "build"], reason));
         let name = service.image.clone().unwrap_or_else(|| format!("{}-{key}", project.usual_name));
         if name.contains('@') {
-            return Err(refuse(format!("a build cannot produce {name}: remove the digest from the image's name")));
+            return Err(build_error(format!("a build cannot produce {name}: remove the digest from the image's name")));
         }
-        let platform = choose_platform(service, build, nodes).map_err(|error| refuse(error.to_string()))?;
+        let platform = choose_platform(service, build, nodes).map_err(|error| build_error(error.to_string()))?;
         let flags = build_flags(project, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
-        let is_same = |other: &PlannedBuild<'_>| {
+        let is_same_build = |other: &PlannedBuild<'_>| {
             other.flags == flags && other.context == context && other.inline_dockerfile == inline_dockerfile
         };
-        if let Some(other) = builds.iter().filter(|other| !is_same(other)).find_map(|other| other.names.get(&name)) {
-            return Err(refuse(format!("{name} is built differently for {}: use two image names", other.join(", "))));
+        if let Some(other) =
+            builds.iter().filter(|other| !is_same_build(other)).find_map(|other| other.names.get(&name))
+        {
+            return Err(build_error(format!(
+                "{name} is built differently for {}: use two image names",
+                other.join(", ")
+            )));
         }
-        match builds.iter_mut().find(|other| is_same(other)) {
-            Some(same) => same.names.entry(name).or_default().push(key.to_owned()),
+        match builds.iter_mut().find(|other| is_same_build(other)) {
+            Some(same_build) => same_build.names.entry(name).or_default().push(key.to_owned()),
             None => {
                 let names = [(name, vec![key.to_owned()])].into();
                 builds.push(PlannedBuild { names, platform: platform.clone(), flags, context, inline_dockerfile });

@@ -8,13 +8,13 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How many intervals a builder gets to clean up after its subprocesses.
+/// How many poll intervals a builder gets to clean up after its subprocesses.
 const CLEANUP_POLLS: u32 = 500;
 
 static STATE: Mutex<State> = Mutex::new(State { running: Vec::new(), is_stopped: false });
 
 struct State {
-    /// The programs that have not been reaped, so that their IDs cannot have been reused.
+    /// The child processes that have not been reaped, and whose PIDs therefore cannot have been reused.
     running: Vec<Pid>,
     is_stopped: bool,
 }
@@ -43,22 +43,26 @@ fn terminate(pids: &[Pid]) {
     }
 }
 
-/// The processes below `roots`; none without `ps`. A separate process group would cut a builder off from the terminal.
+/// The descendant processes of `roots`; empty if `ps` cannot be run. A separate process group is not used instead, because it would cut a
+/// builder off from the terminal.
 fn descendants(roots: &[Pid]) -> Vec<Pid> {
     if roots.is_empty() {
         return Vec::new();
     }
-    let Ok(table) = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output() else { return Vec::new() };
+    let Ok(ps_output) = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output() else {
+        return Vec::new();
+    };
     let parse_row = |row: &str| {
         let mut pids = row.split_whitespace().map(|pid| Pid::from_raw(pid.parse().ok()?));
         Some((pids.next()??, pids.next()??))
     };
-    let mut rows: Vec<(Pid, Pid)> = String::from_utf8_lossy(&table.stdout).lines().filter_map(parse_row).collect();
-    let mut found = Vec::new();
-    while let Some(row) = rows.iter().position(|(_, parent)| roots.contains(parent) || found.contains(parent)) {
-        found.push(rows.swap_remove(row).0);
+    let mut rows: Vec<(Pid, Pid)> = String::from_utf8_lossy(&ps_output.stdout).lines().filter_map(parse_row).collect();
+    let mut descendant_pids = Vec::new();
+    while let Some(row) = rows.iter().position(|(_, parent)| roots.contains(parent) || descendant_pids.contains(parent))
+    {
+        descendant_pids.push(rows.swap_remove(row).0);
     }
-    found
+    descendant_pids
 }
 
 /// A running program, which is killed when this is dropped.

@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::message;
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// In place of a chunk's length: the content is complete.
+/// Sent instead of a chunk length to mark the end of the content.
 const END: u32 = 0;
-/// In place of a chunk's length: the sender cannot read the content. The reason follows.
+/// Sent instead of a chunk length when the sender cannot read the content. The reason follows.
 const ABORT: u32 = u32::MAX;
 
 /// The manager's opening message.

@@ -20,14 +20,15 @@ const WINDOW: usize = 1 << 20;
 const FRAME_BYTES_MAX: usize = 32 << 10;
 const STREAMS_MAX: usize = 1024;
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Counted, not timed, so that a process that was suspended does not blame its peer.
+/// The limit on missed heartbeats. They are counted instead of measuring elapsed time, so that a process that was suspended does not
+/// consider its peer dead.
 const MISSED_HEARTBEATS_MAX: u32 = 15;
 
 const PING: u8 = 0;
 const OPEN: u8 = 1;
-/// The number is the length of the bytes that follow.
+/// A data frame. The header's number is the length of the payload that follows.
 const DATA: u8 = 2;
-/// The number is how many more bytes the peer may send.
+/// A flow control frame. The header's number is how many more bytes the peer may send.
 const CREDIT: u8 = 3;
 /// The sender writes no more.
 const FINISH: u8 = 4;
@@ -70,7 +71,7 @@ struct StreamState {
 impl State {
     fn send(&self, kind: u8, id: u32, number: usize, data: &[u8]) {
         if let Some(outgoing) = &self.outgoing {
-            // A writing thread that has ended has also closed the connection.
+            // Ignore the error: if the writer thread has exited, it has also closed the connection.
             outgoing.send(encode_frame(kind, id, number, data)).ok();
         }
     }
@@ -148,7 +149,7 @@ impl Connection {
         }
     }
 
-    /// Ends the connection. On both ends, unfinished streams fail instead of reaching their end.
+    /// Closes the connection. On both ends, unfinished streams return an error instead of EOF.
     pub fn close(&self, cause: &str) {
         let mut state = self.lock();
         state.failure.get_or_insert_with(|| cause.to_owned());
@@ -183,8 +184,8 @@ impl Connection {
         loop {
             let mut header = [0; 9];
             input.read_exact(&mut header)?;
-            let field = |at: usize| u32::from_be_bytes(std::array::from_fn(|index| header[at + index]));
-            let (kind, id, number) = (header[0], field(1), field(5) as usize);
+            let read_u32 = |offset: usize| u32::from_be_bytes(std::array::from_fn(|index| header[offset + index]));
+            let (kind, id, number) = (header[0], read_u32(1), read_u32(5) as usize);
             let data = buffer.get_mut(..if kind == DATA { number } else { 0 }).ok_or_else(invalid_frame)?;
             input.read_exact(data)?;
             self.apply_frame(kind, id, number, data)?;

@@ -48,9 +48,9 @@ impl Read for Stream {
                 }
                 return Ok(count);
             }
-            let changed = Arc::clone(&stream.changed);
+            let condvar = Arc::clone(&stream.changed);
             state.check_open()?;
-            state = changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
@@ -68,8 +68,8 @@ impl Write for Stream {
                 state.send(DATA, self.0.id, count, &data[..count]);
                 return Ok(count);
             }
-            let changed = Arc::clone(&stream.changed);
-            state = changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            let condvar = Arc::clone(&stream.changed);
+            state = condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -91,11 +91,11 @@ pub fn relay<S: Sync>(stream: &Stream, socket: &S, shutdown: fn(&S, Shutdown) ->
 where
     for<'a> &'a S: Read + Write,
 {
-    // Either peer learns of a failure by the end of its connection.
+    // Errors are not reported, because each peer notices a failure when its connection closes.
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let copied = copy(stream.clone(), socket);
-            shutdown(socket, if copied.is_ok() { Shutdown::Write } else { Shutdown::Both }).ok();
+            let copy_result = copy(stream.clone(), socket);
+            shutdown(socket, if copy_result.is_ok() { Shutdown::Write } else { Shutdown::Both }).ok();
         });
         if copy(socket, stream.clone()).is_err() {
             shutdown(socket, Shutdown::Read).ok();
