@@ -18,7 +18,8 @@ use crate::node::{BYTES_MAX, Entry, Map, Node, Origin, Value};
 use crate::project::{LoadContext, ServiceFiles};
 use crate::{Environment, Error, Loaded, Place, Project, Request, Result, Source, Warning};
 
-/// A project with everything that it takes from files and variables, including the values of its secrets. It has no other variables.
+/// A project with all the values that it reads from files and environment variables, including its secrets. Variables that the project does
+/// not use are left out.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
@@ -30,7 +31,7 @@ pub struct Bundle {
     document: PackedNode,
     /// The enabled services.
     services: BTreeMap<String, ResolvedService>,
-    /// Base64, by `secrets.KEY` or `configs.KEY`.
+    /// The base64-encoded contents of secrets and configs, keyed by `secrets.KEY` or `configs.KEY`.
     contents: BTreeMap<String, String>,
     warnings: Vec<(Option<Position>, String)>,
 }
@@ -74,7 +75,7 @@ impl Bundle {
         })
     }
 
-    /// The project and the sender's warnings. Neither this nor a deploy of the project reads a file or a variable.
+    /// Returns the project and the sender's warnings. Neither unpacking nor deploying the project reads a file or an environment variable.
     ///
     /// # Errors
     /// The bundle is damaged, or the project is not valid for this version.
@@ -120,18 +121,18 @@ fn damaged() -> Error {
 }
 
 fn read_contents(project: &Project, read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Result<BTreeMap<String, String>> {
-    let (mut contents, mut total) = (BTreeMap::new(), 0);
-    for (kind, blobs) in [("secrets", &project.secrets), ("configs", &project.configs)] {
-        for (key, blob) in blobs {
-            let bytes = match project.secret_or_config_source(kind, key, blob)? {
+    let (mut contents, mut total_bytes) = (BTreeMap::new(), 0);
+    for (kind, resources) in [("secrets", &project.secrets), ("configs", &project.configs)] {
+        for (key, resource) in resources {
+            let bytes = match project.secret_or_config_source(kind, key, resource)? {
                 Source::External => continue,
                 Source::Text(text) => text.into_bytes(),
                 Source::File(path) => {
                     read(&path).map_err(|error| project.key_error(&[kind, key], file_open_error(&path, &error)))?
                 }
             };
-            total += bytes.len();
-            if total > BYTES_MAX {
+            total_bytes += bytes.len();
+            if total_bytes > BYTES_MAX {
                 let message = format!("the secrets and configs are larger than {} MiB together", BYTES_MAX >> 20);
                 return Err(project.key_error(&[kind, key], message));
             }
@@ -143,8 +144,9 @@ fn read_contents(project: &Project, read: &dyn Fn(&Path) -> io::Result<Vec<u8>>)
 
 /// Refuses bind mounts that are relative to a directory of the sender. Warns of those that may come from `$PWD` or `$HOME`.
 pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> Result<()> {
-    let variables = ["HOME", "PWD"].iter().filter_map(|name| project.environment.get(*name)).map(Path::new);
-    let local: Vec<&Path> = variables.chain([project.directory.as_path()]).filter(|it| it.parent().is_some()).collect();
+    let env_directories = ["HOME", "PWD"].iter().filter_map(|name| project.environment.get(*name)).map(Path::new);
+    let sender_directories: Vec<&Path> =
+        env_directories.chain([project.directory.as_path()]).filter(|it| it.parent().is_some()).collect();
     for (path, source) in bind_sources(project) {
         let text = source.as_text().unwrap_or_default();
         if source.origin == Origin::RelativePath {
@@ -154,7 +156,7 @@ pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> R
             );
             return Err(Error::at(&source.position, message));
         }
-        if local.iter().any(|directory| Path::new(text).starts_with(directory)) {
+        if sender_directories.iter().any(|directory| Path::new(text).starts_with(directory)) {
             let message = format!("{path}: {text} is not copied from this machine, so it must exist on the nodes");
             warnings.push(Warning { place: Some(source.position.clone()), message });
         }
@@ -229,10 +231,10 @@ impl FileNames {
                 (position, Value::List(items.into_iter().map(|item| self.unpack(item)).collect::<Result<_>>()?))
             }
             PackedNode::Map(position, entries) => {
-                let unpack = |(at, key, value)| {
-                    Ok(Entry { key, position: self.place(at)?, value: self.unpack(value)?, mapping_id: 0 })
+                let unpack_entry = |(packed_position, key, value)| {
+                    Ok(Entry { key, position: self.place(packed_position)?, value: self.unpack(value)?, mapping_id: 0 })
                 };
-                (position, Value::Map(Map(entries.into_iter().map(unpack).collect::<Result<_>>()?)))
+                (position, Value::Map(Map(entries.into_iter().map(unpack_entry).collect::<Result<_>>()?)))
             }
         };
         Ok(Node::new(&self.place(position)?, value))

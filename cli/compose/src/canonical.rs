@@ -62,11 +62,11 @@ const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] =
 /// Expands all short syntax in a document, and gives each key of `x-skep` one spelling.
 ///
 /// # Errors
-/// Short syntax is invalid, or a key is there in two spellings.
+/// Short syntax is invalid, or an `x-skep` key appears with both hyphens and underscores.
 pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
     extensions::spelling::normalize_keys(document)?;
-    let Some(top) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
-    for entry in &mut top.0 {
+    let Some(root) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
+    for entry in &mut root.0 {
         let change: Normalizer = match entry.key.as_str() {
             "services" => normalize_service,
             "networks" | "volumes" | "secrets" | "configs" => normalize_resource,
@@ -82,25 +82,28 @@ pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
 }
 
 impl Node {
-    /// Replaces the node with the result of `change`, keeping its merge mark.
-    fn transform_keeping_merge_mark(&mut self, change: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
+    /// Replaces the node with the result of `transform`, keeping its merge mark.
+    fn transform_keeping_merge_mark(&mut self, transform: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
         let mark = self.mark;
         if mark == MergeMark::Reset {
             return Ok(());
         }
-        *self = change(std::mem::take(self))?;
+        *self = transform(std::mem::take(self))?;
         self.mark = mark;
         Ok(())
     }
 }
 
-fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
+fn normalize_values(mut node: Node, normalize: Normalizer) -> Result<Node> {
     match &mut node.value {
         Value::Null => {}
         Value::Map(map) => {
             let mut size = TreeSize::default();
             for entry in &mut map.0 {
-                entry.value.transform_keeping_merge_mark(change).map_err(|error| error.prepend_path_key(&entry.key))?;
+                entry
+                    .value
+                    .transform_keeping_merge_mark(normalize)
+                    .map_err(|error| error.prepend_path_key(&entry.key))?;
                 size.add_within_limits(entry.value.tree_size(), &entry.position)?;
             }
         }
@@ -109,20 +112,20 @@ fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
     Ok(node)
 }
 
-fn normalize_items(node: Node, change: impl Fn(Node) -> Result<Node>) -> Result<Node> {
+fn normalize_items(node: Node, normalize: impl Fn(Node) -> Result<Node>) -> Result<Node> {
     let node = to_list(node)?;
     let Node { value: Value::List(items), position, mark, origin } = node else {
         return Err(node.type_error("a list"));
     };
-    let items = items.into_iter().map(change).collect::<Result<_>>()?;
+    let items = items.into_iter().map(normalize).collect::<Result<_>>()?;
     Ok(Node { value: Value::List(items), position, mark, origin })
 }
 
-fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<Node> {
+fn normalize_fields(mut node: Node, normalizers: &[(&str, Normalizer)]) -> Result<Node> {
     let Some(map) = node.as_map_mut() else {
         return if node.value == Value::Null { Ok(node) } else { Err(node.type_error("a mapping")) };
     };
-    for (key, change) in changes {
+    for (key, change) in normalizers {
         if let Some(value) = map.get_mut(key) {
             let position = value.position.clone();
             value
@@ -151,12 +154,12 @@ fn normalize_route(node: Node) -> Result<Node> {
     if node.as_map().is_none() {
         return Ok(node);
     }
-    let statuses: Normalizer = |node| match node.value {
+    let normalize_statuses: Normalizer = |node| match node.value {
         Value::Null | Value::List(_) => to_list(node),
         _ => Ok(Node::new(&node.position.clone(), Value::List(vec![node]))),
     };
-    // An empty `allow` would admit every client.
-    let allow: Normalizer = |node| match to_list(node)? {
+    // An empty `normalize_allow` would admit every client.
+    let normalize_allow: Normalizer = |node| match to_list(node)? {
         list if list.as_list().is_some_and(|items| items.iter().all(|item| item.mark == MergeMark::Reset)) => {
             Err(Error::at(&list.position, "must not be empty"))
         }
@@ -165,8 +168,8 @@ fn normalize_route(node: Node) -> Result<Node> {
     normalize_fields(
         node,
         &[
-            ("allow", allow),
-            ("error-status", statuses),
+            ("allow", normalize_allow),
+            ("error-status", normalize_statuses),
             ("forward-auth-header", to_list),
             ("header", to_list),
             ("request-header", to_list),
@@ -176,23 +179,23 @@ fn normalize_route(node: Node) -> Result<Node> {
 
 /// A single backup stays a mapping until the files are merged, so that an override can change one of its keys.
 fn normalize_volume_extensions(node: Node) -> Result<Node> {
-    let backups: Normalizer = |node| match node.as_list() {
+    let normalize_backups: Normalizer = |node| match node.as_list() {
         Some(_) => normalize_items(node, normalize_backup),
         None => normalize_backup(node),
     };
-    normalize_fields(node, &[("backup", backups)])
+    normalize_fields(node, &[("backup", normalize_backups)])
 }
 
 fn normalize_backup(node: Node) -> Result<Node> {
     // A string is a shell command.
-    let hook: Normalizer = |node| match node.as_text() {
+    let normalize_hook: Normalizer = |node| match node.as_text() {
         Some(text) => {
             let args = ["/bin/sh", "-c", text].map(|arg| Node::text(&node.position, arg));
             Ok(Node::new(&node.position, Value::List(args.into())))
         }
         None => Ok(node),
     };
-    normalize_fields(node, &[("pre_hook", hook), ("post_hook", hook)])
+    normalize_fields(node, &[("pre_hook", normalize_hook), ("post_hook", normalize_hook)])
 }
 
 /// Turns each single backup of a merged project into a list.
@@ -254,7 +257,7 @@ fn to_string_map(node: Node) -> Result<Node> {
     pairs_to_map(node, |position| Node::text(position, ""))
 }
 
-/// A bare name has no value; a variable then takes it from the caller's environment.
+/// Converts `NAME=VALUE` items to a mapping. A bare name gets no value here, and later takes one from the caller's environment.
 fn to_variable_map(node: Node) -> Result<Node> {
     pairs_to_map(node, |position| Node::new(position, Value::Null))
 }
@@ -272,14 +275,14 @@ fn normalize_command(node: Node) -> Result<Node> {
 
 fn normalize_health_check(node: Node) -> Result<Node> {
     // A string is a shell command.
-    let test: Normalizer = |node| match node.as_text() {
+    let normalize_test: Normalizer = |node| match node.as_text() {
         Some(text) => {
             let args = ["CMD-SHELL", text].map(|arg| Node::text(&node.position, arg));
             Ok(Node::new(&node.position, Value::List(args.into())))
         }
         None => Ok(node),
     };
-    normalize_fields(node, &[("test", test)])
+    normalize_fields(node, &[("test", normalize_test)])
 }
 
 fn normalize_build(node: Node) -> Result<Node> {
@@ -297,13 +300,13 @@ fn normalize_extends(node: Node) -> Result<Node> {
 }
 
 fn normalize_deploy(node: Node) -> Result<Node> {
-    let resources: Normalizer = |node| {
+    let normalize_resources: Normalizer = |node| {
         normalize_fields(
             node,
             &[("reservations", |node| normalize_fields(node, &[("devices", normalize_device_requests)]))],
         )
     };
-    normalize_fields(node, &[("labels", to_string_map), ("resources", resources)])
+    normalize_fields(node, &[("labels", to_string_map), ("resources", normalize_resources)])
 }
 
 fn normalize_hooks(node: Node) -> Result<Node> {
@@ -345,7 +348,7 @@ fn normalize_ports(node: Node) -> Result<Node> {
     let Value::List(items) = to_list(node)?.value else { return Err(Error::at(&position, "must be a list")) };
     let mut ports = Vec::new();
     for item in items {
-        // Each port becomes six values.
+        // Check the size limit as ranges expand. Each port counts as six tree nodes.
         TreeSize::default()
             .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.position)?;
         match item.as_text() {
@@ -371,10 +374,10 @@ fn normalize_ulimits(node: Node) -> Result<Node> {
 fn normalize_extra_hosts(node: Node) -> Result<Node> {
     let position = node.position.clone();
     let mut lines = Vec::new();
-    let line = |position: &Place, name: &str, address: &str| {
+    let host_entry = |position: &Place, name: &str, address: &str| {
         // IPv6 addresses may be in brackets.
-        let bare = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
-        Node::text(position, format!("{name}={}", bare.unwrap_or(address)))
+        let unbracketed = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
+        Node::text(position, format!("{name}={}", unbracketed.unwrap_or(address)))
     };
     match &node.value {
         Value::Map(map) => {
@@ -382,7 +385,7 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
                 let addresses = to_list(entry.value.clone())?;
                 for address in addresses.as_list().unwrap_or_default() {
                     let text = address.as_text().ok_or_else(|| address.type_error("an address"))?;
-                    lines.push(line(&address.position, &entry.key, text));
+                    lines.push(host_entry(&address.position, &entry.key, text));
                 }
             }
         }
@@ -394,19 +397,19 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
                     .split_once('=')
                     .or_else(|| text.split_once(':'))
                     .ok_or_else(|| Error::at(&item.position, format!("invalid additional host, missing IP: {text}")))?;
-                lines.push(line(&item.position, name, address));
+                lines.push(host_entry(&item.position, name, address));
             }
         }
     }
     Ok(Node::new(&position, Value::List(lines)))
 }
 
-/// `all`, or a list of device requests.
+/// `all_gpus_request`, or a list of device requests.
 fn normalize_gpus(node: Node) -> Result<Node> {
     match node.as_text() {
         Some("all") => {
-            let all = Node::string_map(&node.position, [("count", "-1")]);
-            Ok(Node::new(&node.position, Value::List(vec![all])))
+            let all_gpus_request = Node::string_map(&node.position, [("count", "-1")]);
+            Ok(Node::new(&node.position, Value::List(vec![all_gpus_request])))
         }
         Some(_) => Err(node.type_error("`all` or a list")),
         None => normalize_device_requests(node),

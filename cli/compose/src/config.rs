@@ -26,7 +26,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// For `compose config`. As in Compose, the document has the names of the project and of all its resources.
+    /// Builds the document for `compose config`. As in Docker Compose, it includes the names of the project and of all its resources.
     ///
     /// # Errors
     /// Same errors as [`load`](crate::load()).
@@ -57,12 +57,12 @@ impl Config {
     /// # Errors
     /// Same errors as [`load`](crate::load()).
     pub fn for_stack(request: &Request<'_>) -> Result<Self> {
-        let selects_file = Cell::new(false);
+        let name_selects_file = Cell::new(false);
         let read = |path: &Path| {
-            selects_file.set(selects_file.get() || path.to_string_lossy().contains(STACK_PLACEHOLDER));
+            name_selects_file.set(name_selects_file.get() || path.to_string_lossy().contains(STACK_PLACEHOLDER));
             (request.read)(path)
         };
-        let watched = Request {
+        let tracking_request = Request {
             files: request.files.clone(),
             directory: request.directory.clone(),
             name: request.name.clone(),
@@ -73,15 +73,18 @@ impl Config {
             is_raw: request.is_raw,
             read: &read,
         };
-        let loaded = Self::load(&watched, Some(STACK_PLACEHOLDER));
-        let assumes_name =
-            selects_file.get() || loaded.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
-        let remedy = format!("set {PROJECT_NAME} to the stack's name");
+        let loaded = Self::load(&tracking_request, Some(STACK_PLACEHOLDER));
+        let assumes_name = name_selects_file.get()
+            || loaded.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
+        let hint = format!("set {PROJECT_NAME} to the stack's name");
         let (mut config, context) = if assumes_name {
             let mut environment = request.environment.clone();
             read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut Vec::new())?;
-            Self::load(&watched, environment.get(PROJECT_NAME).map(String::as_str).filter(|name| !name.is_empty()))
-                .map_err(|error| error.map_message(|message| format!("{message} (if the name is wrong, {remedy})")))?
+            Self::load(
+                &tracking_request,
+                environment.get(PROJECT_NAME).map(String::as_str).filter(|name| !name.is_empty()),
+            )
+            .map_err(|error| error.map_message(|message| format!("{message} (if the name is wrong, {hint})")))?
         } else {
             loaded?
         };
@@ -91,12 +94,13 @@ impl Config {
         let Self { document, warnings, project } = &mut config;
         if assumes_name {
             let message = format!(
-                "{PROJECT_NAME} selects a file or a key, so the output is only for the stack {}: for another, {remedy}",
+                "{PROJECT_NAME} selects a file or a key, so the output is only for the stack {}: for another, {hint}",
                 context.name
             );
             warnings.push(Warning { place: None, message });
         }
-        // A deploy recognises volumes that are named after the Compose project, and so is the image of a service that is only built.
+        // A deploy needs the Compose project's name to recognise volumes named after it, and to name the image of a service that has
+        // `build` but no `image`.
         let needs_name = assumes_name
             || project.as_ref().is_some_and(|project| project.place(&["name"]).is_some())
             || entries(document, "services").any(|(_, service)| service["image"].is_null());
@@ -109,7 +113,8 @@ impl Config {
             let directory = project::project_name_from_directory(&request.directory);
             set_name(document, Some(context.usual_name.as_ref().unwrap_or(&directory)));
         }
-        // Otherwise a deploy without `--profile` would leave these services out, and `--prune` would remove them.
+        // Remove `profiles` from the enabled services. Otherwise a deploy without `--profile` would leave them out, and `--prune` would
+        // remove them.
         for (_, service) in entries(document, "services") {
             let mut profiles = service["profiles"].as_array().into_iter().flatten().filter_map(Value::as_str);
             if profiles.any(|profile| context.enables_profile(profile)) {
@@ -190,7 +195,7 @@ fn set_name(document: &mut Value, name: Option<&String>) {
     }
 }
 
-/// Leaves out what the loader has added to the files. A deploy derives it again, from the stack's name.
+/// Removes the values that the loader added, such as default resource names. A deploy derives them again from the stack's name.
 fn remove_derived_values(project: &Project, document: &mut Value) {
     retain(document, "networks", |key, _| project.place(&["networks", key]).is_some());
     for section in RESOURCES {
@@ -207,7 +212,7 @@ fn remove_derived_values(project: &Project, document: &mut Value) {
     }
 }
 
-/// Keeps the environment of the deploy from changing the stack. Secrets are the exception, because they are never printed.
+/// Makes the document independent of the environment variables at deploy time. Secrets are the exception, because they are never printed.
 fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<Warning>) {
     for (key, service) in entries(document, "services") {
         retain(service, "environment", |name, value| {
@@ -227,16 +232,17 @@ fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<W
     }
 }
 
-/// An affinity or a backup is valid only if its service is defined, even if the service is not deployed.
+/// Adds the inactive services that an affinity or a backup refers to. Such a reference is valid only if its service is defined, even if the
+/// service is not deployed.
 fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> Result<()> {
     for (key, service) in &project.inactive {
         let mut affinities =
             project.services.values().flat_map(|it| it.extensions.affinity.iter().chain(&it.extensions.anti_affinity));
         let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
         if affinities.any(|it| it.service == *key) || volumes.any(|it| !it.extensions.backup.is_empty()) {
-            let mut printed = output::entry_to_json(service, project.service_source(key))?;
-            output::escape_dollars(&mut printed);
-            document["services"][key] = printed;
+            let mut service_json = output::entry_to_json(service, project.service_source(key))?;
+            output::escape_dollars(&mut service_json);
+            document["services"][key] = service_json;
         }
     }
     Ok(())
@@ -270,7 +276,7 @@ fn with_stack_variable(text: &str) -> String {
 }
 
 fn restore_stack_variable(value: &mut Value) -> Result<()> {
-    // Only the names in a list are interpolated.
+    // Mapping keys are not interpolated, so use the `NAME=VALUE` list form if a key contains the stack's name.
     if let Some(fields) = value.as_object_mut().filter(|it| it.keys().any(|key| key.contains(STACK_PLACEHOLDER))) {
         let fields: Map<_, _> = std::mem::take(fields);
         *value = output::to_pair_list(fields.into_iter().map(|(key, value)| (key.replace('$', "$$"), value)))?;

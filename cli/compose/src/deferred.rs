@@ -11,14 +11,14 @@ use crate::output::to_pair_list;
 use crate::paths::PathBase;
 use crate::{Environment, read};
 
-/// Marks a wrapper. No name or path can contain it.
+/// Marks short syntax that is left unexpanded because it contains a variable. No name or path can contain this character.
 const MARK: &str = "\0";
 
 pub(crate) fn starts_with_variable(text: &str) -> bool {
     text.strip_prefix('$').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_alphabetic() || "{_".contains(c)))
 }
 
-/// Wraps the short syntax with variables below `path`, in which the items of a list are `-`.
+/// Wraps short syntax that contains variables, so that it is not expanded. `path` is the key path of `node`, with `-` for a list item.
 pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase) {
     if matches!(path, [key] if key.starts_with("x-")) {
         return;
@@ -34,8 +34,8 @@ pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase)
             let name = text.split('=').next().unwrap_or_default();
             node.value = match path {
                 ["services", _, "volumes", "-"] if text.starts_with(['.', '~']) => {
-                    let (start, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
-                    wrap(&format!("{}{rest}", base.resolve(start)))
+                    let (first_component, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
+                    wrap(&format!("{}{rest}", base.resolve(first_component)))
                 }
                 ["services", _, "volumes" | "ports" | "devices", "-"]
                 | ["services", _, "command" | "entrypoint"]
@@ -76,7 +76,7 @@ pub(crate) fn differing_values(node: &Node, environments: [&Environment; 2]) -> 
     }
 }
 
-/// The text in a wrapper.
+/// Returns the original text of a node that `wrap_short_syntax` has wrapped.
 pub(crate) fn short_syntax(node: &Node) -> Option<&str> {
     node.get(MARK).and_then(Node::as_text).or_else(|| node.as_text()?.strip_prefix(MARK)?.strip_prefix('='))
 }
@@ -103,7 +103,7 @@ fn replace_variables(node: &mut Node, key: &str) {
     }
 }
 
-/// `typed` is the same part of the model, which tells numbers and booleans from strings.
+/// Converts `node` to JSON. `typed` is the corresponding part of the typed model, which distinguishes numbers and booleans from strings.
 fn to_json(node: &Node, typed: &Json) -> Result<Json> {
     if let Some(text) = short_syntax(node) {
         return Ok(json!(text));

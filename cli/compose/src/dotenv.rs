@@ -41,7 +41,7 @@ pub(crate) fn parse_env_file(
         let mut interpolation = Interpolation::with_redacted_errors(&variables);
         let (name, value) = parse_variable_assignment(statement, &mut rest, &mut interpolation)
             .map_err(|reason| Error::at(&position, reason))?;
-        // What looks like a variable may be the rest of a password, so it is not quoted.
+        // The warning omits the variable's name, because text after a `$` may be part of a password.
         if !interpolation.take_warnings(&position).is_empty() {
             let message = format!(
                 "the value of {name} refers to a variable that is not set, which becomes a blank string. For a literal $, write $$ \
@@ -66,7 +66,7 @@ pub(crate) fn parse_env_file(
 /// # Errors
 /// A line is not a variable definition.
 pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
-    let mut found = Environment::new();
+    let mut variables = Environment::new();
     for (index, line) in content(file, text)?.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -78,10 +78,10 @@ pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environme
             return Err(Error::at(&position, INVALID_LINE));
         }
         if let Some(value) = value.or_else(|| environment.get(name).cloned()) {
-            found.insert(name.to_owned(), value);
+            variables.insert(name.to_owned(), value);
         }
     }
-    Ok(found)
+    Ok(variables)
 }
 
 /// Skips whitespace and comments, and returns the input from the next statement on.
@@ -100,56 +100,59 @@ fn parse_variable_assignment<'a>(
     rest: &mut &'a str,
     interpolation: &mut Interpolation<'_>,
 ) -> Result<(String, Option<String>), String> {
-    let (line, after) = statement.split_once('\n').unwrap_or((statement, ""));
+    let (line, remaining_input) = statement.split_once('\n').unwrap_or((statement, ""));
     let line = line.trim_end_matches('\r');
     let end = line.find(['=', ':']).unwrap_or(line.len());
     let name = line[..end].trim();
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
     text::reject_undecodable_text(name)?;
-    let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
-    if name.is_empty() || !name.chars().all(is_name) {
+    let is_name_char = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
+    if name.is_empty() || !name.chars().all(is_name_char) {
         return Err(INVALID_LINE.to_owned());
     }
     if end == line.len() {
-        *rest = after;
+        *rest = remaining_input;
         return Ok((name.to_owned(), None));
     }
     let value = statement[end + 1..].trim_start_matches([' ', '\t']);
-    let (value, after) = match value.chars().next() {
+    let (value, remaining_input) = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => {
-            let (inner, after) = split_at_closing_quote(&value[1..], quote)
+            let (quoted_text, remaining_input) = split_at_closing_quote(&value[1..], quote)
                 .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
-            if after.starts_with(|next: char| !next.is_whitespace() && next != '#') {
+            if remaining_input.starts_with(|next: char| !next.is_whitespace() && next != '#') {
                 return Err(format!(
                     "the value of {name} goes on after its closing quote: write \\{quote} for a quote within it"
                 ));
             }
-            (if quote == '"' { interpolation.interpolate(&unescape(&inner))? } else { inner }, after)
+            (
+                if quote == '"' { interpolation.interpolate(&unescape(&quoted_text))? } else { quoted_text },
+                remaining_input,
+            )
         }
         _ => {
-            let (value, after) = value.split_once('\n').unwrap_or((value, ""));
+            let (value, remaining_input) = value.split_once('\n').unwrap_or((value, ""));
             let value = value.split(" #").next().unwrap_or_default().trim_end();
-            (interpolation.interpolate(value)?, after)
+            (interpolation.interpolate(value)?, remaining_input)
         }
     };
-    *rest = after;
+    *rest = remaining_input;
     Ok((name.to_owned(), Some(value)))
 }
 
 /// Splits into the quoted text, in which `\` escapes a quote, and the remainder.
 fn split_at_closing_quote(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut inner, mut is_escaped) = (String::new(), false);
+    let (mut quoted_text, mut is_escaped) = (String::new(), false);
     for (index, character) in text.char_indices() {
         match character {
             '\\' if !is_escaped => {
                 is_escaped = true;
                 continue;
             }
-            _ if character == quote && !is_escaped => return Some((inner, &text[index + 1..])),
-            _ if character != quote && is_escaped => inner.push('\\'),
+            _ if character == quote && !is_escaped => return Some((quoted_text, &text[index + 1..])),
+            _ if character != quote && is_escaped => quoted_text.push('\\'),
             _ => {}
         }
-        inner.push(character);
+        quoted_text.push(character);
         is_escaped = false;
     }
     None

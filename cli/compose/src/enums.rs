@@ -11,7 +11,7 @@ const ENUMS: &[(&str, &[&str])] = &[
     ("cgroup", &["host", "private"]),
     ("deploy.endpoint_mode", &["vip", "dnsrr"]),
     ("deploy.mode", &["replicated", "global", "replicated-job", "global-job"]),
-    // Compose also takes the words of `restart` here.
+    // Docker Compose also accepts the values of the `restart` key here.
     ("deploy.restart_policy.condition", &["none", "on-failure", "any", "no", "always", "unless-stopped"]),
     ("deploy.rollback_config.failure_action", FAILURE_ACTIONS),
     ("deploy.rollback_config.order", ORDERS),
@@ -25,7 +25,7 @@ const ENUMS: &[(&str, &[&str])] = &[
     ("volumes.type", &["bind", "volume", "tmpfs", "image", "cluster", "npipe"]),
 ];
 
-/// Refuses unknown values, and gives the others the case that they have in [`ENUMS`], which the converters compare with.
+/// Rejects unknown values. Valid ones are normalized to their letter case in [`ENUMS`], which the converters expect.
 pub(crate) fn normalize_enum_values(project: &mut Node) -> Result<()> {
     for service in project.entries_mut("services") {
         for (path, allowed) in ENUMS {
@@ -38,10 +38,10 @@ pub(crate) fn normalize_enum_values(project: &mut Node) -> Result<()> {
 }
 
 fn normalize_at_path(node: &mut Node, path: &str, allowed: &[&str]) -> Result<()> {
-    let (key, rest) = path.split_once('.').unwrap_or((path, ""));
+    let (key, remaining_path) = path.split_once('.').unwrap_or((path, ""));
     match &mut node.value {
         Value::List(items) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path, allowed)),
-        Value::Map(map) => map.get_mut(key).map_or(Ok(()), |inner| normalize_at_path(inner, rest, allowed)),
+        Value::Map(map) => map.get_mut(key).map_or(Ok(()), |child| normalize_at_path(child, remaining_path, allowed)),
         Value::Text(text) if path.is_empty() && !text.is_empty() && !allowed.contains(&text.as_str()) => {
             if !allowed.iter().any(|value| value.eq_ignore_ascii_case(text)) {
                 return Err(Error::at(&node.position, format!("{text:?} is not one of {}", allowed.join(", "))));

@@ -27,8 +27,11 @@ impl Loader<'_> {
         base: &PathBase,
         environment: &Environment,
     ) -> Result<()> {
-        let extends = |service: &Node| service.get("extends").is_some();
-        if !document.get("services").and_then(Node::as_map).is_some_and(|all| all.0.iter().any(|it| extends(&it.value)))
+        let has_extends = |service: &Node| service.get("extends").is_some();
+        if !document
+            .get("services")
+            .and_then(Node::as_map)
+            .is_some_and(|service_map| service_map.0.iter().any(|it| has_extends(&it.value)))
         {
             return Ok(());
         }
@@ -36,10 +39,10 @@ impl Loader<'_> {
             path.to_owned(),
             services_in_document(included).chain(services_in_document(document)).collect(),
         )]);
-        let Some(services) = document.as_map_mut().and_then(|top| top.get_mut("services")?.as_map_mut()) else {
+        let Some(services) = document.as_map_mut().and_then(|root| root.get_mut("services")?.as_map_mut()) else {
             return Ok(());
         };
-        for entry in services.0.iter_mut().filter(|entry| extends(&entry.value)) {
+        for entry in services.0.iter_mut().filter(|entry| has_extends(&entry.value)) {
             entry.value =
                 self.resolve_extends_chain(&mut files, (path.to_owned(), entry.key.clone()), base, environment)?;
         }
@@ -53,39 +56,39 @@ impl Loader<'_> {
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let (mut here, mut base) = (start, self.path_base_for_directory(&base.directory));
+        let (mut current, mut base) = (start, self.path_base_for_directory(&base.directory));
         let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
-        // Down the chain, to a service that extends no other.
+        // Follow `extends` until a service that extends no other.
         let mut resolved = loop {
             let mut service =
-                files.get(&here.0).and_then(|services| services.get(&here.1)).cloned().unwrap_or_default();
+                files.get(&current.0).and_then(|services| services.get(&current.1)).cloned().unwrap_or_default();
             let Some(extends) = service.as_map_mut().and_then(|service| service.remove("extends")) else {
                 break service;
             };
-            let name = &here.1;
-            if !seen.insert(here.clone()) {
+            let name = &current.1;
+            if !seen.insert(current.clone()) {
                 return Err(Error::at(
                     &extends.position,
                     format!("Circular reference: service {name:?} extends itself"),
                 ));
             }
-            let (other, mut file) = (extends.text_at_key("service").to_owned(), here.0.clone());
+            let (parent_name, mut file) = (extends.text_at_key("service").to_owned(), current.0.clone());
             if !extends.text_at_key("file").is_empty() {
                 file = base.to_absolute_path(extends.text_at_key("file"));
                 base = self.path_base_for_directory(file.parent().unwrap_or(&base.directory));
             }
             if !files.contains_key(&file) {
                 let mut documents = self.load_documents(&file, &base, environment)?.into_iter();
-                let whole = documents
-                    .try_fold(Node::default(), |whole, document| merge::merge_with_override(whole, document, &[]))?;
-                files.insert(file.clone(), services_in_document(&whole).collect());
+                let merged = documents
+                    .try_fold(Node::default(), |merged, document| merge::merge_with_override(merged, document, &[]))?;
+                files.insert(file.clone(), services_in_document(&merged).collect());
             }
-            if !files.get(&file).is_some_and(|services| services.contains_key(&other)) {
+            if !files.get(&file).is_some_and(|services| services.contains_key(&parent_name)) {
                 let message =
-                    format!("cannot extend service {name:?}: service {other:?} not found in {}", file.display());
+                    format!("cannot extend service {name:?}: service {parent_name:?} not found in {}", file.display());
                 return Err(Error::at(&extends.position, message));
             }
-            chain.push((std::mem::replace(&mut here, (file, other)), service));
+            chain.push((std::mem::replace(&mut current, (file, parent_name)), service));
         };
         for ((file, name), service) in chain.into_iter().rev() {
             // `!reset` in the extended service applies to its own files only.

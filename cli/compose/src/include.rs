@@ -23,59 +23,67 @@ pub(crate) struct Includes {
 }
 
 impl Loader<'_> {
-    /// Removes `include` from `document`, and returns the resources of all that it names.
+    /// Removes `include` from `document`, and returns the resources of all included projects.
     pub(crate) fn extract_and_load_includes(
         &mut self,
         document: &mut Node,
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let mut all = Node::new(&document.position, Value::Map(Map::default()));
-        let Some(include) = document.as_map_mut().and_then(|top| top.remove("include")) else { return Ok(all) };
-        for one in include.as_list().ok_or_else(|| include.type_error("a list").prepend_path_key("include"))? {
-            let mut included = self.load_included_project(one, base, environment)?;
-            remove_identical_resources(&mut included, &all);
-            if let Some((section, entry, earlier)) = resources_defined_in_both(&included, &all).next() {
+        let mut all_resources = Node::new(&document.position, Value::Map(Map::default()));
+        let Some(include) = document.as_map_mut().and_then(|root| root.remove("include")) else {
+            return Ok(all_resources);
+        };
+        for include_item in include.as_list().ok_or_else(|| include.type_error("a list").prepend_path_key("include"))? {
+            let mut included = self.load_included_project(include_item, base, environment)?;
+            remove_identical_resources(&mut included, &all_resources);
+            if let Some((section, entry, earlier)) = resources_defined_in_both(&included, &all_resources).next() {
                 let message =
                     format!("conflicts with what is included from {}: define it in one of them only", earlier.position);
                 return Err(Error::at(&entry.position, message).prepend_path_key(&entry.key).prepend_path_key(section));
             }
-            all = merge::merge_with_override(all, included, &[])?;
+            all_resources = merge::merge_with_override(all_resources, included, &[])?;
         }
-        Ok(all)
+        Ok(all_resources)
     }
 
-    fn load_included_project(&mut self, one: &Node, base: &PathBase, environment: &Environment) -> Result<Node> {
-        let resolved = |node: Option<&Node>| -> Vec<PathBuf> {
+    fn load_included_project(
+        &mut self,
+        include_item: &Node,
+        base: &PathBase,
+        environment: &Environment,
+    ) -> Result<Node> {
+        let resolve_paths = |node: Option<&Node>| -> Vec<PathBuf> {
             let items = node.map_or(&[][..], |node| node.as_list().unwrap_or(std::slice::from_ref(node)));
             items.iter().filter_map(Node::as_text).map(|path| base.to_absolute_path(path)).collect()
         };
-        let files = resolved(one.get("path").or(Some(one)));
-        let first = files.first().ok_or_else(|| Error::at(&one.position, "include: a path is missing"))?;
-        let open = &self.includes.open;
-        if let Some(start) = open.iter().position(|other| *other == files) {
-            let names = |files: &Vec<PathBuf>| {
+        let files = resolve_paths(include_item.get("path").or(Some(include_item)));
+        let first_file =
+            files.first().ok_or_else(|| Error::at(&include_item.position, "include: a path is missing"))?;
+        let include_stack = &self.includes.open;
+        if let Some(start) = include_stack.iter().position(|other| *other == files) {
+            let format_files = |files: &Vec<PathBuf>| {
                 files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" + ")
             };
-            let chain: Vec<String> = open[start..].iter().chain([&files]).map(names).collect();
-            return Err(Error::at(&one.position, format!("include cycle detected: {}", chain.join(" -> "))));
+            let chain: Vec<String> = include_stack[start..].iter().chain([&files]).map(format_files).collect();
+            return Err(Error::at(&include_item.position, format!("include cycle detected: {}", chain.join(" -> "))));
         }
-        if open.len() >= DEPTH_MAX {
-            return Err(Error::at(&one.position, format!("includes are nested more than {DEPTH_MAX} deep")));
+        if include_stack.len() >= DEPTH_MAX {
+            return Err(Error::at(&include_item.position, format!("includes are nested more than {DEPTH_MAX} deep")));
         }
-        let included_base = self.path_base_for_directory(&match one.text_at_key("project_directory") {
-            "" => first.parent().unwrap_or(&base.directory).to_owned(),
+        let included_base = self.path_base_for_directory(&match include_item.text_at_key("project_directory") {
+            "" => first_file.parent().unwrap_or(&base.directory).to_owned(),
             directory => base.to_absolute_path(directory),
         });
         let mut environment = environment.clone();
         read_env_files(
             &mut environment,
             &included_base.directory,
-            &resolved(one.get("env_file")),
+            &resolve_paths(include_item.get("env_file")),
             self.request.read,
             &mut self.warnings,
         )
-        .map_err(|error| error.with_default_position(&one.position))?;
+        .map_err(|error| error.with_default_position(&include_item.position))?;
         let key = (files, included_base.directory.clone(), environment);
         let included = match self.includes.loaded.get(&key) {
             Some(included) => included.clone(),
@@ -85,16 +93,16 @@ impl Loader<'_> {
                 self.includes.open.pop();
                 included_base.set_default_build_contexts(&mut included);
                 self.resolve_included_variables(&mut included, &key.2);
-                if let Some(top) = included.as_map_mut() {
-                    // A misplaced `x-skep` stays, to be refused.
-                    top.0
+                if let Some(root) = included.as_map_mut() {
+                    // Keep a misplaced `x-skep`, so that validation rejects it.
+                    root.0
                         .retain(|entry| RESOURCES.contains(&entry.key.as_str()) || entry.key == crate::extensions::KEY);
                 }
                 self.includes.loaded.insert(key, included.clone());
                 included
             }
         };
-        self.copied.add_within_limits(included.tree_size(), &one.position)?;
+        self.copied.add_within_limits(included.tree_size(), &include_item.position)?;
         Ok(included)
     }
 
@@ -132,18 +140,18 @@ fn resources_defined_in_both<'a>(
     other: &'a Node,
 ) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
     RESOURCES.into_iter().flat_map(move |section| {
-        let (included_map, others) =
+        let (included_map, other_map) =
             (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
         let entries = included_map.into_iter().flat_map(|map| &map.0);
-        entries.filter_map(move |entry| Some((section, entry, others?.entry(&entry.key)?)))
+        entries.filter_map(move |entry| Some((section, entry, other_map?.entry(&entry.key)?)))
     })
 }
 
 /// Removes the resources that `other` defines in the same way: merging would repeat the items of their lists.
 fn remove_identical_resources(included: &mut Node, other: &Node) {
-    for section in included.as_map_mut().into_iter().flat_map(|top| &mut top.0) {
-        if let (Some(entries), Some(others)) = (section.value.as_map_mut(), other.get(&section.key)) {
-            entries.0.retain(|entry| others.get(&entry.key) != Some(&entry.value));
+    for section in included.as_map_mut().into_iter().flat_map(|root| &mut root.0) {
+        if let (Some(entries), Some(other_section)) = (section.value.as_map_mut(), other.get(&section.key)) {
+            entries.0.retain(|entry| other_section.get(&entry.key) != Some(&entry.value));
         }
     }
 }

@@ -73,13 +73,13 @@ impl<'a> Interpolation<'a> {
     }
 
     fn interpolate_at_depth(&mut self, text: &str, depth: usize) -> Result<String, String> {
-        let is_discreet = self.is_discreet;
-        let invalid = || {
-            let quoted = if is_discreet { String::new() } else { format!(": {text:?}") };
+        let redact_input = self.is_discreet;
+        let invalid_syntax_error = || {
+            let quoted = if redact_input { String::new() } else { format!(": {text:?}") };
             format!("invalid interpolation format{quoted}. You may need to escape any $ with another $")
         };
         if depth > DEPTH_MAX {
-            return Err(invalid());
+            return Err(invalid_syntax_error());
         }
         let (mut out, mut rest) = (String::new(), text);
         while let Some((before, after)) = rest.split_once('$') {
@@ -89,9 +89,9 @@ impl<'a> Interpolation<'a> {
                 out.push('$');
                 rest = after;
             } else if let Some(inner) = after.strip_prefix('{') {
-                let end = find_closing_brace(inner).ok_or_else(invalid)?;
+                let end = find_closing_brace(inner).ok_or_else(invalid_syntax_error)?;
                 let (inner, after) = inner.split_at(end);
-                out.push_str(&self.expand_braced_variable(inner, depth)?.ok_or_else(invalid)?);
+                out.push_str(&self.expand_braced_variable(inner, depth)?.ok_or_else(invalid_syntax_error)?);
                 rest = after.strip_prefix('}').unwrap_or(after);
             } else {
                 let (name, after) = after.split_at(variable_name_length(after));
@@ -117,11 +117,11 @@ impl<'a> Interpolation<'a> {
         if rest.is_empty() {
             return Ok(Some(self.lookup_variable(name)));
         }
-        let (is_strict, operation) = match rest.strip_prefix(':') {
+        let (treats_empty_as_unset, operation) = match rest.strip_prefix(':') {
             Some(operation) => (true, operation),
             None => (false, rest),
         };
-        let value = self.environment.get(name).filter(|value| !is_strict || !value.is_empty()).cloned();
+        let value = self.environment.get(name).filter(|value| !treats_empty_as_unset || !value.is_empty()).cloned();
         let mut characters = operation.chars();
         let operator = characters.next();
         let operand = characters.as_str();
@@ -163,20 +163,20 @@ fn variable_name_length(text: &str) -> usize {
 
 /// Finds the `}` that matches the brace opened before `text`. Braces that belong to no variable count only if balanced.
 fn find_closing_brace(text: &str) -> Option<usize> {
-    let found = |all_count: bool| {
-        let (mut open, mut before) = (0, ' ');
+    let find_brace = |count_literal_braces: bool| {
+        let (mut depth, mut previous_char) = (0, ' ');
         for (index, character) in text.char_indices() {
             match character {
-                '{' if all_count || before == '$' => open += 1,
-                '}' if open == 0 => return Some(index),
-                '}' => open -= 1,
+                '{' if count_literal_braces || previous_char == '$' => depth += 1,
+                '}' if depth == 0 => return Some(index),
+                '}' => depth -= 1,
                 _ => {}
             }
-            before = character;
+            previous_char = character;
         }
         None
     };
-    found(true).or_else(|| found(false))
+    find_brace(true).or_else(|| find_brace(false))
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 //! files ─ yaml ─ interpolate ─ canonical ─ extends, include ─ merge ─ read ─ Project
 //! ```
 //!
-//! Called by the engine, for stacks and for one machine alike. Pure but for the caller's function that reads a file: no kernel,
-//! no network, no environment of its own. [`LocalProject`] supplies that function for the files of this machine, and a [`Bundle`] carries
-//! a project to another one.
+//! The engine calls this crate for both stacks and single-host projects. Loading reads files only through a function that the caller
+//! supplies, and uses no other system calls, network or process environment. [`LocalProject`] supplies that function for local files, and a
+//! [`Bundle`] carries a project to another host.
 //!
 //! Invariants:
 //! - **Everything has a source position**: errors, warnings, and keys that a caller does not support

@@ -84,7 +84,7 @@ pub(crate) fn without_repetitions(mut warnings: Vec<Warning>) -> Vec<Warning> {
     warnings
 }
 
-/// Merges the files of a project. `name` replaces the request's.
+/// Merges the files of a project. `name` is used instead of the request's project name.
 pub(crate) fn load_tree<'a>(
     request: &'a Request<'a>,
     name: Option<&str>,
@@ -163,19 +163,19 @@ pub(crate) fn read_env_files(
 ) -> Result<()> {
     let default_files = [directory.join(ENV_FILE)];
     let files = if env_files.is_empty() { &default_files[..] } else { env_files };
-    let mut found = Environment::new();
+    let mut file_variables = Environment::new();
     for file in files {
         let path = directory.join(file);
-        // Python users call their virtual environment `.env`.
+        // `.env` may be a directory, because Python virtual environments often have that name.
         let is_absent =
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory);
         let text = match read(&path) {
             Err(error) if env_files.is_empty() && is_absent(&error) => continue,
             text => text.map_err(|error| file_open_error(&path, &error))?,
         };
-        dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut found, warnings)?;
+        dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut file_variables, warnings)?;
     }
-    for (name, value) in found {
+    for (name, value) in file_variables {
         environment.entry(name).or_insert(value);
     }
     Ok(())
@@ -184,14 +184,14 @@ pub(crate) fn read_env_files(
 /// The state of one [`load`].
 pub(crate) struct Loader<'a> {
     pub(crate) request: &'a Request<'a>,
-    /// See [`deferred`].
+    /// Whether variables are left for later interpolation. See [`deferred`].
     defers_variables: bool,
-    /// Without the variables that includes add.
+    /// The project's variables, without those that includes add.
     pub(crate) project_environment: Environment,
     include_dependent_values: Vec<crate::Place>,
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,
-    /// What `extends` and `include` have copied so far.
+    /// The total size of the nodes that `extends` and `include` have copied so far.
     pub(crate) copied: TreeSize,
 }
 
@@ -241,8 +241,8 @@ impl Loader<'_> {
             }
         }
         // An override file may hold nothing but comments.
-        let first = files.first().map(|path| path.display().to_string()).unwrap_or_default();
-        merged.ok_or_else(|| Error::new(format!("{first}: empty compose file")))
+        let first_file = files.first().map(|path| path.display().to_string()).unwrap_or_default();
+        merged.ok_or_else(|| Error::new(format!("{first_file}: empty compose file")))
     }
 
     /// The documents of a file, interpolated and in the long syntax.
@@ -272,9 +272,9 @@ impl Loader<'_> {
 
     /// Removes the obsolete `version` key, with a warning.
     fn remove_obsolete_keys(&mut self, tree: &mut Node) {
-        let Some(top) = tree.as_map_mut() else { return };
-        let position = top.entry("version").map(|Entry { position, .. }| position.clone());
-        if top.remove("version").is_some() {
+        let Some(root) = tree.as_map_mut() else { return };
+        let position = root.entry("version").map(|Entry { position, .. }| position.clone());
+        if root.remove("version").is_some() {
             let message = "the attribute `version` is obsolete, it will be ignored, please remove it to avoid potential \
                            confusion";
             self.warnings.push(Warning { place: position, message: message.to_owned() });

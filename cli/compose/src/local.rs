@@ -10,7 +10,7 @@ use crate::{Bundle, Config, Environment, Error, Loaded, Request, Result, decode}
 /// The file name that selects the standard input.
 const STDIN: &str = "-";
 
-/// What a command line says about a project. Relative paths start at the working directory.
+/// The command-line options that select a project. Relative paths start at the working directory.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LocalProject {
@@ -75,7 +75,7 @@ impl LocalProject {
 
     fn load_with(&self, load: fn(&Request<'_>) -> Result<Loaded>) -> Result<Loaded> {
         let mut loaded = self.with_request(load)?;
-        // `compose ls` may run in another directory.
+        // Store absolute paths, because `compose ls` may run in another directory.
         for file in loaded.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
             *file = absolute(file)?;
         }

@@ -29,18 +29,23 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         // A list of backups and a hook are replaced as a whole.
         (_, overlay) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => overlay,
         (Value::List(mut base), Value::List(overlay)) => {
-            // Not in `dedup_key_for_path`: a duplicate within one list is an error, as only one may have authentication.
+            // Routes are replaced here, not through `dedup_key_for_path`. Duplicates within one list must be an error, because the dropped
+            // route might be the only one with authentication.
             if matches!(path, ["services", _, extensions::KEY, "routes"]) {
-                let replaced: BTreeSet<String> = overlay.iter().filter_map(extensions::route::merge_key).collect();
-                base.retain(|route| extensions::route::merge_key(route).is_none_or(|name| !replaced.contains(&name)));
+                let replaced_routes: BTreeSet<String> =
+                    overlay.iter().filter_map(extensions::route::merge_key).collect();
+                base.retain(|route| {
+                    extensions::route::merge_key(route).is_none_or(|name| !replaced_routes.contains(&name))
+                });
             }
             base.extend(overlay);
             Value::List(base)
         }
         (Value::Text(_), Value::Text(overlay)) => Value::Text(overlay),
         (base, overlay) => {
-            let kind = |value| Node::new(&position, value).describe_value_type();
-            let message = format!("cannot override {}: {} with {}", path.join("."), kind(base), kind(overlay));
+            let type_name = |value| Node::new(&position, value).describe_value_type();
+            let message =
+                format!("cannot override {}: {} with {}", path.join("."), type_name(base), type_name(overlay));
             return Err(Error::at(&position, message));
         }
     };
@@ -55,16 +60,16 @@ fn merge_maps(mut base: Map, overlay: Map, path: &[&str]) -> Result<Map> {
             base.0.push(entry);
             continue;
         };
-        let present = &mut base.0[index];
+        let existing_entry = &mut base.0[index];
         let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
-        present.value = merge_with_override(std::mem::take(&mut present.value), entry.value, &path)?;
-        present.position = entry.position;
+        existing_entry.value = merge_with_override(std::mem::take(&mut existing_entry.value), entry.value, &path)?;
+        existing_entry.position = entry.position;
     }
     Ok(base)
 }
 
-/// Whether the later file's value replaces the earlier one entirely. For a variable, null is a value too: it selects
-/// the caller's.
+/// Whether the later file's value replaces the earlier one entirely. For a variable, null also replaces it, because null selects the value
+/// from the caller's environment.
 fn is_replaced_instead_of_merged(path: &[&str]) -> bool {
     matches!(
         path,
@@ -75,7 +80,7 @@ fn is_replaced_instead_of_merged(path: &[&str]) -> bool {
     )
 }
 
-/// The options of one log driver mean nothing to another.
+/// Whether the two mappings name different log drivers, whose options must not be merged.
 fn log_drivers_differ(path: &[&str], base: &Map, overlay: &Map) -> bool {
     let drivers = (base.get("driver"), overlay.get("driver"));
     matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(base), Some(overlay)) if base != overlay)
@@ -95,7 +100,7 @@ pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
         Value::List(list) => {
             list.retain(|item| item.mark != MergeMark::Reset);
             list.iter_mut().for_each(|item| finalize_merged_tree(item, path));
-            // The key of a deferred item is unknown until the list is loaded again.
+            // An item with an uninterpolated variable has no known key until the list is loaded again.
             if let Some(identity) = dedup_key_for_path(path)
                 && !list.iter().any(|item| deferred::short_syntax(item).is_some())
             {
@@ -109,13 +114,13 @@ pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
 type DedupKeyFn = fn(&Node) -> String;
 
 /// A later item replaces an earlier one with the same key, at the earlier position.
-fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
+fn dedup_by_key(items: Vec<Node>, dedup_key: DedupKeyFn) -> Vec<Node> {
     let (mut unique, mut indexes) = (Vec::<Node>::new(), BTreeMap::new());
-    for item in list {
-        match indexes.get(&identity(&item)) {
+    for item in items {
+        match indexes.get(&dedup_key(&item)) {
             Some(index) => unique[*index] = item,
             None => {
-                indexes.insert(identity(&item), unique.len());
+                indexes.insert(dedup_key(&item), unique.len());
                 unique.push(item);
             }
         }
@@ -125,7 +130,7 @@ fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
 
 /// The function that identifies items of the list at `path`, if they must be unique.
 fn dedup_key_for_path(path: &[&str]) -> Option<DedupKeyFn> {
-    let text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
+    let item_text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
     Some(match path {
         ["networks", _, "ipam", "config"] => |item| item.text_at_key("subnet").to_owned(),
         ["services", _, extensions::KEY, "affinity" | "after" | "anti_affinity"] => {
@@ -145,7 +150,7 @@ fn dedup_key_for_path(path: &[&str]) -> Option<DedupKeyFn> {
             "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose" | "extra_hosts" | "links" | "profiles"
             | "tmpfs",
         ]
-        | ["services", _, "networks", _, "aliases" | "link_local_ips"] => text,
+        | ["services", _, "networks", _, "aliases" | "link_local_ips"] => item_text,
         _ => return None,
     })
 }
@@ -157,10 +162,10 @@ fn file_target_path(directory: &str, item: &Node) -> String {
 }
 
 fn port_dedup_key(item: &Node) -> String {
-    let or = |key: &str, fallback: &str| match item.text_at_key(key) {
+    let field_or = |key: &str, fallback: &str| match item.text_at_key(key) {
         "" => fallback.to_owned(),
         text => text.to_owned(),
     };
-    let (host, published) = (or("host_ip", "0.0.0.0"), item.text_at_key("published"));
-    format!("{host}:{published}:{}/{}", item.text_at_key("target"), or("protocol", "tcp"))
+    let (host, published) = (field_or("host_ip", "0.0.0.0"), item.text_at_key("published"));
+    format!("{host}:{published}:{}/{}", item.text_at_key("target"), field_or("protocol", "tcp"))
 }

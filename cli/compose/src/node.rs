@@ -11,7 +11,7 @@ pub(crate) struct Node {
     pub(crate) origin: Origin,
 }
 
-/// What is known about a scalar only while its file is loaded, and is needed after the merge.
+/// Where a scalar came from. This is recorded while its file is loaded, because it is needed after the merge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
     #[default]
@@ -45,7 +45,7 @@ pub(crate) struct TreeSize {
 
 /// The most values that aliases, `extends`, `include` or port ranges may expand to.
 const VALUES_MAX: usize = 1_000_000;
-/// The most bytes of text that they, or variables, may expand to.
+/// The most bytes of text that aliases, `extends`, `include`, port ranges or variables may expand to.
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 impl TreeSize {
@@ -131,7 +131,7 @@ impl Map {
     /// Sets a value, replacing any existing one.
     pub(crate) fn set(&mut self, key: &str, value: Node) {
         match self.get_mut(key) {
-            Some(present) => *present = value,
+            Some(existing) => *existing = value,
             None => self.0.push(Entry { key: key.to_owned(), position: value.position.clone(), value, mapping_id: 0 }),
         }
     }
@@ -149,13 +149,13 @@ impl Node {
     /// A map of these strings, omitting empty ones.
     pub(crate) fn string_map<const N: usize>(position: &Place, fields: [(&str, &str); N]) -> Self {
         let non_empty = fields.into_iter().filter(|(_, text)| !text.is_empty());
-        let entry = |(key, text): (&str, &str)| Entry {
+        let to_entry = |(key, text): (&str, &str)| Entry {
             key: key.to_owned(),
             position: position.clone(),
             value: Self::text(position, text),
             mapping_id: 0,
         };
-        Self::new(position, Value::Map(Map(non_empty.map(entry).collect())))
+        Self::new(position, Value::Map(Map(non_empty.map(to_entry).collect())))
     }
 
     pub(crate) fn as_text(&self) -> Option<&str> {
@@ -208,26 +208,26 @@ impl Node {
 
     /// The source position of the last key of a nested key path.
     pub(crate) fn position_of_key_path(&self, path: &[&str]) -> Option<&Place> {
-        let (key, rest) = path.split_first()?;
+        let (key, remaining_path) = path.split_first()?;
         let (position, value) = match self.as_list() {
             Some(items) => items.get(key.parse::<usize>().ok()?).map(|item| (&item.position, item))?,
             None => self.as_map()?.entry(key).map(|entry| (&entry.position, &entry.value))?,
         };
-        if rest.is_empty() { Some(position) } else { value.position_of_key_path(rest) }
+        if remaining_path.is_empty() { Some(position) } else { value.position_of_key_path(remaining_path) }
     }
 
     /// The size of this node and all its descendants.
     pub(crate) fn tree_size(&self) -> TreeSize {
-        let add = |sum: TreeSize, (key, inner): (&str, &Node)| {
-            let inner = inner.tree_size();
-            let depth = sum.depth.max(inner.depth + 1);
-            TreeSize { values: sum.values + inner.values, bytes: sum.bytes + key.len() + inner.bytes, depth }
+        let add_child = |sum: TreeSize, (key, child): (&str, &Node)| {
+            let child = child.tree_size();
+            let depth = sum.depth.max(child.depth + 1);
+            TreeSize { values: sum.values + child.values, bytes: sum.bytes + key.len() + child.bytes, depth }
         };
         let node_size = TreeSize { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
         match &self.value {
             Value::Null | Value::Text(_) => node_size,
-            Value::List(list) => list.iter().map(|item| ("", item)).fold(node_size, add),
-            Value::Map(map) => map.0.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold(node_size, add),
+            Value::List(list) => list.iter().map(|item| ("", item)).fold(node_size, add_child),
+            Value::Map(map) => map.0.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold(node_size, add_child),
         }
     }
 

@@ -12,39 +12,41 @@ enum VisitState {
 /// Sorts dependencies before their dependents, and otherwise by name.
 ///
 /// # Errors
-/// A dependency cycle, as the services in it.
-pub(crate) fn topological_sort<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
+/// The dependencies form a cycle. The error lists the services in it.
+pub(crate) fn topological_sort<'a>(
+    dependencies: &BTreeMap<&'a str, Vec<&'a str>>,
+) -> Result<Vec<&'a str>, Vec<&'a str>> {
     let (mut states, mut sorted) = (BTreeMap::new(), Vec::new());
-    for &name in needs.keys() {
-        visit_dependencies_first(name, needs, &mut states, &mut Vec::new(), &mut sorted)?;
+    for &name in dependencies.keys() {
+        visit_dependencies_first(name, dependencies, &mut states, &mut Vec::new(), &mut sorted)?;
     }
     Ok(sorted)
 }
 
 fn visit_dependencies_first<'a>(
     name: &'a str,
-    needs: &BTreeMap<&'a str, Vec<&'a str>>,
+    dependencies: &BTreeMap<&'a str, Vec<&'a str>>,
     states: &mut BTreeMap<&'a str, VisitState>,
-    trail: &mut Vec<&'a str>,
+    stack: &mut Vec<&'a str>,
     sorted: &mut Vec<&'a str>,
 ) -> Result<(), Vec<&'a str>> {
-    trail.push(name);
+    stack.push(name);
     match states.get(name) {
         Some(VisitState::Done) => {}
         Some(VisitState::Open) => {
-            let cycle_start = trail.iter().position(|other| *other == name).unwrap_or(0);
-            return Err(trail.split_off(cycle_start));
+            let cycle_start = stack.iter().position(|other| *other == name).unwrap_or(0);
+            return Err(stack.split_off(cycle_start));
         }
         None => {
             states.insert(name, VisitState::Open);
-            for &needed in needs.get(name).into_iter().flatten() {
-                visit_dependencies_first(needed, needs, states, trail, sorted)?;
+            for &dependency in dependencies.get(name).into_iter().flatten() {
+                visit_dependencies_first(dependency, dependencies, states, stack, sorted)?;
             }
             states.insert(name, VisitState::Done);
             sorted.push(name);
         }
     }
-    trail.pop();
+    stack.pop();
     Ok(())
 }
 

@@ -27,8 +27,8 @@ const VERBATIM_KEYS: [&str; 11] = [
 
 /// The project in long syntax, without unset values.
 pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
-    let mut top = Map::new();
-    top.insert("name".to_owned(), json!(project.name));
+    let mut root = Map::new();
+    root.insert("name".to_owned(), json!(project.name));
     let sections = [
         ("services", section_to_json(&project.services, tree.get("services"))?),
         ("networks", section_to_json(&project.networks, tree.get("networks"))?),
@@ -38,13 +38,13 @@ pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     ];
     for (name, section) in sections {
         if !section.is_empty() || name == "services" {
-            top.insert(name.to_owned(), Value::Object(section));
+            root.insert(name.to_owned(), Value::Object(section));
         }
     }
     for entry in tree.as_map().into_iter().flat_map(|map| &map.0).filter(|entry| entry.key.starts_with("x-")) {
-        top.insert(entry.key.clone(), read::deserialize_from_node(&entry.value)?);
+        root.insert(entry.key.clone(), read::deserialize_from_node(&entry.value)?);
     }
-    Ok(Value::Object(top))
+    Ok(Value::Object(root))
 }
 
 /// Escapes `$` in values so that it is not interpolated. Keys are never interpolated.
@@ -63,14 +63,14 @@ pub(crate) fn to_yaml(document: &Value) -> Result<String> {
 
 /// A mapping as a list of `NAME[=VALUE]`, in which the names are interpolated too.
 pub(crate) fn to_pair_list(pairs: impl Iterator<Item = (String, Value)>) -> Result<Value> {
-    let item = |(name, value): (String, Value)| match value {
+    let format_pair = |(name, value): (String, Value)| match value {
         Value::String(text) => Ok(format!("{name}={text}")),
         value if value.is_null() || value == json!({"condition": "service_started", "required": true}) => Ok(name),
         _ => Err(Error::new(format!(
             "{name} has options, so the names beside it cannot keep their variables: write them out"
         ))),
     };
-    pairs.map(item).collect()
+    pairs.map(format_pair).collect()
 }
 
 fn section_to_json(section: &BTreeMap<String, impl Serialize>, source: Option<&Node>) -> Result<Map<String, Value>> {
@@ -79,7 +79,7 @@ fn section_to_json(section: &BTreeMap<String, impl Serialize>, source: Option<&N
     section.iter().map(|(key, entry)| Ok((key.clone(), entry_to_json(entry, sources.get(key).copied())?))).collect()
 }
 
-/// A service or a resource, which `source` defines.
+/// Converts a service or a resource to JSON. `source` is its definition in the Compose files.
 pub(crate) fn entry_to_json(entry: &impl Serialize, source: Option<&Node>) -> Result<Value> {
     Ok(prune_collection_item(serde_json::to_value(entry).map_err(|error| Error::new(error.to_string()))?, source))
 }
@@ -92,25 +92,26 @@ fn prune_collection_item(value: Value, source: Option<&Node>) -> Value {
     }
 }
 
-/// Removes the empty values that the files do not have. `None` if nothing remains. One that they have may differ from its absence,
-/// as `init: false` and `restart_policy: {}` do.
+/// Removes empty values, unless the Compose files set them explicitly. Returns `None` if nothing remains. An explicit empty value, such as
+/// `init: false` or `restart_policy: {}`, may mean something other than an absent one.
 fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option<Value> {
     let is_explicit = source.is_some_and(|node| node.value != node::Value::Null);
-    let items = source.and_then(Node::as_list);
+    let source_items = source.and_then(Node::as_list);
     match value {
         Value::Null => None,
         Value::Bool(false) if !is_explicit => None,
         Value::String(text) if text.is_empty() && !is_explicit => None,
         // The loader empties the lists of files that it has read.
-        Value::Array(list) if list.is_empty() && !items.is_some_and(<[Node]>::is_empty) => None,
+        Value::Array(list) if list.is_empty() && !source_items.is_some_and(<[Node]>::is_empty) => None,
         Value::Array(list) => {
-            let item =
-                |(index, value): (usize, Value)| prune_collection_item(value, items.and_then(|items| items.get(index)));
-            Some(list.into_iter().enumerate().map(item).collect())
+            let prune_item = |(index, value): (usize, Value)| {
+                prune_collection_item(value, source_items.and_then(|source_items| source_items.get(index)))
+            };
+            Some(list.into_iter().enumerate().map(prune_item).collect())
         }
         Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
         Value::Object(fields) => {
-            let field = |(name, value): (String, Value)| {
+            let prune_field = |(name, value): (String, Value)| {
                 let source = source.and_then(|node| node.get(&name));
                 let value = match key {
                     // Keep empty entries: the name alone declares the network or dependency.
@@ -119,7 +120,7 @@ fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option
                 };
                 Some((name, value))
             };
-            let fields: Map<String, Value> = fields.into_iter().filter_map(field).collect();
+            let fields: Map<String, Value> = fields.into_iter().filter_map(prune_field).collect();
             (is_explicit || !fields.is_empty()).then_some(Value::Object(fields))
         }
         value => Some(value),

@@ -37,8 +37,10 @@ impl PathBase {
         let base =
             Self { directory: escape(&self.directory), home: self.home.as_ref().map(escape), defers_variables: false };
         // Only the directories before the first variable are normalised.
-        match path.find('$').map(|at| path[..at].rfind('/').map_or(0, |slash| slash + 1)) {
-            Some(at) => format!("{}/{}", base.resolve(&path[..at]).trim_end_matches('/'), &path[at..]),
+        match path.find('$').map(|prefix_len| path[..prefix_len].rfind('/').map_or(0, |slash| slash + 1)) {
+            Some(prefix_len) => {
+                format!("{}/{}", base.resolve(&path[..prefix_len]).trim_end_matches('/'), &path[prefix_len..])
+            }
             None => base.resolve(path),
         }
     }
@@ -133,17 +135,17 @@ fn is_local_build_context(context: &str) -> bool {
 
 /// Removes `.` and `..` lexically.
 fn normalize_path(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
+    let mut normalized = PathBuf::new();
     for component in path.components() {
         match component {
             Component::CurDir => {}
-            Component::ParentDir if normal.file_name().is_some() => {
-                normal.pop();
+            Component::ParentDir if normalized.file_name().is_some() => {
+                normalized.pop();
             }
-            other => normal.push(other),
+            other => normalized.push(other),
         }
     }
-    normal
+    normalized
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const PROFILES: &str = "COMPOSE_PROFILES";
 pub struct Project {
     /// The project name.
     pub name: String,
-    /// The name from the variables, files or directory, ignoring an explicit name. A stack has its own name.
+    /// The project name from the variables, files or directory, ignoring an explicitly requested name such as a stack's.
     pub usual_name: String,
     /// The project directory.
     pub directory: PathBuf,
@@ -83,10 +83,13 @@ pub(crate) enum ServiceFiles<'a> {
 
 impl LoadContext<'_> {
     pub(crate) fn enables_profile(&self, profile: &str) -> bool {
-        let enables = |name: &str| name == profile || name == "*";
+        let matches_profile = |name: &str| name == profile || name == "*";
         match self.request.profiles.as_slice() {
-            [] => self.environment.get(PROFILES).is_some_and(|list| list.split(',').map(str::trim).any(enables)),
-            names => names.iter().map(String::as_str).any(enables),
+            [] => self
+                .environment
+                .get(PROFILES)
+                .is_some_and(|profile_list| profile_list.split(',').map(str::trim).any(matches_profile)),
+            names => names.iter().map(String::as_str).any(matches_profile),
         }
     }
 }
@@ -180,9 +183,9 @@ impl Project {
             return Err(Error::new(format!("no such service: {name}")));
         }
         let mut selected: Vec<&str> = names.iter().map(String::as_str).collect();
-        let mut next = 0;
-        while let Some(service) = selected.get(next).and_then(|name| self.services.get(*name)) {
-            next += 1;
+        let mut next_index = 0;
+        while let Some(service) = selected.get(next_index).and_then(|name| self.services.get(*name)) {
+            next_index += 1;
             let dependencies = service.depends_on.keys().filter(|_| with_dependencies).map(String::as_str);
             let dependencies: Vec<&str> = dependencies.filter(|name| !selected.contains(name)).collect();
             selected.extend(dependencies);
@@ -196,21 +199,22 @@ impl Project {
 
     /// These services, and those that are to be restarted with them.
     pub fn with_restarted_dependents(&self, names: &[String]) -> Vec<String> {
-        let (mut found, mut next) = (names.to_vec(), 0);
-        while let Some(name) = found.get(next).cloned() {
-            next += 1;
+        let (mut to_restart, mut next_index) = (names.to_vec(), 0);
+        while let Some(name) = to_restart.get(next_index).cloned() {
+            next_index += 1;
             let dependents = self.services.iter().filter(|(_, other)| restarts_with(other, &name));
-            let added: Vec<String> =
-                dependents.map(|(key, _)| key.clone()).filter(|key| !found.contains(key)).collect();
-            found.extend(added);
+            let new_dependents: Vec<String> =
+                dependents.map(|(key, _)| key.clone()).filter(|key| !to_restart.contains(key)).collect();
+            to_restart.extend(new_dependents);
         }
-        found
+        to_restart
     }
 
     /// Where a secret or a config comes from. `kind` is `secrets` or `configs`.
     ///
     /// # Errors
-    /// It has no source, or names an unset variable, or the project is from another machine: see [`Self::bundled_content`].
+    /// The secret or config has no source or names an unset variable, or the project was loaded on another host (see
+    /// [`Self::bundled_content`]).
     pub fn secret_or_config_source(&self, kind: &str, key: &str, resource: &Blob) -> Result<Source> {
         match (resource, &resource.environment) {
             (Blob { external: true, .. }, _) => Ok(Source::External),
@@ -259,8 +263,10 @@ impl Project {
     }
 
     fn dependency_graph(&self) -> BTreeMap<&str, Vec<&str>> {
-        let all = self.services.iter();
-        all.map(|(name, service)| (name.as_str(), service.depends_on.keys().map(String::as_str).collect())).collect()
+        let services = self.services.iter();
+        services
+            .map(|(name, service)| (name.as_str(), service.depends_on.keys().map(String::as_str).collect()))
+            .collect()
     }
 
     fn apply_service_defaults(&mut self, context: &LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
@@ -280,9 +286,10 @@ impl Project {
                 ServiceFiles::Read => resolve_service_variables(service, &self.environment, context.request, warnings)
                     .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?,
                 ServiceFiles::Skip => {}
-                ServiceFiles::Resolved(all) => {
-                    let missing = || Error::new(format!("the client did not send the variables of service {name}"));
-                    let resolved = all.get(name).ok_or_else(missing)?.clone();
+                ServiceFiles::Resolved(resolved_services) => {
+                    let missing_error =
+                        || Error::new(format!("the client did not send the variables of service {name}"));
+                    let resolved = resolved_services.get(name).ok_or_else(missing_error)?.clone();
                     (service.environment, service.labels) = (resolved.environment, resolved.labels);
                     (service.env_file, service.label_file) = (Vec::new(), Vec::new());
                 }
@@ -297,7 +304,7 @@ impl Project {
         Ok(())
     }
 
-    /// Completes the request's services and their dependencies, after [`ServiceFiles::Skip`].
+    /// Reads `env_file` and `label_file` for the requested services and their dependencies, after a load with [`ServiceFiles::Skip`].
     pub(crate) fn read_selected_service_files(
         &mut self,
         request: &Request<'_>,
@@ -327,9 +334,9 @@ impl Project {
     }
 
     fn validate_services_and_dependencies(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
-        let defined: BTreeSet<String> = self.services.keys().cloned().collect();
+        let service_names: BTreeSet<String> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
-            service.depends_on.retain(|name, dependency| dependency.required || defined.contains(name));
+            service.depends_on.retain(|name, dependency| dependency.required || service_names.contains(name));
         }
         for (name, service) in &self.services {
             self.validate_service(name, service)?;
@@ -348,17 +355,18 @@ impl Project {
         }
         match order::topological_sort(&self.dependency_graph()) {
             Ok(_) => Ok(()),
-            Err(circle) => {
-                let path = ["services", circle.first().copied().unwrap_or_default(), "depends_on"];
-                Err(self.key_error(&path, format!("dependency cycle detected: {}", circle.join(" -> "))))
+            Err(cycle) => {
+                let path = ["services", cycle.first().copied().unwrap_or_default(), "depends_on"];
+                Err(self.key_error(&path, format!("dependency cycle detected: {}", cycle.join(" -> "))))
             }
         }
     }
 
     fn validate_service(&self, name: &str, service: &Service) -> Result<()> {
-        let undefined = |key: &str, resource_kind: &str, other: &str| {
-            let reason =
-                format!("service {name:?} refers to undefined {resource_kind} {other}: invalid compose project");
+        let undefined_error = |key: &str, resource_kind: &str, referenced_name: &str| {
+            let reason = format!(
+                "service {name:?} refers to undefined {resource_kind} {referenced_name}: invalid compose project"
+            );
             self.key_error(&["services", name, key], reason)
         };
         if service.image.is_none() && service.build.is_none() && service.provider.is_none() {
@@ -368,10 +376,12 @@ impl Project {
         if let Err(reason) = ImagePolicy::of(service) {
             return Err(self.key_error(&["services", name, "pull_policy"], reason));
         }
-        if let Some(other) = service.depends_on.keys().find(|other| !self.services.contains_key(*other)) {
-            let hint = if self.inactive.contains_key(other) { " (its profile is not active)" } else { "" };
+        if let Some(referenced_name) =
+            service.depends_on.keys().find(|referenced_name| !self.services.contains_key(*referenced_name))
+        {
+            let hint = if self.inactive.contains_key(referenced_name) { " (its profile is not active)" } else { "" };
             let message = format!(
-                "service {name:?} depends on undefined service {other}{hint}: invalid compose project; add that service, or \
+                "service {name:?} depends on undefined service {referenced_name}{hint}: invalid compose project; add that service, or \
                  remove the dependency"
             );
             return Err(self.key_error(&["services", name, "depends_on"], message));
@@ -380,20 +390,23 @@ impl Project {
             let reason = "network_mode and networks exclude each other: invalid compose project";
             return Err(self.key_error(&["services", name, "network_mode"], reason));
         }
-        if let Some(other) = service.networks.keys().find(|other| !self.networks.contains_key(*other)) {
-            return Err(undefined("networks", "network", other));
+        if let Some(referenced_name) =
+            service.networks.keys().find(|referenced_name| !self.networks.contains_key(*referenced_name))
+        {
+            return Err(undefined_error("networks", "network", referenced_name));
         }
         let mut volumes = service.volumes.iter().filter(|mount| mount.r#type == "volume");
-        let is_unknown = |other: &&str| !other.is_empty() && !self.volumes.contains_key(*other);
-        if let Some(other) = volumes.find_map(|mount| mount.source.as_deref().filter(is_unknown)) {
-            return Err(undefined("volumes", "volume", other));
+        let is_unknown =
+            |referenced_name: &&str| !referenced_name.is_empty() && !self.volumes.contains_key(*referenced_name);
+        if let Some(referenced_name) = volumes.find_map(|mount| mount.source.as_deref().filter(is_unknown)) {
+            return Err(undefined_error("volumes", "volume", referenced_name));
         }
         for (key, resource_kind, mounts, defined) in [
             ("secrets", "secret", &service.secrets, &self.secrets),
             ("configs", "config", &service.configs, &self.configs),
         ] {
             if let Some(mount) = mounts.iter().find(|mount| !defined.contains_key(&mount.source)) {
-                return Err(undefined(key, resource_kind, &mount.source));
+                return Err(undefined_error(key, resource_kind, &mount.source));
             }
         }
         Ok(())
@@ -404,15 +417,17 @@ impl Project {
 fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, requested: &[String]) -> BTreeSet<String> {
     let profiles: Vec<&String> =
         requested.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
-    let (mut found, mut pending) = (BTreeSet::new(), requested.to_vec());
+    let (mut selected, mut pending) = (BTreeSet::new(), requested.to_vec());
     while let Some(name) = pending.pop() {
-        let Some(mut service) = services.get(&name).cloned().filter(|_| found.insert(name)) else { continue };
+        let Some(mut service) = services.get(&name).cloned().filter(|_| selected.insert(name)) else { continue };
         add_implicit_dependencies(&mut service);
-        let is_alike =
+        let has_compatible_profile =
             |other: &Service| other.profiles.is_empty() || other.profiles.iter().any(|it| profiles.contains(&it));
-        pending.extend(service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(is_alike)));
+        pending.extend(
+            service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(has_compatible_profile)),
+        );
     }
-    found
+    selected
 }
 
 /// The default project name for a directory.
@@ -455,25 +470,34 @@ pub fn restarts_with(service: &Service, other: &str) -> bool {
 /// Adds a dependency on each service that this one links to, or shares a namespace or volumes with.
 fn add_implicit_dependencies(service: &mut Service) {
     let modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
-    let shared = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
-    let from = service.volumes_from.iter().filter(|from| !from.starts_with("container:")).map(String::as_str);
-    let linked =
-        service.links.iter().map(String::as_str).chain(from).map(|text| text.split(':').next().unwrap_or(text));
-    let needed: Vec<String> = shared.chain(linked).map(str::to_owned).collect();
-    for name in needed {
+    let namespace_owners = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
+    let volume_sources = service
+        .volumes_from
+        .iter()
+        .filter(|volume_sources| !volume_sources.starts_with("container:"))
+        .map(String::as_str);
+    let linked = service
+        .links
+        .iter()
+        .map(String::as_str)
+        .chain(volume_sources)
+        .map(|text| text.split(':').next().unwrap_or(text));
+    let dependency_names: Vec<String> = namespace_owners.chain(linked).map(str::to_owned).collect();
+    for name in dependency_names {
         let dependency = Dependency { condition: Condition::Started, restart: true, required: true };
         service.depends_on.entry(name).or_insert(dependency);
     }
 }
 
-/// Merges `env_file` variables under the service's own. A variable without a value takes the caller's.
+/// Merges in the `env_file` variables; the service's `environment` takes precedence. A variable without a value takes one from the caller's
+/// environment.
 pub(crate) fn resolve_service_variables(
     service: &mut Service,
     environment: &Environment,
     request: &Request<'_>,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
-    let mut found = Environment::new();
+    let mut file_variables = Environment::new();
     for file in std::mem::take(&mut service.env_file) {
         let path = Path::new(&file.path);
         if !file.required && (request.read)(path).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
@@ -484,14 +508,14 @@ pub(crate) fn resolve_service_variables(
         let service_env = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
         let lookup_env: Environment = service_env.chain(environment.clone()).collect();
         match file.format.as_deref() {
-            Some("raw") => found.extend(dotenv::parse_raw_env_file(&file.path, &text, environment)?),
+            Some("raw") => file_variables.extend(dotenv::parse_raw_env_file(&file.path, &text, environment)?),
             Some(format) => {
                 return Err(Error::new(format!("unsupported env_file format {format:?}: only raw is supported")));
             }
-            None => dotenv::parse_env_file(&file.path, &text, &lookup_env, &mut found, warnings)?,
+            None => dotenv::parse_env_file(&file.path, &text, &lookup_env, &mut file_variables, warnings)?,
         }
     }
-    let mut variables: BTreeMap<_, _> = found.into_iter().map(|(name, value)| (name, Some(value))).collect();
+    let mut variables: BTreeMap<_, _> = file_variables.into_iter().map(|(name, value)| (name, Some(value))).collect();
     for (name, value) in std::mem::take(&mut service.environment) {
         let value = value.or_else(|| environment.get(&name).cloned());
         variables.insert(name, value);

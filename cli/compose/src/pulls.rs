@@ -11,13 +11,13 @@ const DAY: u64 = 24 * 60 * 60;
 pub enum ImagePolicy {
     /// Always pull.
     Always,
-    /// When the image is missing locally.
+    /// Pull if the image is missing locally.
     Missing,
     /// Never pull.
     Never,
     /// Build the image instead of pulling it.
     Build,
-    /// When the registry was last checked longer ago than this.
+    /// Pull if the registry was last checked longer ago than this.
     After(Duration),
 }
 
@@ -33,7 +33,7 @@ impl ImagePolicy {
                 Err("refresh needs pull_refresh_after: set it to an interval such as 12h".to_owned())
             }
             (Some("refresh"), Some(text)) => match parse_refresh_interval(text) {
-                Some(age) => Ok(Some(Self::After(age))),
+                Some(interval) => Ok(Some(Self::After(interval))),
                 None => Err(format!("pull_refresh_after {text:?} is not a duration such as 12h or 1w2d")),
             },
             (Some(policy), _) => Self::read(policy).map(Some),
@@ -45,7 +45,7 @@ impl ImagePolicy {
     /// # Errors
     /// The value is not a known policy.
     pub fn read(policy: &str) -> Result<Self, String> {
-        let every = |text: &str| text.strip_prefix("every_").and_then(parse_refresh_interval);
+        let parse_every_interval = |text: &str| text.strip_prefix("every_").and_then(parse_refresh_interval);
         match policy {
             "always" => Ok(Self::Always),
             "missing" | "if_not_present" => Ok(Self::Missing),
@@ -53,7 +53,7 @@ impl ImagePolicy {
             "build" => Ok(Self::Build),
             "daily" => Ok(Self::After(Duration::from_secs(DAY))),
             "weekly" => Ok(Self::After(Duration::from_secs(7 * DAY))),
-            _ => every(policy).map(Self::After).ok_or_else(|| {
+            _ => parse_every_interval(policy).map(Self::After).ok_or_else(|| {
                 format!(
                     "{policy:?} is not one of always, missing, never, build, daily, weekly or every_DURATION (such \
                          as every_12h)"
@@ -65,10 +65,10 @@ impl ImagePolicy {
 
 /// Parses intervals such as `1w2d`; Go's durations have no weeks or days.
 fn parse_refresh_interval(text: &str) -> Option<Duration> {
-    let (mut seconds, mut rest) = (0_u64, text);
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);
-        let unit = after.chars().next()?;
+    let (mut seconds, mut unparsed) = (0_u64, text);
+    while !unparsed.is_empty() {
+        let (number, after_number) = unparsed.split_at(unparsed.find(|character: char| !character.is_ascii_digit())?);
+        let unit = after_number.chars().next()?;
         let length = match unit {
             'w' => 7 * DAY,
             'd' => DAY,
@@ -78,7 +78,7 @@ fn parse_refresh_interval(text: &str) -> Option<Duration> {
             _ => return None,
         };
         seconds = seconds.checked_add(number.parse::<u64>().ok()?.checked_mul(length)?)?;
-        rest = after.strip_prefix(unit)?;
+        unparsed = after_number.strip_prefix(unit)?;
     }
     (!text.is_empty()).then(|| Duration::from_secs(seconds))
 }

@@ -47,7 +47,7 @@ macro_rules! numbers {
 impl<'de> Deserializer<'de> for &'de Node {
     type Error = Error;
 
-    /// For untyped values: scalars that look like numbers or booleans become those.
+    /// If the target has no fixed type, scalars that look like numbers or booleans are deserialized as numbers or booleans.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match &self.value {
             Value::Null => visitor.visit_unit(),
@@ -141,8 +141,8 @@ impl<'de> Deserializer<'de> for &'de Node {
         if !variants.contains(&text) {
             return Err(Error::at(&self.position, format!("{text:?} is not one of {}", variants.join(", "))));
         }
-        let word: StrDeserializer<'_, Error> = text.into_deserializer();
-        visitor.visit_enum(word)
+        let variant: StrDeserializer<'_, Error> = text.into_deserializer();
+        visitor.visit_enum(variant)
     }
 
     forward_to_deserialize_any! {
@@ -159,13 +159,13 @@ impl<'de> SeqAccess<'de> for Items<'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some((first, rest)) = self.remaining.split_first() else { return Ok(None) };
+        let Some((item, remaining_items)) = self.remaining.split_first() else { return Ok(None) };
         let number = self.number;
-        (self.remaining, self.number) = (rest, number + 1);
-        let read = seed
-            .deserialize(first)
-            .map_err(|error| error.with_default_position(&first.position).prepend_path_key(&number.to_string()));
-        read.map(Some)
+        (self.remaining, self.number) = (remaining_items, number + 1);
+        let element = seed
+            .deserialize(item)
+            .map_err(|error| error.with_default_position(&item.position).prepend_path_key(&number.to_string()));
+        element.map(Some)
     }
 }
 
@@ -181,7 +181,7 @@ fn map_entries(node: &Node) -> Result<&[Entry]> {
 struct Entries<'de> {
     remaining: &'de [Entry],
     current: Option<&'de Entry>,
-    /// The keys are defined by the specification, and `x-…` keys other than `x-skep` are skipped.
+    /// Whether the Compose specification defines the keys of this mapping. If so, `x-…` keys other than `x-skep` are skipped.
     is_open: bool,
 }
 
@@ -190,17 +190,17 @@ impl<'de> MapAccess<'de> for Entries<'de> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
         if self.is_open {
-            let extensions = self
+            let extension_count = self
                 .remaining
                 .iter()
                 .take_while(|entry| entry.key.starts_with("x-") && entry.key != extensions::KEY)
                 .count();
-            self.remaining = self.remaining.get(extensions..).unwrap_or_default();
+            self.remaining = self.remaining.get(extension_count..).unwrap_or_default();
         }
-        let Some((first, rest)) = self.remaining.split_first() else { return Ok(None) };
-        (self.remaining, self.current) = (rest, Some(first));
-        let key: StrDeserializer<'_, Error> = first.key.as_str().into_deserializer();
-        seed.deserialize(key).map(Some).map_err(|error| error.with_default_position(&first.position))
+        let Some((next_entry, remaining_entries)) = self.remaining.split_first() else { return Ok(None) };
+        (self.remaining, self.current) = (remaining_entries, Some(next_entry));
+        let key: StrDeserializer<'_, Error> = next_entry.key.as_str().into_deserializer();
+        seed.deserialize(key).map(Some).map_err(|error| error.with_default_position(&next_entry.position))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {

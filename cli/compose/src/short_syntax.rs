@@ -10,13 +10,13 @@ use crate::node::{Map, Node, Value};
 /// # Errors
 /// The port specification is invalid.
 pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
-    let invalid = |reason: &str| Error::at(position, format!("invalid port {text:?}: {reason}"));
+    let invalid_error = |reason: &str| Error::at(position, format!("invalid port {text:?}: {reason}"));
     let (ports, protocol) = split_protocol(text);
     let protocol = protocol.to_ascii_lowercase();
-    let (before, target) = ports.rsplit_once(':').unwrap_or(("", ports));
-    let (host, published) = before.rsplit_once(':').unwrap_or(("", before));
+    let (host_side, target) = ports.rsplit_once(':').unwrap_or(("", ports));
+    let (host, published) = host_side.rsplit_once(':').unwrap_or(("", host_side));
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let port = |(published, target): (String, String)| {
+    let build_port = |(published, target): (String, String)| {
         let fields = [
             ("mode", "ingress"),
             ("host_ip", host),
@@ -26,85 +26,94 @@ pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
         ];
         Node::string_map(position, fields)
     };
-    Ok(pair_host_and_container_ports(published, target, invalid)?.into_iter().map(port).collect())
+    Ok(pair_host_and_container_ports(published, target, invalid_error)?.into_iter().map(build_port).collect())
 }
 
 /// Expands a long-syntax port whose `target` is a range to one entry per port.
 ///
 /// # Errors
 /// The range is invalid.
-pub(crate) fn expand_port_range(long: &Node) -> Result<Vec<Node>> {
-    let invalid = |reason: &str| Error::at(&long.position, format!("invalid range of ports: {reason}"));
+pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
+    let invalid_error = |reason: &str| Error::at(&long_port.position, format!("invalid range of ports: {reason}"));
     let port = |(published, target): (String, String)| {
-        let mut port = long.clone();
+        let mut port = long_port.clone();
         if let Some(fields) = port.as_map_mut() {
-            fields.set("target", Node::text(&long.position, target));
+            fields.set("target", Node::text(&long_port.position, target));
             if !published.is_empty() {
-                fields.set("published", Node::text(&long.position, published));
+                fields.set("published", Node::text(&long_port.position, published));
             }
         }
         port
     };
-    Ok(pair_host_and_container_ports(long.text_at_key("published"), long.text_at_key("target"), invalid)?
-        .into_iter()
-        .map(port)
-        .collect())
+    Ok(pair_host_and_container_ports(
+        long_port.text_at_key("published"),
+        long_port.text_at_key("target"),
+        invalid_error,
+    )?
+    .into_iter()
+    .map(port)
+    .collect())
 }
 
 /// Pairs of published port and container port.
 fn pair_host_and_container_ports(
     published: &str,
     target: &str,
-    invalid: impl Fn(&str) -> Error,
+    invalid_error: impl Fn(&str) -> Error,
 ) -> Result<Vec<(String, String)>> {
     let (first, last) = parse_range(target)
         .filter(|(first, _)| *first > 0)
-        .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
-    let range = match published {
+        .ok_or_else(|| invalid_error(&format!("{target:?} is neither a port of the container nor a range of them")))?;
+    let host_range = match published {
         "" => None,
-        range => Some(parse_range(range).ok_or_else(|| invalid(&format!("{range:?} is not a valid host port")))?),
+        host_range => Some(
+            parse_range(host_range)
+                .ok_or_else(|| invalid_error(&format!("{host_range:?} is not a valid host port")))?,
+        ),
     };
-    if range.is_some_and(|(from, to)| first != last && to - from != last - first) {
-        return Err(invalid("the host and container port ranges differ in length"));
+    if host_range.is_some_and(|(host_first, host_last)| first != last && host_last - host_first != last - first) {
+        return Err(invalid_error("the host and container port ranges differ in length"));
     }
-    let port = |target: u16| {
-        let published = match range {
-            Some((from, _)) if first != last => (from + (target - first)).to_string(),
+    let pair_for_target = |target: u16| {
+        let published = match host_range {
+            Some((host_first, _)) if first != last => (host_first + (target - first)).to_string(),
             _ => published.to_owned(),
         };
         (published, target.to_string())
     };
-    Ok((first..=last).map(port).collect())
+    Ok((first..=last).map(pair_for_target).collect())
 }
 
-/// `[SOURCE:]TARGET[:OPTIONS]`.
+/// Expands a volume of the form `[SOURCE:]TARGET[:OPTIONS]` to the long syntax.
 ///
 /// # Errors
 /// The volume spec has no target, or too many parts.
 pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
-    let invalid = |reason: &str| Error::at(position, format!("invalid spec: {text}: {reason}"));
-    let parts: Vec<&str> = text.split(':').collect();
-    if parts.iter().any(|part| part.is_empty()) {
-        return Err(invalid("empty section between colons"));
+    let invalid_error = |reason: &str| Error::at(position, format!("invalid spec: {text}: {reason}"));
+    let sections: Vec<&str> = text.split(':').collect();
+    if sections.iter().any(|section| section.is_empty()) {
+        return Err(invalid_error("empty section between colons"));
     }
-    let (source, target, options) = match parts.as_slice() {
+    let (source, target, options) = match sections.as_slice() {
         [target] => ("", *target, ""),
         [source, target] => (*source, *target, ""),
         [source, target, options] => (*source, *target, *options),
-        _ => return Err(invalid("too many colons")),
+        _ => return Err(invalid_error("too many colons")),
     };
     let is_path = source.starts_with(['.', '/', '~']);
     let kind = if is_path { "bind" } else { "volume" };
-    let mut bind = vec![("create_host_path", "true")];
+    let mut bind_options = vec![("create_host_path", "true")];
     let (mut read_only, mut no_copy) = ("", "");
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => read_only = "true",
             "rw" => read_only = "",
             "nocopy" => no_copy = "true",
-            "z" | "Z" => bind.push(("selinux", option)),
-            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => bind.push(("propagation", option)),
-            // Consistency options are for Docker Desktop. See `unknown_volume_option_warnings` for the rest.
+            "z" | "Z" => bind_options.push(("selinux", option)),
+            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
+                bind_options.push(("propagation", option))
+            }
+            // Consistency options only apply to Docker Desktop. `unknown_volume_option_warnings` reports any other option.
             _ => {}
         }
     }
@@ -113,7 +122,7 @@ pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
     if let Some(fields) = mount.as_map_mut() {
         if is_path {
             let mut options = Map::default();
-            bind.into_iter().for_each(|(key, value)| options.set(key, Node::text(position, value)));
+            bind_options.into_iter().for_each(|(key, value)| options.set(key, Node::text(position, value)));
             fields.set("bind", Node::new(position, Value::Map(options)));
         } else if !no_copy.is_empty() {
             fields.set("volume", Node::string_map(position, [("nocopy", no_copy)]));
@@ -143,7 +152,7 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
     warnings
 }
 
-/// `SOURCE[:TARGET[:PERMISSIONS]]`, or the name of a device of the Container Device Interface.
+/// Expands `SOURCE[:TARGET[:PERMISSIONS]]`, or a Container Device Interface (CDI) device name, to the long syntax.
 pub(crate) fn expand_device(position: &Place, text: &str) -> Node {
     let mut parts = text.splitn(3, ':');
     let source = parts.next().unwrap_or_default();

@@ -5,13 +5,13 @@ const INVALID: char = '\u{fdd0}';
 
 /// The text of a Compose file or env file. Bytes that cannot be decoded are an error only if they end up in a key or value.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).map(|pair| pair.try_into().map_or(INVALID as u16, unit));
+    let decode_utf16_bytes = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+        let units = bytes.chunks(2).map(|pair| pair.try_into().map_or(INVALID as u16, to_code_unit));
         char::decode_utf16(units).map(|character| character.unwrap_or(INVALID)).collect()
     };
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16_bytes(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16_bytes(rest, u16::from_be_bytes),
         _ => bytes
             .utf8_chunks()
             .flat_map(|chunk| chunk.valid().chars().chain((!chunk.invalid().is_empty()).then_some(INVALID)))

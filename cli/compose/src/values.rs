@@ -6,19 +6,19 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_common::{duration, human, limits};
 
-/// Bytes, from `64m`; -1 is no limit.
+/// A size in bytes, parsed from text such as `64m`. -1 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bytes(pub i64);
 
-/// Nanoseconds, from `1m30s`.
+/// A duration in nanoseconds, parsed from text such as `1m30s`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Nanoseconds(pub i64);
 
-/// Microseconds, from `50000` or `50ms`; -1 is no limit.
+/// A duration in microseconds, parsed from text such as `50000` or `50ms`. -1 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Microseconds(pub i64);
 
-/// Billionths of a CPU, from `0.5`.
+/// A CPU amount in billionths of a CPU, parsed from text such as `0.5`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cpus(pub i64);
 
@@ -59,24 +59,24 @@ amounts! {
 
 /// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
 fn parse_duration_nanos(text: &str) -> Result<i64, String> {
-    let (mut total, mut rest) = (0_i64, text);
+    let (mut total, mut unparsed) = (0_i64, text);
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
-        if let Some((count, after)) = rest.split_once(unit)
+        if let Some((count, after_unit)) = unparsed.split_once(unit)
             && let Ok(time) = duration::parse_nanoseconds(&format!("{count}h"))
         {
-            (total, rest) = (total.saturating_add(time.saturating_mul(hours)), after);
+            (total, unparsed) = (total.saturating_add(time.saturating_mul(hours)), after_unit);
         }
     }
-    match rest {
+    match unparsed {
         "" if !text.is_empty() => Ok(total),
-        rest => {
-            duration::parse_nanoseconds(rest).map(|time| total.saturating_add(time)).map_err(|error| error.to_string())
-        }
+        unparsed => duration::parse_nanoseconds(unparsed)
+            .map(|time| total.saturating_add(time))
+            .map_err(|error| error.to_string()),
     }
 }
 
-/// Users write `555` for what `docker stack config` prints as `365`. Without a leading zero, a mode is octal if that
-/// lets the owner read and gives others no more than the owner.
+/// Parses an octal or decimal mode: users write octal `555`, which `docker stack config` prints as decimal `365`. Without a leading zero, a
+/// mode is octal if that lets the owner read and gives others no more permissions than the owner.
 fn parse_file_mode(text: &str) -> Option<u32> {
     let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     if text.starts_with('0') {
@@ -87,11 +87,11 @@ fn parse_file_mode(text: &str) -> Option<u32> {
         (owner | others | 0o4) == owner
     };
     // An unusual octal mode must not be read as one that gives others more permissions than the group.
-    let is_likely = |mode: &u32| {
+    let is_plausible_decimal = |mode: &u32| {
         let (group, world) = ((mode >> 3) & 0o7, mode & 0o7);
         *mode <= 0o1777 && (group | world) == group && !matches!(group, 2 | 3)
     };
-    octal.into_iter().chain(text.parse().ok().filter(is_likely)).find(|mode| is_usual(*mode)).or(octal)
+    octal.into_iter().chain(text.parse().ok().filter(is_plausible_decimal)).find(|mode| is_usual(*mode)).or(octal)
 }
 
 impl fmt::Display for Bytes {
@@ -113,13 +113,13 @@ impl fmt::Display for Microseconds {
 }
 
 impl fmt::Display for Cpus {
-    /// Without trailing zeros.
+    /// Formats the CPU count as a decimal number without trailing zeros.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, part) = (self.0 / 1_000_000_000, (self.0 % 1_000_000_000).abs());
-        let part = format!("{part:09}");
-        match part.trim_end_matches('0') {
+        let (whole, fraction) = (self.0 / 1_000_000_000, (self.0 % 1_000_000_000).abs());
+        let fraction = format!("{fraction:09}");
+        match fraction.trim_end_matches('0') {
             "" => write!(formatter, "{whole}"),
-            part => write!(formatter, "{whole}.{part}"),
+            fraction => write!(formatter, "{whole}.{fraction}"),
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
     let mut reader =
         YamlReader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: TreeSize::default() };
     reader.read_documents().map_err(|error| {
-        // Text that was copied from a web page.
+        // Text copied from a web page may be indented with no-break spaces.
         match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
             Some(index) => {
                 let message = "yaml: the line is indented with no-break spaces (U+00A0): replace them by spaces";
@@ -43,13 +43,13 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
 
 /// Inserts what YAML 1.2 requires and Go's parser does not: a blank before a comment, quotes around a lone `-` in brackets.
 fn repair_syntax(text: &str, problem: &str, line: usize, column: usize) -> Option<String> {
-    let start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
-    let (before, rest) = text.split_at(start + text[start..].char_indices().nth(column)?.0);
-    if problem.starts_with("comments must be separated") && rest.starts_with('#') {
-        return Some(format!("{before} {rest}"));
+    let line_start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
+    let (before_error, from_error) = text.split_at(line_start + text[line_start..].char_indices().nth(column)?.0);
+    if problem.starts_with("comments must be separated") && from_error.starts_with('#') {
+        return Some(format!("{before_error} {from_error}"));
     }
-    let rest = rest.strip_prefix('-').filter(|rest| rest.starts_with([',', ']', '}']))?;
-    Some(format!("{before}'-'{rest}"))
+    let from_error = from_error.strip_prefix('-').filter(|from_error| from_error.starts_with([',', ']', '}']))?;
+    Some(format!("{before_error}'-'{from_error}"))
 }
 
 /// Adds the indentation that YAML requires inside brackets and quotes. It has no meaning there, and Docker does not
@@ -60,9 +60,9 @@ fn repair_indentation(text: &str) -> String {
     if text.split('\r').skip(1).any(|rest| !rest.starts_with('\n')) {
         return text;
     }
-    let mut read = 0;
-    while read + text.len() <= REREAD_MAX {
-        read += text.len();
+    let mut bytes_parsed = 0;
+    while bytes_parsed + text.len() <= REREAD_MAX {
+        bytes_parsed += text.len();
         let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
         let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
         if let Some(repaired) = repair_syntax(&text, error.info(), line, column) {
@@ -74,17 +74,17 @@ fn repair_indentation(text: &str) -> String {
             "invalid indentation" | "invalid indentation in flow construct" => line..=line,
             "invalid indentation in quoted scalar" => {
                 let rest = lines.clone().skip(line).flat_map(str::chars).skip(column);
-                let Some(breaks) = count_newlines_in_quotes(rest) else { break };
-                line + 1..=line + breaks
+                let Some(newline_count) = count_newlines_in_quotes(rest) else { break };
+                line + 1..=line + newline_count
             }
             _ => break,
         };
-        let indent = |index: usize| if underindented.contains(&index) { INDENT } else { "" };
-        let longer: String = lines.enumerate().flat_map(|(index, line)| [indent(index), line]).collect();
-        if longer.len() == text.len() {
+        let indent_for = |index: usize| if underindented.contains(&index) { INDENT } else { "" };
+        let indented_text: String = lines.enumerate().flat_map(|(index, line)| [indent_for(index), line]).collect();
+        if indented_text.len() == text.len() {
             break;
         }
-        text = longer;
+        text = indented_text;
     }
     text
 }
@@ -92,13 +92,13 @@ fn repair_indentation(text: &str) -> String {
 /// The number of newlines between the first quote and its closing quote, if there is one.
 fn count_newlines_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
     let mut text = text.peekable();
-    let (quote, mut breaks) = (text.next()?, 0);
+    let (quote, mut newline_count) = (text.next()?, 0);
     loop {
         match (quote, text.next()?) {
-            (_, '\n') => breaks += 1,
+            (_, '\n') => newline_count += 1,
             ('"', '\\') => _ = text.next_if(|next| *next != '\n'),
             ('\'', '\'') if text.next_if_eq(&quote).is_some() => {}
-            (_, other) if other == quote => return Some(breaks),
+            (_, other) if other == quote => return Some(newline_count),
             _ => {}
         }
     }
@@ -174,10 +174,10 @@ impl<'a> YamlReader<'a> {
     }
 
     fn resolve_alias(&mut self, anchor: usize, depth: usize, position: &Place) -> Result<Node> {
-        let Some(extent) = self.anchors.get(&anchor).map(Node::tree_size) else {
+        let Some(anchor_size) = self.anchors.get(&anchor).map(Node::tree_size) else {
             return Err(Error::at(position, "yaml: an alias refers to a node that contains it"));
         };
-        self.count_against_size_limits(TreeSize { depth: depth + extent.depth, ..extent }, position)?;
+        self.count_against_size_limits(TreeSize { depth: depth + anchor_size.depth, ..anchor_size }, position)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
@@ -200,7 +200,7 @@ impl<'a> YamlReader<'a> {
     }
 
     fn read_map(&mut self, depth: usize) -> Result<Map> {
-        let (mut map, mut inherited, mut lines) = (Map::default(), Vec::new(), BTreeMap::new());
+        let (mut map, mut merge_sources, mut line_by_key) = (Map::default(), Vec::new(), BTreeMap::new());
         let mapping_id = self.size.values;
         loop {
             let (key, position) = match self.next_event()? {
@@ -214,23 +214,23 @@ impl<'a> YamlReader<'a> {
             };
             let value = self.read_node(depth)?;
             if key == MERGE {
-                inherited.push(value);
+                merge_sources.push(value);
                 continue;
             }
-            if let Some(line) = lines.insert(key.clone(), position.line) {
+            if let Some(line) = line_by_key.insert(key.clone(), position.line) {
                 let message = format!("mapping key {key:?} already defined at line {line}");
                 return Err(Error::at(&position, message));
             }
             map.0.push(Entry { key, position, value, mapping_id });
         }
-        inherited.into_iter().try_for_each(|value| apply_merge_key(&mut map, value))?;
+        merge_sources.into_iter().try_for_each(|value| apply_merge_key(&mut map, value))?;
         Ok(map)
     }
 }
 
 /// Adds the entries of a merge key; the map's own entries take precedence.
-fn apply_merge_key(map: &mut Map, from: Node) -> Result<()> {
-    match from.value {
+fn apply_merge_key(map: &mut Map, source: Node) -> Result<()> {
+    match source.value {
         Value::Map(other) => {
             for entry in other.0 {
                 if map.entry(&entry.key).is_none() {
@@ -239,8 +239,8 @@ fn apply_merge_key(map: &mut Map, from: Node) -> Result<()> {
             }
             Ok(())
         }
-        Value::List(list) => list.into_iter().try_for_each(|one| apply_merge_key(map, one)),
-        _ => Err(from.type_error("a mapping, or a list of them")),
+        Value::List(list) => list.into_iter().try_for_each(|item| apply_merge_key(map, item)),
+        _ => Err(source.type_error("a mapping, or a list of them")),
     }
 }
 

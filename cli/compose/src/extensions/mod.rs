@@ -49,7 +49,7 @@ pub struct ServiceExtensions {
     pub routes: Vec<Route>,
     /// Never run two copies of a replica, even during a partition.
     pub single: Option<bool>,
-    /// How long open connections may finish before a task is stopped.
+    /// How long open connections get to finish before a task is stopped.
     pub stop_drain: Option<Nanoseconds>,
     /// How many tasks to update before waiting for `service promote`.
     pub update_canary: Option<u64>,
@@ -126,7 +126,7 @@ pub struct PortExtensions {
 pub struct FileExtensions {
     /// With `env`, a secret's `target` names an environment variable.
     pub r#type: Option<String>,
-    /// What a new version does to running tasks.
+    /// How running tasks are affected by a new version of the secret or config.
     pub on_change: Option<String>,
 }
 
@@ -150,7 +150,7 @@ pub struct Backup {
     pub time_zone: Option<String>,
     /// Which snapshots to keep; all by default.
     pub keep: Option<Keep>,
-    /// What happens to the writers meanwhile; `pause` by default.
+    /// How containers that write to the volume are handled during the backup; `pause` by default.
     pub consistency: Option<String>,
     /// The command to run in the service's container before the backup.
     pub pre_hook: Option<Vec<String>>,

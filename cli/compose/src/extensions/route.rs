@@ -15,7 +15,7 @@ use crate::node::Node;
 pub enum Route {
     /// In the syntax of `--route`.
     Short(String),
-    /// A mapping. One with an option that [`RouteOptions`] lacks is read as `Short`.
+    /// The long syntax, a mapping. A mapping with an option that [`RouteOptions`] lacks is converted to `Short`.
     Long(Box<RouteOptions>),
 }
 
@@ -33,7 +33,7 @@ pub struct RouteOptions {
     pub protocol: Option<String>,
     /// The certificate: `acme`, `internal`, `secret:NAME` or `off`.
     pub tls: Option<String>,
-    /// With `false`, HTTP is served too.
+    /// Whether to redirect HTTP to HTTPS. With `false`, the route is served over HTTP too.
     pub https_redirect: Option<bool>,
     /// Keep a browser on one task: `true`, `false` or the name of the cookie.
     pub sticky: Option<String>,
@@ -41,9 +41,9 @@ pub struct RouteOptions {
     pub idle_timeout: Option<String>,
     /// The networks of the allowed clients.
     pub allow: Vec<String>,
-    /// Requests from each client address: `N/s`, `N/m` or `N/h`.
+    /// The maximum request rate per client address: `N/s`, `N/m` or `N/h`.
     pub rate_limit: Option<String>,
-    /// Requests at once from each client address.
+    /// The largest burst of requests allowed per client address.
     pub rate_burst: Option<u32>,
     /// The size of the largest request body.
     pub max_body: Option<String>,
@@ -74,8 +74,8 @@ impl RouteOptions {
     }
 }
 
-/// Every option of a mapping. A new field in [`RouteOptions`] would break its users' literals, and `flatten` would lose the lines of
-/// errors.
+/// All options of a route in long syntax. This is a separate struct because a new field in [`RouteOptions`] would break callers' struct
+/// literals, and serde's `flatten` would lose the line numbers of errors.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 struct Mapping {
@@ -123,13 +123,13 @@ impl Mapping {
 
 fn pairs(options: Value) -> Vec<(String, String)> {
     let Value::Object(fields) = options else { return Vec::new() };
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let to_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut pairs = Vec::new();
     for (name, value) in fields {
         match value {
             Value::Null => {}
-            Value::Array(items) => pairs.extend(items.iter().map(|item| (name.clone(), text(item)))),
-            value => pairs.push((name, text(&value))),
+            Value::Array(items) => pairs.extend(items.iter().map(|item| (name.clone(), to_text(item)))),
+            value => pairs.push((name, to_text(&value))),
         }
     }
     pairs
@@ -166,9 +166,10 @@ impl<'de> Visitor<'de> for RouteVisitor {
     }
 }
 
-/// The `HOST[/PATH]` by which a later file replaces a route. An invalid name has none, so the route stays and the engine refuses it.
+/// Returns the route's name, `HOST[/PATH]`, by which a later file replaces it. Returns `None` if the name is invalid, so that the route is
+/// kept and the engine rejects it.
 pub(crate) fn merge_key(route: &Node) -> Option<String> {
-    let quoted = |name: &&str| field(name, route.text_at_key(name));
-    let options = ["host", "path"].iter().filter(|name| !route.text_at_key(name).is_empty()).map(quoted);
+    let format_option = |name: &&str| field(name, route.text_at_key(name));
+    let options = ["host", "path"].iter().filter(|name| !route.text_at_key(name).is_empty()).map(format_option);
     skep_routes::route_name(route.as_text().unwrap_or(&options.collect::<Vec<_>>().join(","))).ok()
 }

@@ -4,8 +4,8 @@ use super::KEY;
 use crate::location::{Error, Result};
 use crate::node::{Entry, Map, Node, Value};
 
-/// The keys of several words, as the model spells them. `stack config` prints this spelling, which is the only one that 0.2.0 reads.
-/// Unknown keys are not renamed, so that their errors quote what the user wrote.
+/// The multi-word keys, as the model spells them. `stack config` prints this spelling, which is the only one that skep 0.2.0 reads. Unknown
+/// keys are not renamed, so that their errors quote what the user wrote.
 const KEYS: &[&str] = &[
     "anti_affinity",
     "endpoint_balance",
@@ -41,7 +41,7 @@ const KEYS: &[&str] = &[
     "target-verify",
 ];
 
-/// The mappings whose keys are skep's own. `*` is any key, and lists are entered.
+/// The paths of the mappings whose keys skep defines. `*` matches any key, and paths descend into lists.
 const MAPPINGS: &[&[&str]] = &[
     &["services", "*", KEY],
     &["services", "*", KEY, "cron"],
@@ -63,9 +63,9 @@ fn normalize_at_path(node: &mut Node, path: &[&str]) -> Result<()> {
     match (&mut node.value, path) {
         (Value::List(items), _) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path)),
         (Value::Map(map), []) => KEYS.iter().try_for_each(|key| normalize_key(map, key)),
-        (Value::Map(map), [key, rest @ ..]) => {
+        (Value::Map(map), [key, remaining_path @ ..]) => {
             map.0.iter_mut().filter(|entry| *key == "*" || *key == entry.key).try_for_each(|entry| {
-                normalize_at_path(&mut entry.value, rest).map_err(|error| error.prepend_path_key(&entry.key))
+                normalize_at_path(&mut entry.value, remaining_path).map_err(|error| error.prepend_path_key(&entry.key))
             })
         }
         (Value::Text(_) | Value::Null, _) => Ok(()),
@@ -73,8 +73,8 @@ fn normalize_at_path(node: &mut Node, path: &[&str]) -> Result<()> {
 }
 
 fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
-    let is_spelling = |entry: &Entry| entry.key.split(['-', '_']).eq(key.split(['-', '_']));
-    let mut spellings = map.0.iter().filter(|entry| is_spelling(entry));
+    let matches_key = |entry: &Entry| entry.key.split(['-', '_']).eq(key.split(['-', '_']));
+    let mut spellings = map.0.iter().filter(|entry| matches_key(entry));
     let Some(first) = spellings.next() else { return Ok(()) };
     if let Some(second) = spellings.find(|entry| entry.mapping_id == first.mapping_id) {
         let message =
@@ -82,8 +82,8 @@ fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
         return Err(Error::at(&second.position, message));
     }
     // Any other spelling was inherited through `<<`, which appends entries in the order of their precedence.
-    let winner = first.key.clone();
-    map.0.retain(|entry| entry.key == winner || !is_spelling(entry));
-    map.0.iter_mut().filter(|entry| entry.key == winner).for_each(|entry| key.clone_into(&mut entry.key));
+    let retained_key = first.key.clone();
+    map.0.retain(|entry| entry.key == retained_key || !matches_key(entry));
+    map.0.iter_mut().filter(|entry| entry.key == retained_key).for_each(|entry| key.clone_into(&mut entry.key));
     Ok(())
 }

@@ -23,27 +23,27 @@ pub(crate) fn validate_keys(name: &str, fields: &[&str], entries: &[Entry]) -> R
     Ok(())
 }
 
-fn suggest(typed: &str, known: &[&str]) -> String {
-    let by_suffix = || known.iter().copied().rfind(|it| it.ends_with(&format!("_{typed}")));
-    match closest_match(typed, known.iter().copied()).or_else(by_suffix) {
-        Some(word) => format!("did you mean '{word}'?"),
-        None => format!("use one of {}", known.join(", ")),
+fn suggest(input: &str, candidates: &[&str]) -> String {
+    let by_suffix = || candidates.iter().copied().rfind(|it| it.ends_with(&format!("_{input}")));
+    match closest_match(input, candidates.iter().copied()).or_else(by_suffix) {
+        Some(suggestion) => format!("did you mean '{suggestion}'?"),
+        None => format!("use one of {}", candidates.join(", ")),
     }
 }
 
-/// What a value must be. Its type is checked when it is deserialized.
+/// A constraint on a value. The value's type is checked separately, when it is deserialized.
 enum Rule {
     OneOf(&'static [&'static str]),
     Between(u32, u32),
     NotEmpty,
     NotNegative,
     OnChange,
-    /// A secret entry, whose file attributes do not go with `type: env`.
+    /// A secret entry, which must not combine file attributes with `type: env`.
     SecretEntry,
     Refused(&'static str),
 }
 
-/// Paths from the document's root. `*` is any key, and lists are entered.
+/// The validation rules, by key path from the document's root. `*` matches any key, and paths descend into lists.
 const RULES: &[(&str, Rule)] = &[
     ("services.*.build.secrets.x-skep", Rule::Refused(MISPLACED)),
     ("services.*.configs.x-skep.on_change", Rule::OnChange),
@@ -75,12 +75,12 @@ pub(crate) fn validate_values(project: &Node) -> Result<()> {
 }
 
 fn validate_at_path(node: &Node, path: &str, rule: &Rule) -> Result<()> {
-    let (key, rest) = path.split_once('.').unwrap_or((path, ""));
+    let (key, remaining_path) = path.split_once('.').unwrap_or((path, ""));
     match &node.value {
         Value::List(items) => items.iter().try_for_each(|item| validate_at_path(item, path, rule)),
         _ if path.is_empty() => rule.violation(node).map_or(Ok(()), |reason| Err(Error::at(&node.position, reason))),
         Value::Map(map) => map.0.iter().filter(|entry| key == "*" || key == entry.key).try_for_each(|entry| {
-            validate_at_path(&entry.value, rest, rule).map_err(|error| error.prepend_path_key(&entry.key))
+            validate_at_path(&entry.value, remaining_path, rule).map_err(|error| error.prepend_path_key(&entry.key))
         }),
         Value::Text(_) | Value::Null => Ok(()),
     }
@@ -97,10 +97,10 @@ impl Rule {
             (Self::OneOf(choices), Some(text)) if !choices.contains(&text) => {
                 Some(format!("invalid value {text:?}: {}", suggest(text, choices)))
             }
-            (Self::Between(least, most), Some(text))
-                if !text.trim().parse::<u32>().is_ok_and(|number| (*least..=*most).contains(&number)) =>
+            (Self::Between(min, max), Some(text))
+                if !text.trim().parse::<u32>().is_ok_and(|number| (*min..=*max).contains(&number)) =>
             {
-                Some(format!("invalid value {text:?}: use a number from {least} to {most}"))
+                Some(format!("invalid value {text:?}: use a number from {min} to {max}"))
             }
             (Self::NotEmpty, None | Some("")) => Some("must not be empty".to_owned()),
             (Self::NotNegative, Some(text)) if text.trim().starts_with('-') => Some("must not be negative".to_owned()),
