@@ -38,11 +38,11 @@ impl Certificate {
     /// # Errors
     /// The certificate or key file cannot be read.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
-        let read =
+        let read_file =
             |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
         // An error about the pair does not say which file is wrong.
         let origin = format!("{} with {}", certificate.display(), key.display()).into();
-        let identity = Identity { certificate: read(certificate)?, key: read(key)?, origin };
+        let identity = Identity { certificate: read_file(certificate)?, key: read_file(key)?, origin };
         Ok(Self { identity, fingerprint: None })
     }
 

@@ -45,16 +45,16 @@ struct ScaleRequest {
 }
 
 async fn scale_service(
-    State(served): State<AppState>,
+    State(state): State<AppState>,
     Path(id): Path<String>,
     Json(request): Json<ScaleRequest>,
 ) -> Result<()> {
-    run_service_edit(served.engine, async move |swarm| swarm.scale_service(&id, request.replicas).await.map(drop)).await
+    run_service_edit(state.engine, async move |swarm| swarm.scale_service(&id, request.replicas).await.map(drop)).await
 }
 
-async fn restart_service(State(served): State<AppState>, Path(id): Path<String>) -> Result<()> {
+async fn restart_service(State(state): State<AppState>, Path(id): Path<String>) -> Result<()> {
     let edit = Edit { force: true, ..Edit::default() };
-    run_service_edit(served.engine, async move |swarm| {
+    run_service_edit(state.engine, async move |swarm| {
         swarm.edit_service(&id, &edit, || Ok(PullOptions::default()), Pinning::default()).await.map(drop)
     })
     .await
@@ -66,8 +66,10 @@ async fn run_service_edit(
     edit: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
 ) -> Result<()> {
     let runtime = Handle::current();
-    let editing = skep_engine::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
-    Ok(editing.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the service update did not complete")))?)
+    let edit_task = skep_engine::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
+    Ok(edit_task
+        .await
+        .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the service update did not complete")))?)
 }
 
 #[derive(Deserialize)]
@@ -76,11 +78,11 @@ struct StepRequest {
 }
 
 async fn apply_service_update_step(
-    State(served): State<AppState>,
+    State(state): State<AppState>,
     Path(id): Path<String>,
     Json(request): Json<StepRequest>,
 ) -> Result<Json<Value>> {
-    let changed = served.engine.swarm().await?.step_service(&id, request.step).await?;
+    let changed = state.engine.swarm().await?.step_service(&id, request.step).await?;
     Ok(Json(json!({ "warnings": changed.warnings })))
 }
 
@@ -90,11 +92,11 @@ struct AvailabilityRequest {
 }
 
 async fn set_node_availability(
-    State(served): State<AppState>,
+    State(state): State<AppState>,
     Path(id): Path<String>,
     Json(request): Json<AvailabilityRequest>,
 ) -> Result<()> {
     let change = NodeChange { availability: Some(request.availability), ..NodeChange::default() };
     change.check()?;
-    Ok(served.engine.swarm().await?.change_node(&id, &change).await?)
+    Ok(state.engine.swarm().await?.change_node(&id, &change).await?)
 }

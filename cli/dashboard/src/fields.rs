@@ -10,7 +10,7 @@ const SENSITIVE_FIELDS: [&str; 11] =
     ["Env", "Command", "Args", "Cmd", "Test", "PreHook", "PostHook", "Labels", "Options", "DriverOpts", "Data"];
 /// The labels that `stack deploy` adds.
 const STACK_LABELS: [&str; 2] = ["Labels.com.docker.stack.namespace", "Labels.com.docker.stack.image"];
-/// A route is cut off after the first of these.
+/// Route options that may contain credentials. The text of a route is hidden after the first such option.
 const SENSITIVE_ROUTE_OPTIONS: [&str; 2] = ["header", "forward-auth"];
 
 /// Whether a page gets the values that may contain credentials.
@@ -48,24 +48,24 @@ fn hide_route_options(route: &str) -> String {
 
 /// One row for each field that is set.
 pub(crate) fn list_fields(spec: &Value, visibility: Visibility) -> Vec<Value> {
-    let row = |(path, value): (&String, _)| json!({ "field": path, "value": visibility.apply(path, Some(value)) });
-    flatten("", spec).iter().map(row).collect()
+    let to_row = |(path, value): (&String, _)| json!({ "field": path, "value": visibility.apply(path, Some(value)) });
+    flatten("", spec).iter().map(to_row).collect()
 }
 
 /// One row for each field that differs, even if both of its values are hidden.
 pub(crate) fn list_changes(change: &Change, visibility: Visibility) -> Vec<Value> {
     let (before, after) = (flatten(&change.field, &change.before), flatten(&change.field, &change.after));
-    let row = |path: &str, before, after| {
+    let to_row = |path: &str, before, after| {
         let [before, after] = [before, after].map(|value| visibility.apply(path, value));
         json!({ "field": path, "before": before, "after": after })
     };
-    // Only the order of the variables has changed.
+    // Only the order of the environment variables has changed.
     if before == after && is_environment(&change.field) {
-        return vec![row(&change.field, Some(&change.before), Some(&change.after))];
+        return vec![to_row(&change.field, Some(&change.before), Some(&change.after))];
     }
     let paths = before.keys().chain(after.keys().filter(|path| !before.contains_key(*path)));
-    let changed = paths.filter(|path| before.get(*path) != after.get(*path));
-    changed.map(|path| row(path, before.get(path), after.get(path))).collect()
+    let changed_paths = paths.filter(|path| before.get(*path) != after.get(*path));
+    changed_paths.map(|path| to_row(path, before.get(path), after.get(path))).collect()
 }
 
 fn is_environment(path: &str) -> bool {
@@ -74,18 +74,18 @@ fn is_environment(path: &str) -> bool {
 
 /// The scalars and lists of strings in `value`, by their paths. Each variable and each route is a field of its own.
 fn flatten(path: &str, value: &Value) -> Map<String, Value> {
-    let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let child_path = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
     match value {
         Value::Null => Map::new(),
         // The global modes are empty objects.
         Value::Object(fields) if fields.is_empty() && path.starts_with("Mode.") => flatten(path, &json!(true)),
-        Value::Object(fields) => fields.iter().flat_map(|(name, value)| flatten(&child(name), value)).collect(),
+        Value::Object(fields) => fields.iter().flat_map(|(name, value)| flatten(&child_path(name), value)).collect(),
         Value::Array(variables) if is_environment(path) => {
-            let field = |variable: &str| match variable.split_once('=') {
-                Some((name, value)) => (child(name), json!(value)),
-                None => (child(variable), json!("(no value)")),
+            let variable_to_field = |variable: &str| match variable.split_once('=') {
+                Some((name, value)) => (child_path(name), json!(value)),
+                None => (child_path(variable), json!("(no value)")),
             };
-            variables.iter().filter_map(Value::as_str).map(field).collect()
+            variables.iter().filter_map(Value::as_str).map(variable_to_field).collect()
         }
         Value::Array(items) if path == "Routes" || items.is_empty() || !items.iter().all(Value::is_string) => {
             items.iter().enumerate().flat_map(|(index, item)| flatten(&format!("{path}[{index}]"), item)).collect()

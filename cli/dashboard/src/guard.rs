@@ -48,12 +48,12 @@ impl Token {
 
     /// Compares in constant time.
     fn matches_constant_time(&self, candidate: &str) -> bool {
-        let differing = self
+        let differing_bits = self
             .0
             .bytes()
             .zip(candidate.bytes())
             .fold(0, |diff, (expected, other)| black_box(diff | (expected ^ other)));
-        self.0.len() == candidate.len() && differing == 0
+        self.0.len() == candidate.len() && differing_bits == 0
     }
 }
 
@@ -70,7 +70,7 @@ enum AccessDecision {
     Welcome,
     /// The token is missing or wrong.
     Unknown,
-    /// Cross-origin, or for a foreign host name; with the reason.
+    /// Denied, with the reason: the request is cross-origin or names a foreign host.
     Strange(&'static str),
 }
 
@@ -84,10 +84,10 @@ impl Guard {
         Self { token }
     }
 
-    fn authorize_request(&self, address: &Uri, headers: &HeaderMap) -> AccessDecision {
-        let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-        let host = text(header::HOST).unwrap_or_default();
-        if let Some(origin) = text(header::ORIGIN)
+    fn authorize_request(&self, uri: &Uri, headers: &HeaderMap) -> AccessDecision {
+        let header_text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+        let host = header_text(header::HOST).unwrap_or_default();
+        if let Some(origin) = header_text(header::ORIGIN)
             && !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
         {
             return AccessDecision::Strange("cross-origin requests are not allowed");
@@ -101,12 +101,12 @@ impl Guard {
                 ),
             };
         };
-        let bearer = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let bearer = header_text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
-        let params = address.query().into_iter().flat_map(|query| query.split('&'));
+        let params = uri.query().into_iter().flat_map(|query| query.split('&'));
         let mut candidates = bearer.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
         // The static files reveal nothing about the swarm.
-        match candidates.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
+        match candidates.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(uri.path()) {
             true => AccessDecision::Welcome,
             false => AccessDecision::Unknown,
         }
@@ -131,7 +131,7 @@ pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, requ
         (header::CONTENT_SECURITY_POLICY, CSP_HEADER),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
-        // Revealed variables must not reach the browser's disk.
+        // The browser must not cache revealed environment variables on disk.
         (header::CACHE_CONTROL, "no-store"),
     ] {
         response.headers_mut().insert(name, HeaderValue::from_static(value));

@@ -28,17 +28,17 @@ use crate::volumes::poll_operations;
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Updates queued for a slow page. A page that lags behind gets a full snapshot again.
 const BROADCAST_CAPACITY: usize = 32;
-/// How long the watch continues after the last page closes: usually it is being reloaded.
+/// How long the watch continues after the last page closes, because usually that page is only being reloaded.
 const LINGER: Duration = Duration::from_secs(5);
 /// The delay before retrying when the managers do not respond.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How much event history pages are shown.
+/// How far back the event history on a page goes.
 const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 
 pub(crate) struct Hub {
     engine: Engine,
     snapshot: Mutex<Snapshot>,
-    /// Sent under the snapshot's lock, so that a new subscriber misses nothing.
+    /// Updates are sent while the snapshot's lock is held, so that a new subscriber misses none.
     updates: broadcast::Sender<Bytes>,
     arrived: Notify,
 }
@@ -54,14 +54,14 @@ impl Hub {
     pub(crate) fn subscribe_to_updates(
         self: Arc<Self>,
     ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
-        let (first, receiver) = {
+        let (initial_update, receiver) = {
             let snapshot = self.lock_snapshot();
             (snapshot.encode_full_update(), self.updates.subscribe())
         };
         self.arrived.notify_one();
-        stream::unfold((self, first, receiver), async |(hub, first, mut receiver)| {
-            let message = match first {
-                Some(first) => first,
+        stream::unfold((self, initial_update, receiver), async |(hub, initial_update, mut receiver)| {
+            let message = match initial_update {
+                Some(initial_update) => initial_update,
                 None => hub.receive_next_update(&mut receiver).await?,
             };
             Some((Ok(message), (hub, None, receiver)))
@@ -123,18 +123,18 @@ impl Hub {
     /// Forwards updates from the managers to the pages.
     async fn watch_swarm(&self) -> Result<()> {
         let mut updates = self.open_watch_streams().await?;
-        // Past events are sent again, too.
+        // The new watch also replays past events, so start from an empty snapshot.
         self.lock_snapshot().reset();
         while let Some(update) = updates.next().await {
             self.lock_snapshot().apply_swarm_update(update?);
             // Send the first snapshot without delay.
-            let due = if self.lock_snapshot().needs_full_broadcast() {
+            let batch_deadline = if self.lock_snapshot().needs_full_broadcast() {
                 Instant::now()
             } else {
                 Instant::now() + BATCH_INTERVAL
             };
             // Cancel safe: an update is either received whole or stays in the stream.
-            while let Ok(Some(update)) = timeout_at(due, updates.next()).await {
+            while let Ok(Some(update)) = timeout_at(batch_deadline, updates.next()).await {
                 self.lock_snapshot().apply_swarm_update(update?);
             }
             let mut snapshot = self.lock_snapshot();
@@ -149,8 +149,9 @@ impl Hub {
     async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
         // Fail when the object watch ends, because the other streams may continue without it.
-        let lost = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
-        let objects = swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(lost))));
+        let closed_error = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
+        let objects =
+            swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(closed_error))));
         let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
         let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(SwarmUpdate::Usage);
         let operations = poll_operations(swarm.clone()).map(SwarmUpdate::Operations).map(Ok);

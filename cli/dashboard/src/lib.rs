@@ -100,10 +100,10 @@ pub async fn serve(
         stopping.cancel();
     };
     let router = routes(state).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
-    let mut serving = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, stop));
+    let mut server = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, stop));
     // Cancel safe: the hub never returns, and is not needed once the server has stopped.
     tokio::select! {
-        result = &mut serving => result,
+        result = &mut server => result,
         () = hub.watch_while_pages_open() => Ok(()),
     }
 }

@@ -69,12 +69,12 @@ pub(crate) async fn stream_stack_logs(
 
 async fn stream_logs(state: AppState, target: LogTarget<'_>, params: LogsParams) -> Response {
     // A page cannot read the body of an error response, and would reconnect if the stream just ended.
-    let (lines, last) = match read_lines(&state, target, params).await {
+    let (lines, final_event) = match read_lines(&state, target, params).await {
         Ok(lines) => (lines, encode_sse_event("end", &())),
         Err(error) => (stream::empty().boxed(), encode_sse_event("failure", &chain_of(&error))),
     };
     let events = lines.ready_chunks(LINES_MAX).map(|lines| encode_sse_event("lines", &lines));
-    sse_response(events.chain(stream::once(ready(last))).map(Ok::<_, Infallible>), state.stopping)
+    sse_response(events.chain(stream::once(ready(final_event))).map(Ok::<_, Infallible>), state.stopping)
 }
 
 async fn read_lines(

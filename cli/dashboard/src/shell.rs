@@ -29,14 +29,14 @@ pub(crate) struct WindowSize {
 }
 
 pub(crate) async fn open_task_shell(
-    State(served): State<AppState>,
+    State(state): State<AppState>,
     Path(task): Path<String>,
     Query(window): Query<WindowSize>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(move |socket| async move {
-        let session = serve_shell_websocket(socket, served.engine, task, window);
-        served.stopping.run_until_cancelled(session).await;
+        let session = serve_shell_websocket(socket, state.engine, task, window);
+        state.stopping.run_until_cancelled(session).await;
     })
 }
 
@@ -71,35 +71,35 @@ async fn run_shell_session(
     let TaskSession { session, carrying, .. } = engine.swarm().await?.exec_in_task(task, options).await?;
     let mut session = AsyncSession::new(session)?;
     let input = session.input();
-    let showing = async {
+    let forward_output = async {
         while let Some(output) = session.next().await? {
-            let piece = match output {
-                Output::Stdout(piece) | Output::Stderr(piece) => piece,
+            let chunk = match output {
+                Output::Stdout(chunk) | Output::Stderr(chunk) => chunk,
                 Output::Ended(code) => return Ok(Some(code)),
             };
-            if sink.send(Message::Binary(piece.into())).await.is_err() {
+            if sink.send(Message::Binary(chunk.into())).await.is_err() {
                 break;
             }
         }
         Ok::<Option<i32>, Error>(None)
     };
-    let carried = async {
+    let drive_transport = async {
         carrying.await;
         // The remaining output must still be sent.
         std::future::pending().await
     };
     // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
-        ended = showing => ended,
+        ended = forward_output => ended,
         () = forward_terminal_input(incoming, &input) => Ok(None),
-        () = carried => Ok(None),
+        () = drive_transport => Ok(None),
     }
 }
 
 /// Forwards input and resizes from the page until it disconnects.
 async fn forward_terminal_input(mut incoming: SplitStream<WebSocket>, input: &SessionInput) {
     while let Some(Ok(message)) = incoming.next().await {
-        let passed = match message {
+        let send_result = match message {
             Message::Binary(bytes) => input.send(Input::Stdin(&bytes)).await,
             Message::Text(text) => match serde_json::from_str(&text) {
                 Ok(WindowSize { rows, columns }) => input.send(Input::Window { rows, columns }).await,
@@ -109,7 +109,7 @@ async fn forward_terminal_input(mut incoming: SplitStream<WebSocket>, input: &Se
             Message::Ping(_) | Message::Pong(_) => Ok(()),
         };
         // The output side reports that the process has exited.
-        if passed.is_err() {
+        if send_result.is_err() {
             return std::future::pending().await;
         }
     }

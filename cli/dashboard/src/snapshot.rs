@@ -102,9 +102,10 @@ impl<T: Line> Table<T> {
 
     /// The changed rows. The IDs of removed rows are appended to `removed`.
     fn pending_changes(&self, removed: &mut Vec<String>) -> Vec<&T> {
-        let (present, missing): (Vec<&String>, _) = self.untold.iter().partition(|id| self.lines.contains_key(*id));
-        removed.extend(missing.into_iter().cloned());
-        present.into_iter().filter_map(|id| self.lines.get(id)).collect()
+        let (changed_ids, removed_ids): (Vec<&String>, _) =
+            self.untold.iter().partition(|id| self.lines.contains_key(*id));
+        removed.extend(removed_ids.into_iter().cloned());
+        changed_ids.into_iter().filter_map(|id| self.lines.get(id)).collect()
     }
 }
 
@@ -231,7 +232,7 @@ impl Snapshot {
         self.is_known.then(|| encode_sse_event("all", &update))
     }
 
-    /// Takes the update for pages that are current so far; `None` if nothing changed.
+    /// Takes the pending update for pages that have received all earlier updates. Returns `None` if nothing changed.
     pub(crate) fn pending_changes(&mut self) -> Option<Bytes> {
         if !self.is_known {
             return None;

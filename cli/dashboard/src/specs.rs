@@ -21,7 +21,8 @@ struct RevealParams {
     reveal: bool,
 }
 
-/// From `?reveal=true`. That needs `--allow-changes`, with which a user could read the values in a shell anyway.
+/// Extracts the visibility from `?reveal=true`. Revealing values requires `--allow-changes`, with which a user could read them in a shell
+/// anyway.
 impl FromRequestParts<AppState> for Visibility {
     type Rejection = (StatusCode, &'static str);
 
@@ -54,11 +55,13 @@ pub(crate) async fn get_service_spec(
 pub(crate) async fn list_releases(State(state): State<AppState>, Path(stack): Path<String>) -> Result<Json<Value>> {
     let swarm = state.engine.swarm().await?;
     let releases = swarm.list_releases(&stack).await?;
-    let modified = match releases.last() {
+    let modified_services = match releases.last() {
         Some(latest) => swarm.services_changed_since(latest).await?,
         None => Vec::new(),
     };
-    Ok(Json(json!({ "releases": releases.iter().map(encode_release).collect::<Value>(), "modified": modified })))
+    Ok(Json(
+        json!({ "releases": releases.iter().map(encode_release).collect::<Value>(), "modified": modified_services }),
+    ))
 }
 
 fn encode_release(release: &Release) -> Value {

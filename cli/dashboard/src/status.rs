@@ -17,7 +17,7 @@ use crate::AppState;
 
 /// How long all pages share one response.
 const CACHE_TIME: Duration = Duration::from_millis(1500);
-/// Longer than the agent waits for a leader, so that a lost quorum is reported as such.
+/// The timeout of a status request. It is longer than the agent waits for a leader, so that a lost quorum is not reported as a timeout.
 const TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The last response and when it arrived. It is locked while the leader is asked.
@@ -35,11 +35,13 @@ pub(crate) async fn get_status(State(state): State<AppState>) -> Response {
 }
 
 async fn fetch_status(engine: &Engine) -> (Instant, StatusCode, Bytes) {
-    let failure = |message: String| (StatusCode::SERVICE_UNAVAILABLE, json!({ "message": message }));
+    let failure_response = |message: String| (StatusCode::SERVICE_UNAVAILABLE, json!({ "message": message }));
     let (code, body) = match timeout(TIMEOUT, engine.swarm_status(true)).await {
         Ok(Ok(status)) => (StatusCode::OK, encode_status(&status)),
-        Ok(Err(error)) => failure(chain_of(&error)),
-        Err(_) => failure(format!("the agent has not responded for {TIMEOUT:?}: run `skep system check` on its node")),
+        Ok(Err(error)) => failure_response(chain_of(&error)),
+        Err(_) => failure_response(format!(
+            "the agent has not responded for {TIMEOUT:?}: run `skep system check` on its node"
+        )),
     };
     (Instant::now(), code, body.to_string().into())
 }

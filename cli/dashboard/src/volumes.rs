@@ -46,7 +46,8 @@ pub(crate) async fn list_volumes(State(state): State<AppState>) -> Result<Json<S
     Ok(Json(state.engine.swarm().await?.list_all_volumes(&Filters::default()).await?))
 }
 
-/// All operations, again and again. Failures are skipped: an older leader lacks the call, and the hub's watch reports a lost one.
+/// Polls the list of all volume operations. Errors are skipped, because an older leader lacks this call and the hub's watch already reports
+/// a lost leader.
 pub(crate) fn poll_operations(swarm: Swarm) -> impl Stream<Item = Vec<OperationLine>> {
     stream::unfold((swarm, Duration::ZERO), |(swarm, delay)| async move {
         sleep(delay).await;
