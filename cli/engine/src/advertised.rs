@@ -14,16 +14,16 @@ use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 
-/// The file below ROOT.
+/// The name of the settings file in the data root directory.
 const FILE: &str = "advertised.json";
 const VERSION: u32 = 1;
 
-/// The stored form.
+/// The advertised settings as they are stored on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct AdvertisedState {
     version: u32,
-    /// `engine.labels.…`
+    /// The engine labels, which constraints refer to as `engine.labels.…`.
     pub(crate) labels: BTreeMap<String, String>,
     counted: BTreeMap<String, i64>,
     named: BTreeMap<String, Vec<String>>,
@@ -41,10 +41,11 @@ impl AdvertisedState {
 
     /// Returns the generic resources that this host advertises.
     pub(crate) fn generic_resources(&self) -> Resources {
-        let units = |(kind, names): (&String, &Vec<String>)| (kind.clone(), ResourceUnits { names: names.clone() });
+        let to_named_units =
+            |(kind, names): (&String, &Vec<String>)| (kind.clone(), ResourceUnits { names: names.clone() });
         Resources {
             generic: self.counted.clone(),
-            named: self.named.iter().map(units).collect(),
+            named: self.named.iter().map(to_named_units).collect(),
             ..Resources::default()
         }
     }
@@ -82,9 +83,9 @@ impl Engine {
         let mut state = AdvertisedState::load(root)?;
         state.apply_changes(changes)?;
         state.version = VERSION;
-        let failed = |error: files::FileError| Error::new(ErrorKind::Internal, chain_of(&error));
-        files::make_directory_for_all(root).map_err(failed)?;
-        files::store(&root.join(FILE), &state, Durability::Durable).map_err(failed)
+        let to_internal_error = |error: files::FileError| Error::new(ErrorKind::Internal, chain_of(&error));
+        files::make_directory_for_all(root).map_err(to_internal_error)?;
+        files::store(&root.join(FILE), &state, Durability::Durable).map_err(to_internal_error)
     }
 }
 

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to \
                                  connect this node to swarm and try again.";
 
-/// The default time after which a loop of the agent is stalled.
+/// The default time after which an agent loop is considered stalled.
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const FIREWALL_FEATURE: &str = "firewall";
@@ -47,7 +47,7 @@ impl Engine {
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the
     /// agent is not running.
     pub(crate) async fn connect_to_local_agent(&self) -> Result<Client> {
-        // First, because only root can read the directory that is checked next.
+        // Check for root first, because only root can read the directory that is checked next.
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, NOT_A_MANAGER));

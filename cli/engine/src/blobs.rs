@@ -25,7 +25,7 @@ use crate::time::{rfc3339, timestamp};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListBlobs {
-    /// `id`, `label`, `name`, `names` (exact match).
+    /// The supported filters are `id`, `label`, `name` and `names` (exact match).
     pub filters: Filters,
 }
 
@@ -52,7 +52,7 @@ impl ListBlobs {
 pub struct NewVersion {
     /// The version number.
     pub number: u64,
-    /// Ids of the services to be waited for: they are updated, or their tasks expand it as a template.
+    /// The IDs of the services to wait for, because they are being updated or their tasks expand the content as a template.
     pub services: Vec<String>,
 }
 
@@ -98,8 +98,8 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].
     pub async fn list_blobs(&self, kind: BlobKind, request: &ListBlobs) -> Result<Vec<docker::Blob>> {
         request.check()?;
-        let listed = self.client().list_blobs(ListBlobsRequest { kind: kind.into() }).await?;
-        let mut objects: Vec<docker::Blob> = listed.blobs.iter().map(to_docker_blob).collect();
+        let response = self.client().list_blobs(ListBlobsRequest { kind: kind.into() }).await?;
+        let mut objects: Vec<docker::Blob> = response.blobs.iter().map(to_docker_blob).collect();
         objects.retain(|object| request.matches(object));
         objects.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(objects)
@@ -163,14 +163,14 @@ impl Swarm {
     pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
         let object = self.get_secret_or_config(kind, name).await?;
         let services = self.client().list_services(ListServicesRequest {}).await?.services;
-        let present = object.content_version.unwrap_or_default();
-        let used = |number: u64| {
+        let current_version = object.content_version.unwrap_or_default();
+        let services_using = |number: u64| {
             let uses_version = |service: &&Service| {
                 let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
                 let container = task.and_then(|task| task.container.as_ref());
                 let mut references = container.into_iter().flat_map(blob_references);
                 references.any(|(_, reference)| {
-                    let version = if reference.version == 0 { present } else { reference.version };
+                    let version = if reference.version == 0 { current_version } else { reference.version };
                     reference.blob_id == object.id && version == number
                 })
             };
@@ -182,8 +182,8 @@ impl Swarm {
         };
         let versions = object.content_versions.iter().flatten().rev();
         let versions = versions.map(|version| UsedVersion {
-            is_in_force: version.number == present,
-            services: used(version.number),
+            is_in_force: version.number == current_version,
+            services: services_using(version.number),
             version: version.clone(),
         });
         Ok(versions.collect())
@@ -275,19 +275,19 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
 fn to_docker_blob(object: &Blob) -> docker::Blob {
     let meta = object.meta.unwrap_or_default();
     let annotations = object.annotations.clone().unwrap_or_default();
-    let time = |nanoseconds| rfc3339(timestamp(nanoseconds));
+    let format_time = |nanoseconds| rfc3339(timestamp(nanoseconds));
     let data =
         object.versions.iter().find(|version| version.number == object.version).map(|version| version.data.to_vec());
     let versions = object.versions.iter();
-    let versions =
-        versions.map(|version| ContentVersion { number: version.number, created_at: time(version.created_at_ns) });
+    let versions = versions
+        .map(|version| ContentVersion { number: version.number, created_at: format_time(version.created_at_ns) });
     docker::Blob {
         content_version: Some(object.version),
         content_versions: Some(versions.collect()),
         id: object.id.clone(),
         version: crate::docker::service::Version { index: meta.version },
-        created_at: time(meta.created_at_ns),
-        updated_at: time(meta.updated_at_ns),
+        created_at: format_time(meta.created_at_ns),
+        updated_at: format_time(meta.updated_at_ns),
         spec: docker::BlobSpec {
             name: Some(annotations.name),
             labels: Some(annotations.labels),

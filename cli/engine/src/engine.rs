@@ -8,7 +8,8 @@ use skep_runtime::{Roots, Runtime};
 
 use crate::error::{Error, Result};
 
-/// The minimum interval between checks of the containers' firewall rules: one command gets the runtime many times.
+/// The minimum interval between checks of the containers' firewall rules. It avoids repeated checks when one command calls
+/// `Engine::runtime` many times.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The user-facing API of one node. Cheap to create and clone; holds nothing open.

@@ -32,7 +32,7 @@ impl Filters {
     /// Rejects filter keys that the request does not support.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a key is not in `known`.
     pub fn reject_unknown_keys(&self, known: &[&str]) -> Result<()> {
         match self.0.keys().find(|key| !known.contains(&key.as_str())) {
             Some(key) => Err(Error::bad_argument(format!("invalid filter '{key}'"))),
@@ -41,8 +41,8 @@ impl Filters {
     }
 
     /// Whether any value of this key matches; true if the key has no filter.
-    pub fn any_value_matches(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
-        self.0.get(key).is_none_or(|values| values.iter().any(|value| holds(value)))
+    pub fn any_value_matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
+        self.0.get(key).is_none_or(|values| values.iter().any(|value| predicate(value)))
     }
 
     /// The values given for a key.
@@ -58,7 +58,7 @@ impl Filters {
     /// Whether the labels satisfy every filter of this key.
     pub fn all_labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|filter| match filter.split_once('=') {
-            Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
+            Some((name, value)) => labels.get(name).is_some_and(|label_value| label_value == value),
             None => labels.contains_key(filter),
         })
     }
@@ -75,14 +75,14 @@ impl Filters {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] when a value is not a regular expression.
     pub fn names(&self, key: &str) -> Result<Names> {
-        let read = |value: &String| match Regex::new(value) {
+        let compile_pattern = |value: &String| match Regex::new(value) {
             Ok(pattern) => Ok((value.clone(), pattern)),
             Err(_) => Err(invalid_filter_error(key, value)),
         };
-        Ok(Names(self.0.get(key).map(|values| values.iter().map(read).collect()).transpose()?))
+        Ok(Names(self.0.get(key).map(|values| values.iter().map(compile_pattern).collect()).transpose()?))
     }
 
-    /// The single boolean of a key.
+    /// Parses the single value of a filter key as a boolean.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the value is not a boolean.
@@ -96,7 +96,7 @@ impl Filters {
     /// Rejects values of a key that are not in the allowed set.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a value is not in the allowed set.
     pub fn validate_values(&self, key: &str, possible: &[&str]) -> Result<()> {
         self.validate_values_with(key, |value| possible.contains(&value))
     }
@@ -104,7 +104,7 @@ impl Filters {
     /// Rejects values of a key that cannot be parsed.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a value cannot be parsed.
     pub(crate) fn validate_values_with(&self, key: &str, readable: impl Fn(&str) -> bool) -> Result<()> {
         match self.values(key).iter().find(|value| !readable(value)) {
             Some(value) => Err(invalid_filter_error(key, value)),
@@ -158,12 +158,12 @@ impl<'de> Deserialize<'de> for Filters {
             List(Vec<String>),
             Set(BTreeMap<String, bool>),
         }
-        let read: BTreeMap<String, Values> = Deserialize::deserialize(deserializer)?;
+        let raw_filters: BTreeMap<String, Values> = Deserialize::deserialize(deserializer)?;
         let values = |values: Values| match values {
             Values::List(list) => list,
             Values::Set(set) => set.into_iter().filter(|(_, enabled)| *enabled).map(|(value, _)| value).collect(),
         };
-        Ok(Self(read.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
+        Ok(Self(raw_filters.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn operating_system_version() -> String {
     os_release_value("VERSION_ID=").unwrap_or_default()
 }
 
-/// A line of os-release(5).
+/// The value of `key` in os-release(5).
 fn os_release_value(key: &str) -> Option<String> {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     text.lines().find_map(|line| line.strip_prefix(key)).map(|value| value.trim_matches('"').to_owned())

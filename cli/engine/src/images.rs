@@ -61,7 +61,7 @@ impl PullPolicy {
     /// Parses Docker's name for the policy.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if the name is unknown.
     pub fn read(text: &str) -> Result<Self> {
         match text {
             "always" => Ok(Self::Always),
@@ -82,9 +82,9 @@ impl PlatformChoice {
     /// Parses `OS[/ARCHITECTURE[/VARIANT]]`; without a value, no platform is required.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if the platform is invalid.
     pub fn read(text: Option<&str>) -> Result<Self> {
-        let read = |text: &str| {
+        let parse_platform = |text: &str| {
             let host = Platform::host();
             let os = text.split('/').next().unwrap_or_default();
             if !os.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
@@ -102,23 +102,23 @@ impl PlatformChoice {
             };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))
         };
-        Ok(Self(text.filter(|text| !text.is_empty()).map(read).transpose()?))
+        Ok(Self(text.filter(|text| !text.is_empty()).map(parse_platform).transpose()?))
     }
 
     /// Rejects an image that does not match the requested platform. If none was requested, a mismatch with the host
     /// only returns a warning.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the image does not match the requested platform.
     pub fn check(&self, name: &str, image: &Image) -> Result<Option<String>> {
         let variant = image.variant.clone().filter(|variant| !variant.is_empty());
         let image_platform = Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant };
-        let fits = |requested: &Platform| {
+        let matches_platform = |requested: &Platform| {
             image.listed_for.iter().chain([&image_platform]).any(|platform| requested.can_run_image_for(platform))
         };
         let host = Platform::host();
         match &self.0 {
-            Some(requested) if !fits(requested) => Err(Error::not_found(format!(
+            Some(requested) if !matches_platform(requested) => Err(Error::not_found(format!(
                 "image with reference {name} was found but its platform ({image_platform}) does not match the specified \
                  platform ({requested})"
             ))),
@@ -133,7 +133,7 @@ impl PlatformChoice {
     /// Rejects an image that does not match the requested platform. If none was requested, any image passes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the image does not match the requested platform.
     pub(crate) fn require_requested_platform(&self, name: &str, image: &Image) -> Result<()> {
         match self.0 {
             Some(_) => self.check(name, image).map(drop),
@@ -161,7 +161,7 @@ pub struct PruneImages {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedImages {
-    /// Names, images and layers.
+    /// The names, images and layers that were removed.
     pub images_deleted: Vec<docker::Deleted>,
     /// Bytes reclaimed.
     pub space_reclaimed: u64,
@@ -171,7 +171,7 @@ impl PruneImages {
     /// Validates the filters; returns whether all unused images are removed, not only dangling ones.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a filter is invalid.
     pub fn all(&self) -> Result<bool> {
         self.filters.reject_unknown_keys(&["dangling", "until", "label", "label!"])?;
         Ok(self.filters.flag("dangling")? == Some(false))
@@ -187,12 +187,12 @@ impl Engine {
         if policy == PullPolicy::Always {
             return Ok(false);
         }
-        let checked = match self.runtime()?.images().resolve(name) {
+        let platform_check = match self.runtime()?.images().resolve(name) {
             Ok(image) => platform.check(name, &image).map(drop),
             Err(StoreError::NotFound { .. }) if policy == PullPolicy::Missing => return Ok(false),
             Err(error) => Err(error.into()),
         };
-        match checked {
+        match platform_check {
             Ok(()) => Ok(true),
             Err(error) if policy == PullPolicy::Missing && error.kind() == crate::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -213,7 +213,7 @@ impl Engine {
         let checked_at = runtime.images().last_checked_at(&image.id);
         Ok(checked_at.is_none_or(|checked_at| {
             // A check that is dated in the future has an unknown age.
-            Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|passed| passed > age)
+            Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|elapsed| elapsed > age)
         }))
     }
 
@@ -264,8 +264,8 @@ impl Engine {
     /// Untags an image, and removes it if that was its last name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform, [`crate::ErrorKind::Conflict`] for
-    /// one that a container uses.
+    /// [`crate::ErrorKind::NotFound`] if the image is missing or for another platform; [`crate::ErrorKind::Conflict`] if a container uses
+    /// it.
     pub fn remove_image(&self, name: &str, force: bool, platform: &PlatformChoice) -> Result<Vec<docker::Deleted>> {
         let runtime = self.runtime()?;
         // Ignore resolution errors, so that a corrupt image can be removed too.
@@ -282,7 +282,7 @@ impl Engine {
         request: &PruneImages,
         is_spared: Option<&dyn Fn(&Image) -> bool>,
     ) -> Result<PrunedImages> {
-        let all = request.all()?;
+        let prune_all = request.all()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
         let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
@@ -293,19 +293,21 @@ impl Engine {
                 && !is_spared.is_some_and(|is_spared| is_spared(image))
         };
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
-        let takes_any = is_spared.is_none()
+        let is_unfiltered = is_spared.is_none()
             && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let matches_filters =
-            |id: &ImageId| takes_any || all_images.iter().any(|image| image.id == *id && matches_filters(image));
+            |id: &ImageId| is_unfiltered || all_images.iter().any(|image| image.id == *id && matches_filters(image));
         let sizes: Vec<(String, u64)> = all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
         let removed =
-            runtime.images().prune_matching_images(all, &matches_filters, &|image| runtime.image_users(image))?;
+            runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
         log_removal_events(&runtime, &all_images, &removed);
-        let size = |removed: &Removed| match removed {
-            Removed::Deleted(id) => sizes.iter().find(|(other, _)| other == id).map(|(_, size)| *size),
+        let reclaimed_size = |removed: &Removed| match removed {
+            Removed::Deleted(id) => {
+                sizes.iter().find(|(other, _)| other == id).map(|(_, reclaimed_size)| *reclaimed_size)
+            }
             Removed::Untagged(_) => None,
         };
-        let space_reclaimed = removed.iter().filter_map(size).sum();
+        let space_reclaimed = removed.iter().filter_map(reclaimed_size).sum();
         runtime.journal().pruned(Subject::Image, space_reclaimed);
         Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
@@ -356,13 +358,13 @@ fn to_docker_image(image: &Image, checked_at: Option<Timestamp>) -> docker::Imag
     }
 }
 
-/// `nginx@sha256:…`
+/// Formats a reference as repository and digest, such as `nginx@sha256:…`.
 fn format_repo_digest(name: &Reference) -> Option<String> {
     name.digest().map(|digest| format!("{}@{digest}", name.familiar_name()))
 }
 
 fn to_docker_config(config: &ImageConfig) -> docker::Config {
-    let list = |items: &[String]| Some((!items.is_empty()).then(|| items.to_vec()));
+    let to_optional_list = |items: &[String]| Some((!items.is_empty()).then(|| items.to_vec()));
     let names = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
     let health = config.healthcheck.as_ref().map(|check| HealthConfig {
         test: Some(check.test.clone()),
@@ -375,15 +377,15 @@ fn to_docker_config(config: &ImageConfig) -> docker::Config {
     docker::Config {
         user: Some(config.user.clone()),
         exposed_ports: names(&config.exposed_ports),
-        env: list(&config.env),
-        cmd: list(&config.cmd),
+        env: to_optional_list(&config.env),
+        cmd: to_optional_list(&config.cmd),
         healthcheck: Some(health),
         volumes: names(&config.volumes),
         working_dir: Some(config.working_dir.clone()),
-        entrypoint: list(&config.entrypoint),
+        entrypoint: to_optional_list(&config.entrypoint),
         labels: Some(Some(config.labels.clone())),
         stop_signal: Some(config.stop_signal.clone()),
-        shell: list(&config.shell),
+        shell: to_optional_list(&config.shell),
         ..docker::Config::default()
     }
 }

@@ -48,11 +48,11 @@ impl Engine {
     pub fn machine_info(&self) -> Result<Info> {
         let runtime = self.runtime()?;
         let containers = runtime.list(true)?;
-        let count = |counts: fn(Status) -> bool| {
-            containers.iter().filter(|container| counts(container.state.status)).count() as u64
+        let count_containers = |predicate: fn(Status) -> bool| {
+            containers.iter().filter(|container| predicate(container.state.status)).count() as u64
         };
         let host = nix::sys::utsname::uname().ok();
-        let text = |value: Option<&std::ffi::OsStr>| {
+        let to_text = |value: Option<&std::ffi::OsStr>| {
             value.map(|value| value.to_string_lossy().into_owned()).unwrap_or_default()
         };
         let roots = self.roots();
@@ -62,9 +62,9 @@ impl Engine {
         Ok(Info {
             id: host::machine_id(),
             containers: containers.len() as u64,
-            containers_running: count(|status| matches!(status, Status::Running | Status::Restarting)),
-            containers_paused: count(|status| status == Status::Paused),
-            containers_stopped: count(|status| {
+            containers_running: count_containers(|status| matches!(status, Status::Running | Status::Restarting)),
+            containers_paused: count_containers(|status| status == Status::Paused),
+            containers_stopped: count_containers(|status| {
                 !matches!(status, Status::Running | Status::Restarting | Status::Paused)
             }),
             images: runtime.images().list()?.len() as u64,
@@ -73,13 +73,13 @@ impl Engine {
             plugins: Some(builtin_plugins()),
             cgroup_driver: if cgroup::are_available() { "cgroupfs" } else { "none" }.to_owned(),
             cgroup_version: Some(host::cgroup_version().to_owned()),
-            kernel_version: text(host.as_ref().map(|host| host.release())),
+            kernel_version: to_text(host.as_ref().map(|host| host.release())),
             operating_system: host::operating_system(),
             os_type: "linux".to_owned(),
-            architecture: text(host.as_ref().map(|host| host.machine())),
+            architecture: to_text(host.as_ref().map(|host| host.machine())),
             ncpu: processor_count() as u64,
             mem_total: host::memory_bytes(),
-            name: text(host.as_ref().map(|host| host.nodename())),
+            name: to_text(host.as_ref().map(|host| host.nodename())),
             server_version: DOCKER_VERSION.to_owned(),
             swarm: inactive_swarm_info(),
             security_options: security_options(&runtime),
@@ -132,8 +132,8 @@ fn security_options(runtime: &Runtime) -> Vec<String> {
         ("name=userns", runtime.remaps_ids()),
         ("name=rootless", in_user_namespace()),
     ];
-    let present = modules.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
-    present.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
+    let enabled_modules = modules.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
+    enabled_modules.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
 }
 
 fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
@@ -146,9 +146,9 @@ fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
 /// The built-in plugins, under Docker's names.
 pub(crate) fn builtin_plugins() -> Map<String, Value> {
     let network = ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"];
-    let listed = [("Volume", json!(["local"])), ("Network", json!(network)), ("Authorization", Value::Null)];
-    let all = listed.into_iter().chain([("Log", json!(LOG_DRIVERS))]);
-    all.map(|(name, drivers)| (name.to_owned(), drivers)).collect()
+    let plugins = [("Volume", json!(["local"])), ("Network", json!(network)), ("Authorization", Value::Null)];
+    let all_plugins = plugins.into_iter().chain([("Log", json!(LOG_DRIVERS))]);
+    all_plugins.map(|(name, drivers)| (name.to_owned(), drivers)).collect()
 }
 
 fn inactive_swarm_info() -> SwarmInfo {

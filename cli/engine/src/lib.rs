@@ -10,7 +10,7 @@
 //! in `skep-worker`.
 //!
 //! Invariants:
-//! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.** The
+//! - **The library does not print, read environment variables, parse a command line, keep global state or exit the process.** The
 //!   exceptions are the helper processes that [`dispatch`] runs.
 //! - Requests and responses use Docker's JSON types.
 //! - Operations on this host are blocking and need no async runtime; those that contact the swarm or a registry are

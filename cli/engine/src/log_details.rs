@@ -42,8 +42,8 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] for an invalid pattern.
     pub async fn log_details(&self, task: &str) -> Result<LogDetails> {
-        let found = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
-        let task = Task::from(found.task.unwrap_or_default());
+        let response = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
+        let task = Task::from(response.task.unwrap_or_default());
         let options = task.log_driver().map(|driver| driver.options.clone()).unwrap_or_default();
         Ok(log_attributes(&options, &task_container_labels(&task), &task.spec.container.env)?)
     }

@@ -63,8 +63,8 @@ pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<O
 /// file cannot be written, or its credential helper fails to store them.
 pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedIn> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
-    let done = skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
-    Ok(LoggedIn { server: done.server, file: done.file })
+    let outcome = skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
+    Ok(LoggedIn { server: outcome.server, file: outcome.file })
 }
 
 /// Verifies a username and password with a registry without storing them, for callers that act for a client or already
@@ -107,8 +107,8 @@ impl Swarm {
 /// There is no home directory, the credentials file cannot be read or written, or its credential helper fails.
 pub fn logout(server: Option<&str>, environment: &Environment) -> Result<LoggedOut> {
     let file = environment.docker_config_file().ok_or(AuthError::NoHome)?;
-    let done = skep_image::logout(server, &file, &environment.program_directories)?;
-    Ok(LoggedOut { server: done.server, removed: done.removed })
+    let outcome = skep_image::logout(server, &file, &environment.program_directories)?;
+    Ok(LoggedOut { server: outcome.server, removed: outcome.removed })
 }
 
 #[cfg(test)]

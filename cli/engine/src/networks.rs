@@ -305,8 +305,8 @@ fn is_local_scope(view: &NetworkView) -> bool {
     view.definition.as_ref().is_some_and(|network| !network.is_swarms)
 }
 
-/// Whether `name` means this local network whatever the swarm has: it is the network's id, or its name and not in the form of
-/// a swarm network's id, which would win over a name.
+/// Whether `name` refers to this local network regardless of the swarm's networks. That holds for the network's ID, and for its name unless
+/// the name looks like a swarm network ID, because an ID match takes precedence.
 pub(crate) fn is_unambiguously_local(network: &NetworkDefinition, name: &str) -> bool {
     const SWARM_ID_LENGTH: usize = 25;
     let is_base36 = name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
@@ -436,8 +436,9 @@ fn parse_optional_field<T: FromStr>(field: &str, text: &Option<String>) -> Resul
 
 /// Parses auxiliary addresses, keyed by name.
 fn parse_aux_addresses<T: FromStr>(config: &IpamPool) -> Result<BTreeMap<String, T>> {
-    let all = config.auxiliary_addresses.iter().flatten();
-    all.map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid_value_error("aux-address", text))?)))
+    let entries = config.auxiliary_addresses.iter().flatten();
+    entries
+        .map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid_value_error("aux-address", text))?)))
         .collect()
 }
 

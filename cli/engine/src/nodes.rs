@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{rfc3339, timestamp};
 
-/// How often an update is attempted if it conflicts with concurrent updates.
+/// How many times an update is attempted if it conflicts with concurrent updates.
 const UPDATE_ATTEMPTS_MAX: usize = 6;
 
 /// Selects the nodes to list.
@@ -37,8 +37,9 @@ impl ListNodes {
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "label", "node.label", "membership", "name", "role"])?;
-        for (key, possible) in [("role", ["worker", "manager"]), ("membership", ["accepted", "pending"])] {
-            if let Some(value) = self.filters.values(key).iter().find(|value| !possible.contains(&value.as_str())) {
+        for (key, allowed_values) in [("role", ["worker", "manager"]), ("membership", ["accepted", "pending"])] {
+            if let Some(value) = self.filters.values(key).iter().find(|value| !allowed_values.contains(&value.as_str()))
+            {
                 return Err(Error::bad_argument(format!("invalid {key} filter: '{value}'")));
             }
         }
@@ -116,8 +117,8 @@ impl Swarm {
             "self" => self.info().await?.node_id,
             name => name.to_owned(),
         };
-        let found = self.client().get_node(GetNodeRequest { r#ref: id }).await?;
-        Ok(to_docker_node(&found.node.unwrap_or_default(), &self.root_ca().await?))
+        let response = self.client().get_node(GetNodeRequest { r#ref: id }).await?;
+        Ok(to_docker_node(&response.node.unwrap_or_default(), &self.root_ca().await?))
     }
 
     /// Resolves node names for the managers: `self` means this node.
@@ -135,13 +136,13 @@ impl Swarm {
     /// Lists the matching nodes, sorted by hostname.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for a filter that cannot be read, [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::BadArgument`] for an invalid filter, [`ErrorKind::NotAManager`].
     pub async fn list_nodes(&self, request: &ListNodes) -> Result<Vec<docker::Node>> {
         request.check()?;
-        let all = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
+        let all_nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let root = self.root_ca().await?;
         let mut nodes: Vec<_> =
-            all.iter().map(|node| to_docker_node(node, &root)).filter(|node| request.matches(node)).collect();
+            all_nodes.iter().map(|node| to_docker_node(node, &root)).filter(|node| request.matches(node)).collect();
         nodes.sort_by(|a, b| natural_order(a.hostname(), b.hostname()).then_with(|| a.id.cmp(&b.id)));
         Ok(nodes)
     }
@@ -159,8 +160,8 @@ impl Swarm {
     /// Updates a node's specification; after a version conflict, reads it again and retries.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], also for a label to be removed, [`ErrorKind::BadArgument`],
-    /// [`ErrorKind::OutOfSequence`] if every attempt conflicts with a concurrent update.
+    /// [`ErrorKind::NotFound`] if the node or a label to remove does not exist, [`ErrorKind::BadArgument`], or [`ErrorKind::OutOfSequence`]
+    /// if every attempt conflicts with a concurrent update.
     pub async fn change_node(&self, name: &str, change: &NodeChange) -> Result<()> {
         let mut attempt = 0;
         loop {
@@ -169,7 +170,7 @@ impl Swarm {
             attempt += 1;
             match self.update_node(&id, version.index, &spec).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                changed => return changed,
+                result => return result,
             }
         }
     }
@@ -252,9 +253,9 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
 
 /// The plugins built into every node.
 fn builtin_node_plugins() -> Vec<docker::Plugin> {
-    let all = crate::info::builtin_plugins();
+    let plugins_by_kind = crate::info::builtin_plugins();
     let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|kind| {
-        let names = all.get(kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let names = plugins_by_kind.get(kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
         names.map(move |name| docker::Plugin { kind: Some(kind.to_owned()), name: Some(name.to_owned()) })
     });
     plugins.collect()
@@ -266,9 +267,9 @@ fn builtin_node_plugins() -> Vec<docker::Plugin> {
 /// [`ErrorKind::BadArgument`] for an unknown role or availability.
 fn from_docker_spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
     // Portainer repeats the id and version from the URL in the body.
-    let mut other = request.other.clone();
-    other.retain(|name, _| !["Id", "Version"].contains(&name.as_str()));
-    reject_unknown_fields(&other)?;
+    let mut unknown_fields = request.other.clone();
+    unknown_fields.retain(|name, _| !["Id", "Version"].contains(&name.as_str()));
+    reject_unknown_fields(&unknown_fields)?;
     let mut spec = NodeSpec::default();
     let annotations = spec.annotations.get_or_insert_default();
     annotations.name = request.name.clone().unwrap_or_default();

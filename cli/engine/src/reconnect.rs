@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_cluster::Error;
 
-/// How often a broken request is retried, with a delay between attempts.
+/// How many times an interrupted request is retried, with a delay between attempts.
 const RETRY_ATTEMPTS: u32 = 30;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -19,7 +19,7 @@ pub(crate) async fn retry_request<T, F: Future<Output = Result<T, Error>>>(
     for _ in 0..RETRY_ATTEMPTS {
         tracing::debug!(%error, "asking again");
         match send_request().await {
-            Err(refused) if refused.is_retryable() => error = refused,
+            Err(retry_error) if retry_error.is_retryable() => error = retry_error,
             result => return result,
         }
         tokio::time::sleep(skep_common::waiting::scaled(RETRY_DELAY)).await;

@@ -51,7 +51,7 @@ impl Binary {
         Self { sha256: Digest::of(&content).hex(), content: content.into() }
     }
 
-    /// What `uname -m` prints on the hosts that can run it; `None` if it is not an ELF file for one that skep supports.
+    /// The binary's architecture, as `uname -m` prints it; `None` if it is not an ELF file for an architecture that skep supports.
     pub fn architecture(&self) -> Option<&'static str> {
         // e_machine of elf(5).
         match (self.content.starts_with(b"\x7fELF"), self.content.get(18..20)) {
@@ -74,20 +74,21 @@ impl Release {
     /// Reads the list of checksums, which `key` must have signed.
     ///
     /// # Errors
-    /// It is missing, lacks a valid signature, or lists no tarball, or tarballs of several versions.
+    /// The checksum file is missing, lacks a valid signature, lists no tarball, or lists tarballs of several versions.
     pub fn open_with_key(directory: &Path, key: Option<&ReleaseKey>) -> Result<Self> {
         let path = directory.join(CHECKSUMS);
-        let list = signature::read_small_file(&path).map_err(|error| {
+        let checksums = signature::read_small_file(&path).map_err(|error| {
             Error::bad_argument(format!(
                 "cannot read {}: {error}. Name a directory with the tarballs of a release and their {CHECKSUMS}",
                 path.display()
             ))
         })?;
         if let Some(key) = key {
-            key.verify(&list, &directory.join(SIGNATURE))?;
+            key.verify(&checksums, &directory.join(SIGNATURE))?;
         }
-        let list = String::from_utf8_lossy(&list);
-        let tarballs: Vec<Tarball> = list.trim_start_matches('\u{feff}').lines().filter_map(Tarball::parse).collect();
+        let checksums = String::from_utf8_lossy(&checksums);
+        let tarballs: Vec<Tarball> =
+            checksums.trim_start_matches('\u{feff}').lines().filter_map(Tarball::parse).collect();
         let Some(version) = tarballs.first().map(|tarball| tarball.version.clone()) else {
             return Err(Error::bad_argument(format!("{} lists no skep-VERSION-linux-ARCH.tar.gz", path.display())));
         };
@@ -101,14 +102,14 @@ impl Release {
         Ok(Self { directory: directory.to_owned(), version, tarballs, is_verified: key.is_some() })
     }
 
-    /// What to tell the user if the release was opened without a key.
+    /// The warning for the user if the release was opened without a key.
     pub fn signature_warning(&self) -> Option<String> {
         (!self.is_verified).then(|| {
             format!("the release's signature was not verified: pass the publisher's key with --key, or save it as {RELEASE_KEY_PATH}")
         })
     }
 
-    /// The version in the names of its files.
+    /// The release's version, taken from the tarball names.
     pub fn version(&self) -> &str {
         &self.version
     }
@@ -127,28 +128,28 @@ impl Release {
         })?;
         let path = self.directory.join(&tarball.name);
         let archive = fs::read(&path).map_err(Error::file("read", &path))?;
-        let actual = Digest::of(&archive).hex();
-        if actual != tarball.sha256 {
+        let actual_sha256 = Digest::of(&archive).hex();
+        if actual_sha256 != tarball.sha256 {
             return Err(Error::bad_argument(format!(
-                "wrong checksum: {} has {actual}, but {CHECKSUMS} lists {}. Download it again",
+                "wrong checksum: {} has {actual_sha256}, but {CHECKSUMS} lists {}. Download it again",
                 path.display(),
                 tarball.sha256
             )));
         }
         let binary = Binary::new(extract_binary(&archive).map_err(Error::file("extract bin/skep from", &path))?);
         match binary.architecture() {
-            Some(found) if found == architecture => Ok(binary),
-            found => Err(Error::bad_argument(format!(
+            Some(actual_architecture) if actual_architecture == architecture => Ok(binary),
+            actual_architecture => Err(Error::bad_argument(format!(
                 "wrong architecture: the binary in {} is for {}, not {architecture}",
                 path.display(),
-                found.unwrap_or("an unknown system")
+                actual_architecture.unwrap_or("an unknown system")
             ))),
         }
     }
 }
 
 impl Tarball {
-    /// A line of sha256sum(1), in text or binary mode; `None` for another file's.
+    /// Parses a line of sha256sum(1) output, in text or binary mode; `None` if it does not name a skep tarball.
     fn parse(line: &str) -> Option<Self> {
         let (sha256, name) = line.trim().split_once(char::is_whitespace)?;
         let name = name.trim_start().trim_start_matches('*').trim_start_matches("./");
@@ -171,7 +172,7 @@ fn extract_binary(archive: &[u8]) -> io::Result<Vec<u8>> {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
             let mut content = Vec::new();
-            archive.read_entry_data(entry.size, |piece| content.write_all(piece))?;
+            archive.read_entry_data(entry.size, |chunk| content.write_all(chunk))?;
             return Ok(content);
         }
     }

@@ -29,13 +29,13 @@ const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard
 /// What a purge would delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredData {
-    /// How many containers.
+    /// The number of containers.
     pub containers: usize,
     /// The name and the bytes on disk of each volume.
     pub volumes: Vec<(String, u64)>,
     /// Bytes on disk of all images.
     pub image_bytes: u64,
-    /// The node's keys and, on a manager, the swarm's state.
+    /// Whether swarm data is stored: the node's keys and, on a manager, the swarm's state.
     pub has_swarm: bool,
 }
 
@@ -43,7 +43,7 @@ impl Engine {
     /// Lists the stored data without starting or repairing anything. `None` if the root does not exist.
     pub fn stored_data(&self) -> Option<StoredData> {
         let root = &self.roots().root;
-        let size = |path: &Path| directory_size(path).disk_bytes;
+        let disk_size = |path: &Path| directory_size(path).disk_bytes;
         let volumes =
             sorted_directory_entries(&root.join("volumes")).into_iter().filter(|path| path.join("_data").exists());
         root.exists().then(|| StoredData {
@@ -51,8 +51,8 @@ impl Engine {
                 .iter()
                 .filter(|it| it.join("config.json").exists())
                 .count(),
-            volumes: volumes.map(|path| (file_name_lossy(&path), size(&path))).collect(),
-            image_bytes: size(&root.join("images")),
+            volumes: volumes.map(|path| (file_name_lossy(&path), disk_size(&path))).collect(),
+            image_bytes: disk_size(&root.join("images")),
             has_swarm: self.is_in_swarm(),
         })
     }
@@ -73,7 +73,8 @@ impl Engine {
     /// Stops the agent, the proxy and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
     ///
     /// # Errors
-    /// The run root belongs to another data root, the agent does not exit, or something cannot be removed. Calling it again continues.
+    /// The run root belongs to another data root, the agent does not exit, or something cannot be removed. Another call resumes the
+    /// shutdown.
     pub fn shut_down(&self) -> Result<()> {
         self.require_root()?;
         let roots = self.roots();
@@ -96,7 +97,7 @@ impl Engine {
     /// the root is unmounted, not deleted. Returns the entries that were left because they are not skep's.
     ///
     /// # Errors
-    /// Something cannot be removed. Calling it again continues.
+    /// An entry cannot be removed. Another call resumes the deletion.
     pub fn delete_stored_data(&self) -> Result<Vec<PathBuf>> {
         self.require_root()?;
         remove_skep_directory_entries(&self.roots().root, DATA_ENTRIES)
@@ -106,25 +107,25 @@ impl Engine {
 /// A root may be shared with other data if it is not the default one, or is a link or a mount point.
 fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
-    let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
-    let default = Roots::default();
-    let is_dedicated = (root == default.root || root == default.run_root)
+    let Ok(real_root) = fs::canonicalize(root) else { return Ok(Vec::new()) };
+    let default_roots = Roots::default();
+    let is_dedicated = (root == default_roots.root || root == default_roots.run_root)
         && !root.components().as_path().is_symlink()
-        && mounts_in_tree(&real).is_ok_and(|points| !points.contains(&real));
-    let (removable, others): (Vec<PathBuf>, Vec<PathBuf>) =
-        sorted_directory_entries(&real).into_iter().partition(|path| is_dedicated || is_listed(path, entries));
+        && mounts_in_tree(&real_root).is_ok_and(|points| !points.contains(&real_root));
+    let (removable, foreign_entries): (Vec<PathBuf>, Vec<PathBuf>) =
+        sorted_directory_entries(&real_root).into_iter().partition(|path| is_dedicated || is_listed(path, entries));
     for path in removable {
-        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+        if fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
             remove_with_mounts(&path).map_err(skep_runtime::Error::from)?;
         } else {
-            // A file may be a mount point too. Failing that, it is not.
+            // A file may be a mount point too. An unmount error is taken to mean that it is not one.
             nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW).ok();
             fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         }
     }
     // The directory stays if it has other entries, or is a mount point.
     fs::remove_dir(root).ok();
-    Ok(others)
+    Ok(foreign_entries)
 }
 
 /// Whether the path is one of `entries`, or its lock file or temporary file.

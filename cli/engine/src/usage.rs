@@ -70,10 +70,10 @@ impl Kind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Totals {
-    /// How many are in use.
+    /// The number of objects in use.
     #[serde(rename = "ActiveCount")]
     pub active: usize,
-    /// How many there are.
+    /// The total number of objects.
     #[serde(rename = "TotalCount")]
     pub total: usize,
     /// The bytes that removing the unused ones would free.
@@ -95,9 +95,9 @@ impl std::iter::Sum for Totals {
 }
 
 fn image_totals(usage: &DiskUsage) -> Totals {
-    let used = usage.images.iter().filter(|image| image.containers > 0);
+    let used_images = usage.images.iter().filter(|image| image.containers > 0);
     Totals {
-        active: used.count(),
+        active: used_images.count(),
         total: usage.images.len(),
         reclaimable: usage.layers_size - usage.used_layers_size,
         size: usage.layers_size,
@@ -105,28 +105,28 @@ fn image_totals(usage: &DiskUsage) -> Totals {
 }
 
 fn container_totals(containers: &[Summary]) -> Totals {
-    let written = |container: &Summary| container.size_rw.unwrap_or(0);
+    let writable_size = |container: &Summary| container.size_rw.unwrap_or(0);
     let is_active = |container: &&Summary| matches!(container.state.as_str(), "running" | "paused" | "restarting");
-    let (running, ended): (Vec<&Summary>, Vec<&Summary>) = containers.iter().partition(is_active);
+    let (running, stopped): (Vec<&Summary>, Vec<&Summary>) = containers.iter().partition(is_active);
     Totals {
         active: running.len(),
         total: containers.len(),
-        reclaimable: ended.into_iter().map(written).sum(),
-        size: containers.iter().map(written).sum(),
+        reclaimable: stopped.into_iter().map(writable_size).sum(),
+        size: containers.iter().map(writable_size).sum(),
     }
 }
 
 fn volume_totals(usage: &DiskUsage) -> Totals {
-    let measured = usage.volumes.iter().filter_map(|volume| volume.usage_data);
-    let size = |unused: bool| -> i64 {
-        measured
+    let usage_records = usage.volumes.iter().filter_map(|volume| volume.usage_data);
+    let size = |unused_only: bool| -> i64 {
+        usage_records
             .clone()
-            .filter(|usage| usage.size >= 0 && (!unused || usage.ref_count == 0))
+            .filter(|usage| usage.size >= 0 && (!unused_only || usage.ref_count == 0))
             .map(|usage| usage.size)
             .sum()
     };
     Totals {
-        active: measured.clone().filter(|usage| usage.ref_count > 0).count(),
+        active: usage_records.clone().filter(|usage| usage.ref_count > 0).count(),
         total: usage.volumes.len(),
         reclaimable: size(true),
         size: size(false),
@@ -137,20 +137,20 @@ impl Engine {
     /// The disk usage of each object of these kinds.
     ///
     /// # Errors
-    /// One of them cannot be read.
+    /// The objects of one of the kinds cannot be read.
     pub fn disk_usage(&self, kinds: &[Kind]) -> Result<DiskUsage> {
         let includes = |kind| kinds.contains(&kind);
         let mut usage = DiskUsage::default();
         // Containers are always listed, because volumes report how many use them.
-        let listed = ListContainers { all: true, size: includes(Kind::Container), ..ListContainers::default() };
-        let containers = self.list_containers(&listed)?;
+        let list_request = ListContainers { all: true, size: includes(Kind::Container), ..ListContainers::default() };
+        let containers = self.list_containers(&list_request)?;
         if includes(Kind::Image) {
             let mut images = self.runtime()?.images().list()?;
             usage.layers_size = Layers::from_images(&images).total_size();
             images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
             usage.used_layers_size = Layers::from_images(&images).total_size();
-            let listed = ListImages { shared_size: true, containers: true, ..ListImages::default() };
-            usage.images = self.list_images(&listed)?;
+            let list_request = ListImages { shared_size: true, containers: true, ..ListImages::default() };
+            usage.images = self.list_images(&list_request)?;
         }
         if includes(Kind::Volume) {
             usage.volumes = self.list_volumes_with_usage(&containers)?;

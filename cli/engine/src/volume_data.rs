@@ -100,7 +100,7 @@ impl Engine {
         Ok(self.restore_volumes(&options, repository)?.notes.join("; "))
     }
 
-    /// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
+    /// Atomically restores a volume and the volumes that were saved with it. Returns the snapshots that were used.
     ///
     /// # Errors
     /// Same errors as [`Self::restore_volume`].
@@ -112,7 +112,7 @@ impl Engine {
         volume_data::restore_volumes(&self.runtime()?, options, repository)
     }
 
-    /// Restores a set into scratch volumes, and runs a command on them in a container without a network.
+    /// Restores a backup set into scratch volumes, and runs a command on them in a container without a network.
     ///
     /// # Errors
     /// No single set matches, it cannot be restored, or the command cannot be started or times out.
@@ -144,7 +144,8 @@ impl Engine {
         volume_data::check_backups(&self.runtime()?, repository, reads_data)
     }
 
-    /// Removes snapshots with the others of their sets, and returns them all. Their data stays until it is pruned.
+    /// Removes the given snapshots and all other snapshots of their backup sets, and returns the removed ones. Their data stays until it is
+    /// pruned.
     ///
     /// # Errors
     /// An ID is unknown, a snapshot is protected, or the repository cannot be written.
@@ -174,7 +175,7 @@ impl Engine {
         self.fetch_swarm_snapshot_from(repository, at, "", file, key_file).map(drop)
     }
 
-    /// As [`Self::fetch_swarm_snapshot`], among the origins with this prefix. Returns the snapshot that it has taken.
+    /// As [`Self::fetch_swarm_snapshot`], but only considers origins with this prefix. Returns the snapshot that was downloaded.
     ///
     /// # Errors
     /// Same errors as [`Self::fetch_swarm_snapshot`].

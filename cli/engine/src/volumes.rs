@@ -75,17 +75,17 @@ impl Engine {
     /// Lists volumes, sorted by name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn list_volumes(&self, filters: &Filters) -> Result<docker::List> {
         let runtime = self.runtime()?;
         filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
         let (dangling, names) = (filters.flag("dangling")?, filters.names("name")?);
-        let used = if dangling.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
+        let used_volumes = if dangling.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
         let matches_filters = |volume: &Volume| {
             filters.all_labels_match("label", &docker_labels(volume))
                 && names.has(&volume.name)
                 && filters.any_value_matches("driver", |driver| driver == "local")
-                && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
+                && dangling.is_none_or(|dangling| dangling != used_volumes.contains(&volume.name))
         };
         let volumes =
             runtime.volumes().list()?.iter().filter(|volume| matches_filters(volume)).map(to_docker_volume).collect();
@@ -97,14 +97,14 @@ impl Engine {
     /// # Errors
     /// The volumes cannot be read.
     pub(crate) fn list_volumes_with_usage(&self, containers: &[Summary]) -> Result<Vec<docker::Volume>> {
-        let uses = |container: &Summary, name: &str| {
+        let uses_volume = |container: &Summary, name: &str| {
             container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == name)
         };
         let usage = |volume: &Volume| {
             // The size of a volume with mount options is unknown while it is not mounted.
             let size = volume.options.is_empty().then(|| directory_size(&volume.mountpoint).disk_bytes);
-            let users = containers.iter().filter(|container| uses(container, &volume.name)).count();
-            let ref_count = i64::try_from(users).unwrap_or(i64::MAX);
+            let user_count = containers.iter().filter(|container| uses_volume(container, &volume.name)).count();
+            let ref_count = i64::try_from(user_count).unwrap_or(i64::MAX);
             let size = size.map_or(-1, |size| i64::try_from(size).unwrap_or(i64::MAX));
             docker::Volume { usage_data: Some(docker::UsageData { size, ref_count }), ..to_docker_volume(volume) }
         };
@@ -119,11 +119,11 @@ impl Engine {
         Ok(self.runtime()?.volumes().remove(name, force)?)
     }
 
-    /// Removes the volumes that no container uses. Those whose files are elsewhere stay: it would free nothing. So do those
-    /// with the current data of a service; see [`Self::volumes_kept_by_prune`].
+    /// Removes the volumes that no container uses. Volumes whose files are stored elsewhere are skipped, because removing them would free
+    /// no space. Volumes with the current data of a service are skipped too; see [`Self::volumes_kept_by_prune`].
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn prune_volumes(&self, request: &PruneVolumes) -> Result<PrunedVolumes> {
         self.prune_volumes_except(request, &BTreeSet::new())
     }
@@ -141,20 +141,20 @@ impl Engine {
         request: &PruneVolumes,
         protected: &BTreeSet<String>,
     ) -> Result<Vec<String>> {
-        let (all, used) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
+        let (includes_named, used_volumes) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
         let mut volumes = self.runtime()?.volumes().list()?;
-        volumes.retain(|volume| request.selects(volume, all) && !used.contains(&volume.name));
-        let note = |volume: &Volume| {
+        volumes.retain(|volume| request.selects(volume, includes_named) && !used_volumes.contains(&volume.name));
+        let format_note = |volume: &Volume| {
             Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, protected)?))
         };
-        Ok(volumes.iter().filter_map(note).collect())
+        Ok(volumes.iter().filter_map(format_note).collect())
     }
 
     fn reason_to_keep(&self, volume: &Volume, protected: &BTreeSet<String>) -> Option<String> {
-        let mark = prune_protection(volume).unwrap_or_else(|error| error.to_string());
-        let is_spared =
+        let protection = prune_protection(volume).unwrap_or_else(|error| error.to_string());
+        let in_use_reason =
             || protected.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
-        Some(mark).filter(|mark| !mark.is_empty() && self.is_in_swarm()).or_else(is_spared)
+        Some(protection).filter(|protection| !protection.is_empty() && self.is_in_swarm()).or_else(in_use_reason)
     }
 
     fn volumes_of_containers(&self) -> Result<BTreeSet<String>> {
@@ -172,10 +172,11 @@ impl Engine {
         request: &PruneVolumes,
         protected: &BTreeSet<String>,
     ) -> Result<PrunedVolumes> {
-        let all = request.includes_named_volumes()?;
+        let includes_named = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
-        let is_selected =
-            |volume: &Volume| request.selects(volume, all) && self.reason_to_keep(volume, protected).is_none();
+        let is_selected = |volume: &Volume| {
+            request.selects(volume, includes_named) && self.reason_to_keep(volume, protected).is_none()
+        };
         let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
         let sizes: BTreeMap<String, u64> =
             selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();

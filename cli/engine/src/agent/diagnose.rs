@@ -45,14 +45,14 @@ impl Engine {
             Err(error) => return Some(Finding::new(chain_of(&error), HANG_REMEDY)),
         };
         let Ok(Ok(info)) = timeout(limit, client.info(InfoRequest::default())).await else {
-            let process = last_agent_pid(self).map(|pid| format!(" (process {pid})")).unwrap_or_default();
-            return Some(Finding::new(format!("the agent{process} does not answer"), HANG_REMEDY));
+            let pid_suffix = last_agent_pid(self).map(|pid| format!(" (process {pid})")).unwrap_or_default();
+            return Some(Finding::new(format!("the agent{pid_suffix} does not answer"), HANG_REMEDY));
         };
         let reason = match info.state() {
             LocalState::Locked => return Some(Finding::new("this manager is locked", "skep swarm unlock")),
             _ if !info.error.is_empty() => info.error,
             LocalState::Pending => "it has not joined the managers yet".to_owned(),
-            // A manager that was removed or cut off learns that only by asking.
+            // A manager only notices that it was removed or partitioned when it makes a request to the cluster.
             _ if info.control_available => match timeout(limit * 2, client.get_cluster(GetClusterRequest {})).await {
                 Ok(response) => response.err()?.to_string(),
                 Err(_) => "the leader does not answer".to_owned(),
@@ -74,7 +74,7 @@ pub(crate) fn diagnose_this_agent() -> Vec<Finding> {
 fn diagnose_report(report: &Report) -> Vec<Finding> {
     let stalls = report.loops.iter().filter(|wait| wait.is_stalled);
     let stalls = stalls.map(|stall| Finding::new(format!("the agent hangs: {stall}"), HANG_REMEDY));
-    // The firewall has a diagnosis of its own.
+    // Firewall failures are reported by a separate check.
     let features = report.failed_features.iter().filter(|(feature, _)| *feature != FIREWALL_FEATURE);
     let features = features.map(|(feature, error)| {
         Finding::new(

@@ -1,7 +1,7 @@
 //! The bundle of `skep system dump`, of SIGUSR1 and of a hang.
 //!
-//! **It has only numbers, and names from skep's source and from the kernel.** Logs, error messages, arguments and the
-//! environment stay out, because no filter recognises every secret in them.
+//! **The bundle contains only numbers, and names from skep's source and from the kernel.** Logs, error messages, arguments and the
+//! environment are excluded, because no filter recognises every secret in them.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ use super::report::{RESPONSE_TIMEOUT, Report, run_file};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
-/// The bundle that SIGUSR1 writes.
+/// The file name of the diagnostic bundle that the agent writes on SIGUSR1.
 pub(super) const SIGNAL_FILE: &str = "dump.json";
 /// The bundle that the watchdog writes before it lets the agent be restarted.
 pub(super) const HANG_FILE: &str = "hang.json";
@@ -98,7 +98,7 @@ pub(super) fn save(engine: &Engine, name: &str) {
     }
 }
 
-/// How many seconds ago the watchdog last gave up an agent.
+/// How many seconds ago the watchdog last declared the agent hung.
 pub(super) fn seconds_since_last_hang(engine: &Engine) -> Option<u64> {
     uptime_seconds()?.checked_sub(load_last_hang(engine)?.pointer("/host/uptime_seconds")?.as_u64()?)
 }

@@ -22,15 +22,15 @@ pub(super) fn list_threads(pid: i32) -> Vec<Thread> {
     let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let threads = entries.filter_map(|entry| {
         let id = entry.file_name().to_str()?.parse().ok()?;
-        let read = |name: &str| read_proc(&format!("{pid}/task/{id}/{name}"));
-        let stat = ProcessStat::parse(&read("stat"))?;
+        let read_thread_file = |name: &str| read_proc(&format!("{pid}/task/{id}/{name}"));
+        let stat = ProcessStat::parse(&read_thread_file("stat"))?;
         let cpu_ticks = stat.user_ticks + stat.system_ticks;
         Some(Thread {
             id,
-            name: read("comm"),
+            name: read_thread_file("comm"),
             state: stat.state,
             processor_ticks: cpu_ticks,
-            kernel_function: read("wchan"),
+            kernel_function: read_thread_file("wchan"),
         })
     });
     threads.collect()
@@ -41,7 +41,8 @@ pub(super) fn list_lock_holders(pid: i32) -> Vec<i32> {
     parse_lock_holders(&read_proc("locks"), pid)
 }
 
-/// In proc_locks(5), the waiters follow the holder and have an arrow.
+/// Finds the holders of the locks that `pid` waits for. In proc_locks(5), a waiter's line follows the holder's line and is marked with
+/// `->`.
 fn parse_lock_holders(locks: &str, pid: i32) -> Vec<i32> {
     let (mut holder, mut holders) = (None::<i32>, Vec::new());
     for line in locks.lines() {

@@ -38,7 +38,7 @@ impl Report {
         Self { version: crate::VERSION.to_owned(), loops, failed_features }
     }
 
-    /// `None` if no agent serves reports: none runs, or one of release 0.2.0.
+    /// Fetches the agent's report. Returns `None` if no agent is running, or if it is from release 0.2.0, which serves no reports.
     pub(super) async fn fetch(engine: &Engine) -> io::Result<Option<Self>> {
         let mut stream = match UnixStream::connect(run_file(engine, SOCKET)).await {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -65,9 +65,9 @@ pub(super) fn last_agent_pid(engine: &Engine) -> Option<i32> {
 pub(super) async fn serve(engine: &Engine) {
     let listener = loop {
         let engine = engine.clone();
-        let bound = run_blocking(move || bind(&engine)).await;
-        liveness().set_feature_error(FEATURE, bound.as_ref().err().map(|error| chain_of(error)));
-        match bound {
+        let bind_result = run_blocking(move || bind(&engine)).await;
+        liveness().set_feature_error(FEATURE, bind_result.as_ref().err().map(|error| chain_of(error)));
+        match bind_result {
             Ok(Some(listener)) => break listener,
             Ok(None) => sleep(RETRY_DELAY / 10).await,
             Err(_) => sleep(RESPONSE_TIMEOUT).await,
@@ -79,12 +79,13 @@ pub(super) async fn serve(engine: &Engine) {
             continue;
         };
         let text = serde_json::to_vec(&Report::of_this_process()).unwrap_or_default();
-        // The client notices an incomplete report.
+        // A write error can be ignored, because the client detects an incomplete report.
         timeout(RESPONSE_TIMEOUT / 2, stream.write_all(&text)).await.ok();
     }
 }
 
-/// `None` until this process is the node's agent: a second one must not take the socket of the first.
+/// Binds the report socket. Returns `None` until this process is the node's agent, so that a second agent cannot take the first one's
+/// socket.
 fn bind(engine: &Engine) -> Result<Option<UnixListener>> {
     if last_agent_pid(engine) != Some(std::process::id().cast_signed()) {
         return Ok(None);

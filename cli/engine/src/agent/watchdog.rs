@@ -13,9 +13,9 @@ use crate::engine::Engine;
 
 /// How often the loops are checked within the timeout.
 const CHECKS_PER_TIMEOUT: u32 = 12;
-/// A thread that is in an uninterruptible sleep at this many checks in a row waits for a disk or the kernel.
+/// A thread that is in uninterruptible sleep at this many consecutive checks is considered blocked on a disk or the kernel.
 const BLOCKED_CHECKS: u32 = 3;
-/// If a restart did not help, the cause may be outside the agent, and the next restart waits for this long.
+/// The minimum time between restarts. If a restart did not help, the cause may be outside the agent.
 const RESTART_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 impl Engine {
@@ -47,7 +47,7 @@ impl Engine {
 
 async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPolicy, feed: impl Fn()) {
     let (interval, pid) = (timeout / CHECKS_PER_TIMEOUT, std::process::id().cast_signed());
-    let mut previous = Verdict::Healthy;
+    let mut previous_verdict = Verdict::Healthy;
     loop {
         sleep(interval).await;
         // Advance by the interval, not by the measured time, which would include a suspension.
@@ -57,7 +57,7 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
         if verdict != Verdict::Restart {
             feed();
         }
-        if verdict == std::mem::replace(&mut previous, verdict) {
+        if verdict == std::mem::replace(&mut previous_verdict, verdict) {
             continue;
         }
         let stalls = stalls.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -74,7 +74,7 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
     }
 }
 
-/// What the kernel shows while a loop is stalled.
+/// The state of the agent's process, as reported by the kernel while a loop is stalled.
 #[derive(Debug, Clone, Default)]
 struct Stall {
     uninterruptible_threads: Vec<i32>,
@@ -106,7 +106,7 @@ struct RestartPolicy {
     /// The time until a restart is allowed again.
     hold: Duration,
     stalled_checks: u32,
-    /// For each thread, the checks in a row at which it was uninterruptible.
+    /// The number of consecutive checks at which a thread was in uninterruptible sleep, by thread ID.
     blocked_checks: BTreeMap<i32, u32>,
 }
 
@@ -117,14 +117,14 @@ impl RestartPolicy {
 
     fn decide(&mut self, elapsed: Duration, stall: Option<Stall>) -> Verdict {
         self.hold = self.hold.saturating_sub(elapsed);
-        let before = std::mem::take(&mut self.blocked_checks);
+        let previous_counts = std::mem::take(&mut self.blocked_checks);
         let Some(stall) = stall else {
             self.stalled_checks = 0;
             return Verdict::Healthy;
         };
         self.stalled_checks = BLOCKED_CHECKS.min(self.stalled_checks + 1);
-        let count = |id| (id, before.get(&id).map_or(1, |checks| checks.saturating_add(1)));
-        self.blocked_checks = stall.uninterruptible_threads.into_iter().map(count).collect();
+        let increment_count = |id| (id, previous_counts.get(&id).map_or(1, |checks| checks.saturating_add(1)));
+        self.blocked_checks = stall.uninterruptible_threads.into_iter().map(increment_count).collect();
         if stall.has_storage_error || self.blocked_checks.values().any(|checks| *checks >= self.stalled_checks) {
             Verdict::Wait("it waits for a disk or for the kernel")
         } else if stall.waits_for_other_process {

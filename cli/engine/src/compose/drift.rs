@@ -15,21 +15,21 @@ use crate::networks::BRIDGE_OPTION;
 const TOOL_LABEL_PREFIX: &str = "com.docker.";
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
-pub(crate) fn network_drift_warning(desired: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
+pub(crate) fn network_drift_warning(desired: &CreateRequest, existing: &Network, remedy: &str) -> Option<String> {
     // A network gets these options automatically if its definition omits them.
     let is_automatic = |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
     let settings = [
-        ("driver", desired.driver != present.driver),
-        ("driver_opts", maps_differ(desired.options.as_ref(), present.options.as_ref(), is_automatic)),
-        ("ipam", desired.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &present.ipam))),
-        ("enable_ipv4", desired.enable_ipv4.unwrap_or(true) != present.enable_ipv4.unwrap_or(true)),
-        ("enable_ipv6", desired.enable_ipv6.flatten().unwrap_or_default() != present.enable_ipv6),
-        ("internal", desired.internal != present.internal),
+        ("driver", desired.driver != existing.driver),
+        ("driver_opts", maps_differ(desired.options.as_ref(), existing.options.as_ref(), is_automatic)),
+        ("ipam", desired.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &existing.ipam))),
+        ("enable_ipv4", desired.enable_ipv4.unwrap_or(true) != existing.enable_ipv4.unwrap_or(true)),
+        ("enable_ipv6", desired.enable_ipv6.flatten().unwrap_or_default() != existing.enable_ipv6),
+        ("internal", desired.internal != existing.internal),
         // Any container on the host can join a local network anyway.
-        ("attachable", present.scope == "swarm" && desired.attachable != present.attachable),
-        ("labels", maps_differ(desired.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
+        ("attachable", existing.scope == "swarm" && desired.attachable != existing.attachable),
+        ("labels", maps_differ(desired.labels.as_ref(), existing.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("network", &present.name, &settings, remedy)
+    format_drift_warning("network", &existing.name, &settings, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
@@ -43,9 +43,10 @@ pub(crate) fn volume_drift_warning(desired: &volume::CreateRequest, present: &Vo
 }
 
 fn format_drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
-    let others: Vec<&str> = settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
-    let others = (!others.is_empty()).then(|| others.join(", "))?;
-    Some(format!("{kind} {name} stays as it is, though its file says otherwise ({others}): {remedy}"))
+    let differing_settings: Vec<&str> =
+        settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
+    let differing_settings = (!differing_settings.is_empty()).then(|| differing_settings.join(", "))?;
+    Some(format!("{kind} {name} stays as it is, though its file says otherwise ({differing_settings}): {remedy}"))
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
@@ -53,55 +54,55 @@ fn is_tool_label(label: &str, _: bool) -> bool {
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
-fn maps_differ(desired: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
-    let text = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
-    let mut names = desired.into_iter().chain(present).flat_map(BTreeMap::keys);
+fn maps_differ(desired: Option<&Texts>, existing: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
+    let value_of = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
+    let mut names = desired.into_iter().chain(existing).flat_map(BTreeMap::keys);
     names.any(|name| {
-        let desired_value = text(desired, name);
-        !is_left_out(name, desired_value.is_some()) && desired_value != text(present, name)
+        let desired_value = value_of(desired, name);
+        !is_left_out(name, desired_value.is_some()) && desired_value != value_of(existing, name)
     })
 }
 
 /// Whether a network's addresses differ from the requested ones. Unspecified values match anything.
-fn ipam_differs(desired: &Ipam, present: &Ipam) -> bool {
-    let (desired, present) = (pools_by_subnet(desired), pools_by_subnet(present));
+fn ipam_differs(desired: &Ipam, existing: &Ipam) -> bool {
+    let (desired, existing) = (pools_by_subnet(desired), pools_by_subnet(existing));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
-    let is_open = |subnet: &str| !desired.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
-    let exists = |subnet: &str, pool: &IpamConfig| {
-        present.iter().any(|(other, present)| subnet_matches(subnet, other) && !pool_differs(pool, present))
+    let is_family_unspecified = |subnet: &str| !desired.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
+    let has_matching_pool = |subnet: &str, pool: &IpamConfig| {
+        existing.iter().any(|(other, existing)| subnet_matches(subnet, other) && !pool_differs(pool, existing))
     };
-    desired.iter().any(|(subnet, pool)| !exists(subnet, pool))
-        || present.keys().any(|subnet| !desired.keys().any(|other| subnet_matches(other, subnet)) && !is_open(subnet))
+    desired.iter().any(|(subnet, pool)| !has_matching_pool(subnet, pool))
+        || existing
+            .keys()
+            .any(|subnet| !desired.keys().any(|other| subnet_matches(other, subnet)) && !is_family_unspecified(subnet))
 }
 
 /// An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
-fn subnet_matches(requested: &str, present: &str) -> bool {
-    match (requested.parse::<IpNet>(), present.parse::<IpNet>()) {
-        (Ok(any), Ok(present)) if any.addr().is_unspecified() => any.netmask() == present.netmask(),
-        _ => requested == present,
+fn subnet_matches(requested: &str, existing: &str) -> bool {
+    match (requested.parse::<IpNet>(), existing.parse::<IpNet>()) {
+        (Ok(wildcard), Ok(existing)) if wildcard.addr().is_unspecified() => wildcard.netmask() == existing.netmask(),
+        _ => requested == existing,
     }
 }
 
 /// Address pools, keyed by subnet.
 fn pools_by_subnet(ipam: &Ipam) -> BTreeMap<String, &IpamConfig> {
-    let all = ipam.config.iter().flatten();
-    all.filter_map(|pool| Some((canonical_address(pool.subnet.as_deref()?), pool))).collect()
+    let pools = ipam.config.iter().flatten();
+    pools.filter_map(|pool| Some((canonical_address(pool.subnet.as_deref()?), pool))).collect()
 }
 
-fn pool_differs(desired: &IpamConfig, present: &IpamConfig) -> bool {
-    let is_other = |desired: Option<&String>, present: Option<&String>| {
+fn pool_differs(desired: &IpamConfig, existing: &IpamConfig) -> bool {
+    let address_differs = |desired: Option<&String>, existing: Option<&String>| {
         desired.is_some_and(|desired| {
-            present.is_none_or(|present| canonical_address(desired) != canonical_address(present))
+            existing.is_none_or(|existing| canonical_address(desired) != canonical_address(existing))
         })
     };
-    let reserved = present.auxiliary_addresses.as_ref();
-    is_other(desired.gateway.as_ref(), present.gateway.as_ref())
-        || is_other(desired.ip_range.as_ref(), present.ip_range.as_ref())
-        || desired
-            .auxiliary_addresses
-            .iter()
-            .flatten()
-            .any(|(name, address)| is_other(Some(address), reserved.and_then(|addresses| addresses.get(name))))
+    let existing_aux_addresses = existing.auxiliary_addresses.as_ref();
+    address_differs(desired.gateway.as_ref(), existing.gateway.as_ref())
+        || address_differs(desired.ip_range.as_ref(), existing.ip_range.as_ref())
+        || desired.auxiliary_addresses.iter().flatten().any(|(name, address)| {
+            address_differs(Some(address), existing_aux_addresses.and_then(|addresses| addresses.get(name)))
+        })
 }
 
 /// The canonical form of an address or subnet.

@@ -8,7 +8,7 @@ use crate::convert::traefik::is_traefik_label;
 
 const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
 
-/// One warning for each key of a service, of its entries and of its volumes.
+/// Returns one warning for each `x-skep` key of a service, of its secret and config entries, and of its volumes.
 pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
     let mut warnings = traefik_label_warnings(project, key, service);
     for field in service.extensions.keys() {
@@ -17,16 +17,16 @@ pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Servi
     if let Some(index) = service.ports.iter().position(|port| port.extensions.source.is_some()) {
         warnings.push(project.warning(&["services", key, "ports", &index.to_string(), KEY, "source"], IGNORED));
     }
-    for (list, entries) in [("secrets", &service.secrets), ("configs", &service.configs)] {
+    for (section, entries) in [("secrets", &service.secrets), ("configs", &service.configs)] {
         for (index, entry) in entries.iter().enumerate() {
-            let warning = |field: &str, text: &str| {
-                project.warning(&["services", key, list, &index.to_string(), KEY, field], text)
+            let entry_warning = |field: &str, text: &str| {
+                project.warning(&["services", key, section, &index.to_string(), KEY, field], text)
             };
             if entry.extensions.is_env() {
-                warnings.push(warning("type", "ignored: outside a swarm, the secret is mounted as a file"));
+                warnings.push(entry_warning("type", "ignored: outside a swarm, the secret is mounted as a file"));
             }
             if entry.extensions.on_change.is_some() {
-                warnings.push(warning("on_change", IGNORED));
+                warnings.push(entry_warning("on_change", IGNORED));
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::images::PlatformChoice;
 pub(super) struct Fingerprint {
     /// See [`service_config_hash`].
     service: String,
-    /// Covers the IDs of the images and containers that this container uses.
+    /// A hash that covers the IDs of the images and containers that this container uses.
     instance: String,
     /// The only hash that skep 0.2.0 stored. An upgrade must not recreate its containers.
     legacy: String,
@@ -32,10 +32,11 @@ impl Fingerprint {
     }
 
     pub(super) fn matches(&self, member: &Member) -> bool {
-        let has = |label: &str, hash: &String| member.container.labels.get(label) == Some(hash);
-        let connected = &member.container.network_settings.networks;
-        (has(CONFIG_HASH, &self.legacy) || (has(CONFIG_HASH, &self.service) && has(INSTANCE_HASH, &self.instance)))
-            && self.networks.iter().all(|network| connected.names().any(|name| name == network))
+        let has_label = |label: &str, hash: &String| member.container.labels.get(label) == Some(hash);
+        let connected_networks = &member.container.network_settings.networks;
+        (has_label(CONFIG_HASH, &self.legacy)
+            || (has_label(CONFIG_HASH, &self.service) && has_label(INSTANCE_HASH, &self.instance)))
+            && self.networks.iter().all(|network| connected_networks.names().any(|name| name == network))
     }
 }
 
@@ -45,9 +46,10 @@ impl Fingerprint {
 /// # Errors
 /// [`ErrorKind::BadArgument`] if a secret or config of the service has no content.
 pub fn service_config_hash(project: &Project, key: &str) -> Result<String> {
-    let by_name = |key: &String| (key.clone(), vec![ContainerRef { id: key.clone(), name: key.clone() }]);
-    let others = project.services.keys().map(by_name).collect();
-    let request = request::to_create_container(project, key, ContainerInstance::Number(1), &others)?;
+    let placeholder_containers =
+        |key: &String| (key.clone(), vec![ContainerRef { id: key.clone(), name: key.clone() }]);
+    let containers_by_service = project.services.keys().map(placeholder_containers).collect();
+    let request = request::to_create_container(project, key, ContainerInstance::Number(1), &containers_by_service)?;
     let files = collect_inline_secret_files(project, key)?;
     let files: Vec<_> = files.iter().map(|file| (&file.path, &file.text, file.mode, file.owner)).collect();
     let hooks = project.services.get(key).map(|service| (&service.post_start, &service.pre_stop));
@@ -58,10 +60,11 @@ pub(super) fn hash_json(value: &Value) -> String {
     Digest::of(value.to_string().as_bytes()).hex()
 }
 
-/// The skep version, the dependencies and the files' location do not require recreating.
+/// The request body to hash. It omits the labels for the skep version, the dependencies and the Compose files' location, because changing
+/// them does not require a new container.
 fn hashed_body(request: &CreateContainer) -> CreateRequest {
-    let (mut body, unrelated) = (request.body.clone(), [VERSION, DEPENDS_ON, WORKING_DIRECTORY, CONFIG_FILES]);
-    body.config.labels.get_or_insert_default().retain(|label, _| !unrelated.contains(&label.as_str()));
+    let (mut body, ignored_labels) = (request.body.clone(), [VERSION, DEPENDS_ON, WORKING_DIRECTORY, CONFIG_FILES]);
+    body.config.labels.get_or_insert_default().retain(|label, _| !ignored_labels.contains(&label.as_str()));
     body
 }
 
@@ -73,18 +76,18 @@ impl Engine {
         request: &CreateContainer,
         files: &[InlineFile],
     ) -> Result<Fingerprint> {
-        let image_id = |name: &str| {
+        let resolve_image_id = |name: &str| {
             let (engine, name) = (self.clone(), name.to_owned());
             blocking_read(move || Ok(engine.inspect_image(&name, &PlatformChoice::default())?.id))
         };
-        let image = image_id(&request.body.config.image).await?;
+        let image = resolve_image_id(&request.body.config.image).await?;
         let contents: Vec<_> = files.iter().map(|file| (&file.path, &file.text)).collect();
         let legacy = hash_json(&json!([request.name, hashed_body(request), image, contents]));
         let mut mounted_images = Vec::new();
         for mount in project.services.get(key).map_or(&[][..], |service| &service.volumes) {
             let Some(source) = mount.source.as_ref().filter(|_| mount.r#type == "image") else { continue };
-            match image_id(source).await {
-                // Creating the container reports it.
+            match resolve_image_id(source).await {
+                // The not-found error is reported later, when the container is created.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 id => mounted_images.push(id?),
             }

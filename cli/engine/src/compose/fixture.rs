@@ -16,7 +16,7 @@ const EVERY_KEY: &str = include_str!("../../../compose/tests/every_key.yaml");
 /// A project's conversion result, in any text form, and its warnings.
 pub(crate) type RecordedCall = (String, Vec<String>);
 
-/// The project `app`, of one file with this text.
+/// Loads a project named `app` from a single Compose file containing `text`.
 pub(crate) fn project(text: &str) -> Project {
     loaded(text).unwrap().project
 }
@@ -31,7 +31,7 @@ pub(crate) fn read_neighbour(path: &Path) -> io::Result<String> {
 }
 
 fn loaded(text: &str) -> Result<Loaded, String> {
-    let read = |path: &Path| match path.to_str() {
+    let read_file = |path: &Path| match path.to_str() {
         Some("/p/compose.yaml") => Ok(text.to_owned()),
         _ => read_neighbour(path),
     };
@@ -44,7 +44,7 @@ fn loaded(text: &str) -> Result<Loaded, String> {
         profiles: Vec::new(),
         services: Vec::new(),
         is_raw: false,
-        read: &read,
+        read: &read_file,
     };
     load(&request).map_err(|error| error.to_string())
 }

@@ -22,7 +22,7 @@ fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose
     let mut oldest_first: Vec<&Member> = members.iter().filter(|member| !member.service.is_empty()).collect();
     oldest_first.sort_by_key(|member| (!member.is_one_off, member.container.created));
     let newest: BTreeMap<&str, &Member> = oldest_first.into_iter().map(|it| (it.service.as_str(), it)).collect();
-    let service = |(key, member): (&&str, &&Member)| {
+    let to_service_entry = |(key, member): (&&str, &&Member)| {
         let label = member.container.labels.get(DEPENDS_ON).filter(|_| with_dependencies);
         let dependencies = label.into_iter().flat_map(|label| label.split(',')).map(parse_dependency);
         let depends_on: Map<_, _> = dependencies.filter(|(other, _)| newest.contains_key(other.as_str())).collect();
@@ -31,7 +31,7 @@ fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose
         let source = if *image == format!("{name}-{key}") { "build" } else { "image" };
         ((*key).to_owned(), json!({source: image, "depends_on": depends_on}))
     };
-    let document = json!({"services": newest.iter().map(service).collect::<Map<_, _>>()});
+    let document = json!({"services": newest.iter().map(to_service_entry).collect::<Map<_, _>>()});
     let file = std::path::Path::new("container labels");
     let loaded = skep_compose::load(&Request {
         files: vec![file.to_owned()],
@@ -49,9 +49,9 @@ fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose
 
 /// Parses `SERVICE[:CONDITION[:RESTART]]`.
 fn parse_dependency(text: &str) -> (String, Value) {
-    let mut parts = text.split(':');
-    let (service, condition) = (parts.next().unwrap_or_default(), parts.next().unwrap_or("service_started"));
-    (service.to_owned(), json!({"condition": condition, "restart": parts.next() != Some("false")}))
+    let mut fields = text.split(':');
+    let (service, condition) = (fields.next().unwrap_or_default(), fields.next().unwrap_or("service_started"));
+    (service.to_owned(), json!({"condition": condition, "restart": fields.next() != Some("false")}))
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ impl Member {
         self.container.state == "running"
     }
 
-    /// Whether it is stopped and stays so until it is started.
+    /// Whether the container has stopped and will not restart by itself.
     pub fn has_ended(&self) -> bool {
         matches!(self.container.state.as_str(), "created" | "exited" | "dead")
     }
@@ -119,16 +119,16 @@ impl Engine {
     pub fn list_project_containers(&self, project: &str) -> Result<Vec<Member>> {
         let mut request = ListContainers { all: true, ..ListContainers::default() };
         request.filters.add("label", format!("{PROJECT}={project}"));
-        // An image that Compose has built passes its project label on to any container.
+        // Filter on this label too, because any container inherits the project label from an image that Compose built.
         request.filters.add("label", ONE_OFF);
-        let label = |container: &Summary, name: &str| container.labels.get(name).cloned().unwrap_or_default();
-        let member = |container: Summary| Member {
-            service: label(&container, SERVICE),
-            number: label(&container, CONTAINER_NUMBER).parse().unwrap_or_default(),
-            is_one_off: label(&container, ONE_OFF) == "True",
+        let label_value = |container: &Summary, name: &str| container.labels.get(name).cloned().unwrap_or_default();
+        let to_member = |container: Summary| Member {
+            service: label_value(&container, SERVICE),
+            number: label_value(&container, CONTAINER_NUMBER).parse().unwrap_or_default(),
+            is_one_off: label_value(&container, ONE_OFF) == "True",
             container,
         };
-        let mut members: Vec<Member> = self.list_containers(&request)?.into_iter().map(member).collect();
+        let mut members: Vec<Member> = self.list_containers(&request)?.into_iter().map(to_member).collect();
         members.sort_by(|a, b| (&a.service, a.number, a.name()).cmp(&(&b.service, b.number, b.name())));
         Ok(members)
     }
@@ -137,11 +137,11 @@ impl Engine {
     /// own containers hold them.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], with the line.
+    /// [`crate::ErrorKind::BadArgument`], naming the line in the Compose file.
     pub fn one_off_container(&self, project: &Project, service: &str, has_ports: bool) -> Result<CreateContainer> {
         request::validate_service(project, service, &mut Vec::new())?;
-        let present = containers_by_service(&self.list_project_containers(&project.name)?);
-        request::to_create_container(project, service, ContainerInstance::OneOff { has_ports }, &present)
+        let existing_containers = containers_by_service(&self.list_project_containers(&project.name)?);
+        request::to_create_container(project, service, ContainerInstance::OneOff { has_ports }, &existing_containers)
     }
 }
 
@@ -150,16 +150,16 @@ pub fn service_image_name(project: &Project, service: &str) -> String {
     project
         .services
         .get(service)
-        .map(|found| shared::image_name_for_service(&project.name, service, found))
+        .map(|definition| shared::image_name_for_service(&project.name, service, definition))
         .unwrap_or_default()
 }
 
 /// Groups containers by service, to resolve references to them.
 fn containers_by_service(members: &[Member]) -> request::ContainersByService {
-    let mut present = request::ContainersByService::new();
+    let mut by_service = request::ContainersByService::new();
     for member in members.iter().filter(|member| !member.is_one_off) {
         let (id, name) = (member.container.id.clone(), member.name().to_owned());
-        present.entry(member.service.clone()).or_default().push(request::ContainerRef { id, name });
+        by_service.entry(member.service.clone()).or_default().push(request::ContainerRef { id, name });
     }
-    present
+    by_service
 }

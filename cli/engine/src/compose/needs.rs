@@ -26,21 +26,21 @@ impl Engine {
                 continue;
             }
             let request = network_create_request(project, key, desired);
-            let present = self.find_local_network(&desired.name)?;
-            if let Some(present) = present.filter(|present| !may_recreate(project, key, &request, present)) {
+            let existing = self.find_local_network(&desired.name)?;
+            if let Some(existing) = existing.filter(|existing| !may_recreate(project, key, &request, existing)) {
                 let remedy = format!("remove it by `skep network rm {}`, or give it another name", desired.name);
-                warnings.extend(drift::network_drift_warning(&request, &present, &remedy));
+                warnings.extend(drift::network_drift_warning(&request, &existing, &remedy));
             }
         }
         for (key, desired) in project.volumes.iter().filter(|(_, desired)| !desired.external) {
             if !project.services.values().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
-            if let Some(present) = self.inspect_volume(&desired.name).map(Some).or_else(none_if_not_found)? {
+            if let Some(existing) = self.inspect_volume(&desired.name).map(Some).or_else(none_if_not_found)? {
                 let name = &desired.name;
                 let remedy =
                     format!("remove it with all that it holds by `skep volume rm {name}`, or give it another name");
-                warnings.extend(drift::volume_drift_warning(&volume_create_request(desired, []), &present, &remedy));
+                warnings.extend(drift::volume_drift_warning(&volume_create_request(desired, []), &existing, &remedy));
             }
         }
         Ok(warnings)
@@ -56,11 +56,11 @@ impl Engine {
         services: &[&str],
         on_progress: Tell<'_>,
     ) -> Result<()> {
-        let used: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
-        let listed = self.list_networks(&ListNetworks::default()).await?;
+        let selected_services: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
+        let network_list = self.list_networks(&ListNetworks::default()).await?;
         for (key, desired) in &project.networks {
-            let exists = listed.networks.iter().any(|network| network.name == desired.name);
-            if exists || !used.iter().any(|service| service.networks.contains_key(key)) {
+            let exists = network_list.networks.iter().any(|network| network.name == desired.name);
+            if exists || !selected_services.iter().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
             if desired.external && !PREDEFINED_NETWORKS.contains(&desired.name.as_str()) {
@@ -73,7 +73,7 @@ impl Engine {
             report_progress(on_progress, "Network", &desired.name, "Created");
         }
         for (key, desired) in &project.volumes {
-            if !used.iter().any(|service| service_mounts_volume(service, key)) {
+            if !selected_services.iter().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
             let project_labels = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];

@@ -33,7 +33,7 @@ pub(super) fn may_recreate(project: &Project, key: &str, request: &CreateRequest
 fn has_changed(request: &CreateRequest, network: &Network) -> bool {
     match label(network, INSTANCE_HASH) {
         Some(hash) => {
-            request.labels.as_ref().and_then(|labels| labels.get(INSTANCE_HASH)).is_none_or(|new| new != hash)
+            request.labels.as_ref().and_then(|labels| labels.get(INSTANCE_HASH)).is_none_or(|new_hash| new_hash != hash)
         }
         None => drift::network_drift_warning(request, network, "").is_some(),
     }
@@ -44,12 +44,13 @@ impl Engine {
     pub(super) fn find_local_network(&self, name: &str) -> Result<Option<Network>> {
         match self.inspect_network_blocking(name) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            // A name may be the beginning of another network's ID.
+            // Compare the name, because the lookup also matches a prefix of another network's ID.
             network => Ok(network?.filter(|network| network.name == name)),
         }
     }
 
-    /// Leaves the containers of the recreated networks stopped. They all belong to `services`, which the caller starts.
+    /// Recreates the networks whose definition has changed, and leaves their containers stopped. Those containers all belong to `services`,
+    /// which the caller starts.
     pub(super) async fn recreate_changed_networks(
         &self,
         project: &Project,
@@ -61,33 +62,37 @@ impl Engine {
         running.retain(|member| !member.has_ended());
         let mut stopped: Vec<&Member> = Vec::new();
         for (key, definition) in &project.networks {
-            let is_user = |name: &&&str| project.services.get(**name).is_some_and(|it| it.networks.contains_key(key));
-            let mut users: Vec<String> = services.iter().filter(is_user).map(|name| (*name).to_owned()).collect();
-            if definition.external || users.is_empty() {
+            let uses_network =
+                |name: &&&str| project.services.get(**name).is_some_and(|it| it.networks.contains_key(key));
+            let mut affected_services: Vec<String> =
+                services.iter().filter(uses_network).map(|name| (*name).to_owned()).collect();
+            if definition.external || affected_services.is_empty() {
                 continue;
             }
             let (engine, name) = (self.clone(), definition.name.clone());
-            let Some(old) = run_blocking(move || engine.find_local_network(&name)).await? else { continue };
+            let Some(old_network) = run_blocking(move || engine.find_local_network(&name)).await? else { continue };
             let request = network_create_request(project, key, definition);
-            if !may_recreate(project, key, &request, &old) || !has_changed(&request, &old) {
+            if !may_recreate(project, key, &request, &old_network) || !has_changed(&request, &old_network) {
                 continue;
             }
-            match connected_services(&old, &running, services, options) {
-                Ok(connected) => users.extend(connected),
+            match connected_services(&old_network, &running, services, options) {
+                Ok(connected) => affected_services.extend(connected),
                 Err(reason) => {
-                    let warning = format!("network {} differs from its file, and is kept: {reason}", old.name);
+                    let warning = format!("network {} differs from its file, and is kept: {reason}", old_network.name);
                     report_progress(progress, "Warning", &warning, "");
                     continue;
                 }
             }
-            let users = project.with_restarted_dependents(&users);
+            let affected_services = project.with_restarted_dependents(&affected_services);
             let members: Vec<&Member> = running
                 .iter()
-                .filter(|it| is_selected(it, services) && users.contains(&it.service) && !stopped.contains(it))
+                .filter(|it| {
+                    is_selected(it, services) && affected_services.contains(&it.service) && !stopped.contains(it)
+                })
                 .collect();
             self.stop_members(project, &members, options.timeout, progress).await?;
             stopped.extend(members);
-            if let Err(error) = self.replace_network(old, &request).await {
+            if let Err(error) = self.replace_network(old_network, &request).await {
                 if let Err(failure) = self.start_members(project, &stopped, progress).await {
                     report_progress(progress, "Warning", &chain_of(&failure), "");
                 }
@@ -102,7 +107,7 @@ impl Engine {
     async fn replace_network(&self, old: Network, request: &CreateRequest) -> Result<()> {
         self.remove_network(&old.id).await?;
         let Err(error) = self.create_network(request).await else { return Ok(()) };
-        let previous = CreateRequest {
+        let restore_request = CreateRequest {
             name: old.name,
             driver: old.driver,
             enable_ipv4: old.enable_ipv4,
@@ -114,7 +119,7 @@ impl Engine {
             labels: old.labels,
             ..CreateRequest::default()
         };
-        match self.create_network(&previous).await {
+        match self.create_network(&restore_request).await {
             Ok(_) => Err(error),
             Err(failure) => Err(error.because(format!("the old network was not restored ({})", chain_of(&failure)))),
         }
@@ -131,14 +136,16 @@ fn connected_services(
     if options.recreate == Recreate::Never {
         return Err("`skep compose up` recreates it".to_owned());
     }
-    let in_use = |name: &str| format!("container {name} uses it; stop that container and run `skep compose up`");
+    let in_use_message =
+        |name: &str| format!("container {name} uses it; stop that container and run `skep compose up`");
     let mut connected = Vec::new();
     for (id, container) in network.containers.iter().flat_map(|containers| containers.iter()) {
-        let owner = running.iter().find(|member| member.container.id == id).ok_or_else(|| in_use(&container.name))?;
+        let owner =
+            running.iter().find(|member| member.container.id == id).ok_or_else(|| in_use_message(&container.name))?;
         let shared_mode = format!("container:{id}");
         for member in running.iter().filter(|it| it.container.host_config.network_mode == shared_mode).chain([owner]) {
             if !is_selected(member, services) {
-                return Err(in_use(member.name()));
+                return Err(in_use_message(member.name()));
             }
             connected.push(member.service.clone());
         }

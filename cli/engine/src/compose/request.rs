@@ -60,7 +60,7 @@ pub(super) struct ContainerRef {
     pub(super) name: String,
 }
 
-/// Which container of a service.
+/// Identifies one of a service's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerInstance {
     /// A replica that `up` creates, numbered from 1.
@@ -75,7 +75,7 @@ pub enum ContainerInstance {
 /// Rejects, or warns about, keys that are not supported on a single host.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line.
+/// [`crate::ErrorKind::BadArgument`], naming the line in the Compose file.
 pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_set = |field: &str| project.place(&["services", key, field]).is_some();
     if let Some((field, message)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_set(field)) {
@@ -147,12 +147,12 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
 /// Builds the create request for one container of a service.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line, for a reference to a missing container.
+/// [`crate::ErrorKind::BadArgument`] for a reference to a missing container, naming the line in the Compose file.
 pub(super) fn to_create_container(
     project: &Project,
     key: &str,
     instance: ContainerInstance,
-    present: &ContainersByService,
+    existing_containers: &ContainersByService,
 ) -> Result<CreateContainer> {
     let service = project.services.get(key).cloned().unwrap_or_default();
     let name = match (instance, &service.container_name) {
@@ -164,25 +164,25 @@ pub(super) fn to_create_container(
         (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
         (ContainerInstance::OneOff { .. }, _) => None,
     };
-    let linker = ServiceResolver { project, key, present };
-    let (network_mode, endpoints) = resolve_network_endpoints(&linker, &service, instance)?;
+    let resolver = ServiceResolver { project, key, present: existing_containers };
+    let (network_mode, endpoints) = resolve_network_endpoints(&resolver, &service, instance)?;
     let ports = match instance {
         // The service's own containers already hold its ports.
         ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
     };
-    let mut exposed = Named::default();
+    let mut exposed_ports = Named::default();
     for port in
         service.expose.iter().map(|port| with_default_protocol(port)).chain(ports.iter().map(format_port_and_protocol))
     {
-        exposed.set(&port, Empty {});
+        exposed_ports.set(&port, Empty {});
     }
     let body = CreateRequest {
         config: Config {
             hostname: service.hostname.clone().unwrap_or_default(),
             domainname: service.domainname.clone().unwrap_or_default(),
             user: service.user.clone().unwrap_or_default(),
-            exposed_ports: Some(exposed),
+            exposed_ports: Some(exposed_ports),
             tty: service.tty.unwrap_or_default(),
             open_stdin: service.stdin_open.unwrap_or_default(),
             env: Some(to_env_list(&service.environment)),
@@ -197,7 +197,7 @@ pub(super) fn to_create_container(
             healthcheck: service.healthcheck.as_ref().map(to_health_config),
             ..Config::default()
         },
-        host_config: Some(build_host_config(&linker, &service, network_mode, ports)?),
+        host_config: Some(build_host_config(&resolver, &service, network_mode, ports)?),
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
     };
@@ -215,9 +215,11 @@ fn build_container_labels(
         Condition::Healthy => "service_healthy",
         Condition::Completed => "service_completed_successfully",
     };
-    let needed = service.depends_on.iter();
-    let needed = needed.map(|(name, other)| format!("{name}:{}:{}", condition_name(other.condition), other.restart));
-    let (needed, directory) = (needed.collect::<Vec<_>>().join(","), project.directory.display().to_string());
+    let dependencies = service.depends_on.iter();
+    let dependencies = dependencies
+        .map(|(name, dependency)| format!("{name}:{}:{}", condition_name(dependency.condition), dependency.restart));
+    let (dependencies, directory) =
+        (dependencies.collect::<Vec<_>>().join(","), project.directory.display().to_string());
     let files: Vec<String> = project.files.iter().map(|file| file.display().to_string()).collect();
     let files = files.join(",");
     let (number, is_one_off) = match instance {
@@ -229,7 +231,7 @@ fn build_container_labels(
         (SERVICE, key),
         (CONTAINER_NUMBER, number.as_str()),
         (ONE_OFF, is_one_off),
-        (DEPENDS_ON, needed.as_str()),
+        (DEPENDS_ON, dependencies.as_str()),
         (WORKING_DIRECTORY, directory.as_str()),
         (CONFIG_FILES, files.as_str()),
         (VERSION, crate::VERSION),
@@ -248,8 +250,8 @@ impl ServiceResolver<'_> {
     /// The ID of a service's first container. An ID is used so that containers that share its resources are recreated
     /// with it.
     fn first_container_id(&self, field: &str, service: &str) -> Result<&str> {
-        let found = self.present.get(service).and_then(|containers| containers.first());
-        found.map(|container| container.id.as_str()).ok_or_else(|| {
+        let first_container = self.present.get(service).and_then(|containers| containers.first());
+        first_container.map(|container| container.id.as_str()).ok_or_else(|| {
             let message = format!("service {service} is referenced, but has no container");
             invalid_project_error(self.project.key_error(&["services", self.key, field], message))
         })
@@ -267,21 +269,21 @@ impl ServiceResolver<'_> {
     }
 
     fn resolve_volumes_from(&self, service: &Service) -> Result<Vec<String>> {
-        let from = |text: &String| match text.strip_prefix("container:") {
+        let resolve_source = |text: &String| match text.strip_prefix("container:") {
             Some(container) => Ok(container.to_owned()),
             None => {
                 let (service, mode) = text.split_once(':').unwrap_or((text, "rw"));
                 Ok(format!("{}:{mode}", self.first_container_id("volumes_from", service)?))
             }
         };
-        service.volumes_from.iter().map(from).collect()
+        service.volumes_from.iter().map(resolve_source).collect()
     }
 
     /// Every container of each linked service, with its link alias.
     fn resolve_links(&self, service: &Service) -> Vec<String> {
         let service_links = service.links.iter().flat_map(|text| {
-            let (other, alias) = text.split_once(':').unwrap_or((text, text));
-            let containers = self.present.get(other).into_iter().flatten();
+            let (linked_service, alias) = text.split_once(':').unwrap_or((text, text));
+            let containers = self.present.get(linked_service).into_iter().flatten();
             containers.map(move |container| format!("{}:{alias}", container.name))
         });
         service_links.chain(service.external_links.iter().cloned()).collect()
@@ -290,25 +292,25 @@ impl ServiceResolver<'_> {
 
 /// The network mode, which is the first network, and the endpoint settings for each network.
 fn resolve_network_endpoints(
-    linker: &ServiceResolver<'_>,
+    resolver: &ServiceResolver<'_>,
     service: &Service,
     instance: ContainerInstance,
 ) -> Result<(String, Named<EndpointSettings>)> {
     if service.network_mode.is_some() {
-        return Ok((linker.resolve_namespace_mode("network_mode", &service.network_mode)?, Named::default()));
+        return Ok((resolver.resolve_namespace_mode("network_mode", &service.network_mode)?, Named::default()));
     }
-    let mut attached: Vec<(&str, Attachment)> = Vec::new();
+    let mut attachments: Vec<(&str, Attachment)> = Vec::new();
     for (key, attachment) in &service.networks {
-        if let Some(network) = linker.project.networks.get(key) {
-            attached.push((&network.name, attachment.clone().unwrap_or_default()));
+        if let Some(network) = resolver.project.networks.get(key) {
+            attachments.push((&network.name, attachment.clone().unwrap_or_default()));
         }
     }
-    attached.sort_by_key(|(_, attachment)| std::cmp::Reverse(attachment.priority.unwrap_or_default()));
-    let links = linker.resolve_links(service);
-    let endpoint = |(name, requested): &(&str, Attachment)| {
+    attachments.sort_by_key(|(_, attachment)| std::cmp::Reverse(attachment.priority.unwrap_or_default()));
+    let links = resolver.resolve_links(service);
+    let to_endpoint = |(name, requested): &(&str, Attachment)| {
         let mut aliases = requested.aliases.clone();
         if matches!(instance, ContainerInstance::Number(_)) {
-            aliases.push(linker.key.to_owned());
+            aliases.push(resolver.key.to_owned());
         }
         let mut options = requested.driver_opts.clone();
         options.extend(requested.interface_name.clone().map(|name| (INTERFACE_OPTION.to_owned(), name)));
@@ -327,12 +329,12 @@ fn resolve_network_endpoints(
         };
         ((*name).to_owned(), settings)
     };
-    let mode = attached.first().map_or("none", |(name, _)| *name).to_owned();
-    Ok((mode, attached.iter().map(endpoint).collect()))
+    let mode = attachments.first().map_or("none", |(name, _)| *name).to_owned();
+    Ok((mode, attachments.iter().map(to_endpoint).collect()))
 }
 
 fn build_host_config(
-    linker: &ServiceResolver<'_>,
+    resolver: &ServiceResolver<'_>,
     service: &Service,
     network_mode: String,
     ports: &[Port],
@@ -350,14 +352,14 @@ fn build_host_config(
         (target.to_owned(), options.to_owned())
     });
     let logging = service.logging.clone().unwrap_or_default();
-    let (binds, mounts) = build_binds_and_mounts(linker.project, service);
+    let (binds, mounts) = build_binds_and_mounts(resolver.project, service);
     Ok(HostConfig {
         binds: Some(Some(binds)),
         log_config: LogConfig { kind: logging.driver.unwrap_or_default(), config: Some(logging.options) },
         network_mode,
         port_bindings: Some(bindings),
         restart_policy: to_restart_policy(service),
-        volumes_from: Some(Some(linker.resolve_volumes_from(service)?)),
+        volumes_from: Some(Some(resolver.resolve_volumes_from(service)?)),
         cap_add: Some(Some(service.cap_add.clone())),
         cap_drop: Some(Some(service.cap_drop.clone())),
         cgroupns_mode: service.cgroup.clone().unwrap_or_default(),
@@ -366,9 +368,9 @@ fn build_host_config(
         dns_search: Some(Some(service.dns_search.clone())),
         extra_hosts: Some(Some(service.extra_hosts.iter().map(|host| host.replacen('=', ":", 1)).collect())),
         group_add: Some(Some(service.group_add.clone())),
-        ipc_mode: linker.resolve_namespace_mode("ipc", &service.ipc)?,
+        ipc_mode: resolver.resolve_namespace_mode("ipc", &service.ipc)?,
         oom_score_adj: service.oom_score_adj,
-        pid_mode: linker.resolve_namespace_mode("pid", &service.pid)?,
+        pid_mode: resolver.resolve_namespace_mode("pid", &service.pid)?,
         privileged: service.privileged.unwrap_or_default(),
         readonly_rootfs: service.read_only.unwrap_or_default(),
         security_opt: Some(Some(service.security_opt.clone())),
@@ -468,7 +470,8 @@ fn to_restart_policy(service: &Service) -> RestartPolicy {
 
 fn to_docker_resources(service: &Service) -> Resources {
     let limits = effective_resource_limits(service);
-    let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
+    let reservations =
+        service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
     let request = |request: skep_compose::model::DeviceRequest| DeviceRequest {
         driver: request.driver.unwrap_or_default(),
         count: request.count.unwrap_or(if request.device_ids.is_empty() { -1 } else { 0 }),
@@ -478,25 +481,25 @@ fn to_docker_resources(service: &Service) -> Resources {
     };
     let ulimits = service.ulimits.iter();
     let ulimits = ulimits.map(|(name, limit)| Ulimit { name: name.clone(), soft: limit.soft, hard: limit.hard });
-    let block = service.blkio_config.clone().unwrap_or_default();
-    let throttled = |rates: Vec<BlockRate>| {
+    let blkio = service.blkio_config.clone().unwrap_or_default();
+    let to_throttle_devices = |rates: Vec<BlockRate>| {
         let rate = |rate: BlockRate| ThrottleDevice { path: rate.path, rate: rate.rate.0.unsigned_abs() };
         Some(Some(rates.into_iter().map(rate).collect()))
     };
-    let weights = block.weight_device.into_iter();
+    let weights = blkio.weight_device.into_iter();
     Resources {
         cpu_shares: service.cpu_shares,
         memory: limits.memory.map(|memory| memory.0),
         nano_cpus: limits.cpus.map(|cpus| cpus.0),
         cgroup_parent: service.cgroup_parent.clone(),
-        blkio_weight: block.weight,
+        blkio_weight: blkio.weight,
         blkio_weight_device: Some(Some(
             weights.map(|device| WeightDevice { path: device.path, weight: device.weight }).collect(),
         )),
-        blkio_device_read_bps: throttled(block.device_read_bps),
-        blkio_device_write_bps: throttled(block.device_write_bps),
-        blkio_device_read_iops: throttled(block.device_read_iops),
-        blkio_device_write_iops: throttled(block.device_write_iops),
+        blkio_device_read_bps: to_throttle_devices(blkio.device_read_bps),
+        blkio_device_write_bps: to_throttle_devices(blkio.device_write_bps),
+        blkio_device_read_iops: to_throttle_devices(blkio.device_read_iops),
+        blkio_device_write_iops: to_throttle_devices(blkio.device_write_iops),
         cpu_period: service.cpu_period.map(|time| time.0),
         cpu_quota: service.cpu_quota.map(|time| time.0),
         cpu_realtime_period: service.cpu_rt_period.map(|time| time.0),
@@ -505,7 +508,7 @@ fn to_docker_resources(service: &Service) -> Resources {
         devices: Some(Some(to_device_mappings(service))),
         device_cgroup_rules: Some(Some(service.device_cgroup_rules.clone())),
         device_requests: Some(Some(collect_device_requests(service).into_iter().map(request).collect())),
-        memory_reservation: reserved.memory.or(service.mem_reservation).map(|memory| memory.0),
+        memory_reservation: reservations.memory.or(service.mem_reservation).map(|memory| memory.0),
         memory_swap: service.memswap_limit.map(|memory| memory.0),
         memory_swappiness: service.mem_swappiness.map(Some),
         oom_kill_disable: service.oom_kill_disable.map(Some),

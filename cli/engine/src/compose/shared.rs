@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
 /// Rejects, or warns about, keys that are supported neither on a single host nor in a swarm.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line.
+/// [`crate::ErrorKind::BadArgument`], naming the line in the Compose file.
 pub(crate) fn validate_common_keys(
     project: &Project,
     key: &str,
@@ -70,18 +70,18 @@ fn overridden_key_warnings(project: &Project, key: &str, service: &Service) -> V
     let Some(deploy) = &service.deploy else { return Vec::new() };
     let limits = deploy.resources.limits.clone().unwrap_or_default();
     let reserved = deploy.resources.reservations.as_ref().and_then(|reserved| reserved.memory);
-    let pairs = [
+    let key_pairs = [
         ("deploy.replicas", "scale", differ(deploy.replicas, service.scale)),
         ("cpus", "deploy.resources.limits.cpus", differ(service.cpus, limits.cpus)),
         ("mem_limit", "deploy.resources.limits.memory", differ(service.mem_limit, limits.memory)),
         ("pids_limit", "deploy.resources.limits.pids", differ(service.pids_limit, limits.pids)),
         ("mem_reservation", "deploy.resources.reservations.memory", differ(service.mem_reservation, reserved)),
     ];
-    let warning = |(field, other, _): (&str, &str, bool)| {
+    let to_warning = |(field, other, _): (&str, &str, bool)| {
         let path: Vec<&str> = ["services", key].into_iter().chain(field.split('.')).collect();
         project.warning(&path, format!("ignored: {other} has a different value and takes precedence"))
     };
-    pairs.into_iter().filter(|(_, _, differs)| *differs).map(warning).collect()
+    key_pairs.into_iter().filter(|(_, _, differs)| *differs).map(to_warning).collect()
 }
 
 /// A service's image name: its `image`, or `PROJECT-SERVICE` if it is only built.
@@ -97,8 +97,8 @@ pub(crate) fn with_labels<const N: usize>(labels: &Texts, extra: [(&str, &str); 
 
 /// Formats variables as `NAME=VALUE`, omitting those without a value.
 pub(crate) fn to_env_list(variables: &Variables) -> Vec<String> {
-    let set = variables.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
-    set.map(|(name, value)| format!("{name}={value}")).collect()
+    let defined_variables = variables.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
+    defined_variables.map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 /// A service's health check; an empty one inherits the image's.
@@ -128,15 +128,15 @@ pub(crate) fn to_device_mappings(service: &Service) -> Vec<DeviceMapping> {
 
 /// The devices requested by capability, from both `gpus` and the `deploy` reservations.
 pub(crate) fn collect_device_requests(service: &Service) -> Vec<DeviceRequest> {
-    let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
-    let reserved = reserved.into_iter().flat_map(|reserved| reserved.devices.clone());
+    let reservations = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
+    let reservations = reservations.into_iter().flat_map(|reservations| reservations.devices.clone());
     let gpus = service.gpus.iter().cloned().map(|mut request| {
         if !request.capabilities.iter().any(|capability| capability == "gpu") {
             request.capabilities.push("gpu".to_owned());
         }
         request
     });
-    gpus.chain(reserved).collect()
+    gpus.chain(reservations).collect()
 }
 
 /// The resource limits. Those under `deploy` take precedence.
@@ -182,7 +182,7 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
                 non_recursive: recursive_is("disabled"),
                 read_only_non_recursive: recursive_is("writable"),
                 read_only_force_recursive: recursive_is("readonly"),
-                create_mountpoint: bind.create_host_path.filter(|makes| *makes),
+                create_mountpoint: bind.create_host_path.filter(|enabled| *enabled),
                 ..BindOptions::default()
             };
             docker::Mount { bind_options: Some(options), ..base }
@@ -220,7 +220,7 @@ fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docke
 }
 
 /// The create request for a project's network.
-pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver: &str) -> CreateRequest {
+pub(crate) fn to_network_request(network: &Network, labels: Texts, default_driver: &str) -> CreateRequest {
     let pool = |pool: &skep_compose::model::Pool| IpamConfig {
         subnet: pool.subnet.clone(),
         gateway: pool.gateway.clone(),
@@ -229,7 +229,7 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver:
     };
     CreateRequest {
         name: network.name.clone(),
-        driver: network.driver.clone().unwrap_or_else(|| usual_driver.to_owned()),
+        driver: network.driver.clone().unwrap_or_else(|| default_driver.to_owned()),
         enable_ipv4: network.enable_ipv4,
         enable_ipv6: network.enable_ipv6.map(Some),
         ipam: Some(Ipam {
@@ -248,7 +248,7 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver:
 /// The contents of a project's secrets or configs by key, except external ones.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] if one has no source; a file cannot be read.
+/// [`crate::ErrorKind::BadArgument`] if a secret or config has no source. Also fails if a file cannot be read.
 pub(crate) fn read_secret_or_config_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
     let definitions = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();

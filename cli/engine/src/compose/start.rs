@@ -19,7 +19,7 @@ use crate::streams::WaitCondition;
 /// How often a container's state is polled.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A container's exit kills its hooks, and is recorded within this time.
+/// How long it may take until a container's exit, which also kills its hooks, is recorded.
 const EXIT_RECORD_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) fn post_start_hooks<'a>(project: &'a Project, service: &str) -> &'a [Hook] {
@@ -96,10 +96,10 @@ impl Engine {
     }
 
     async fn start_replicas(&self, project: &Project, members: &[&Member], progress: Tell<'_>) -> Result<()> {
-        let start = members
+        let start_futures = members
             .iter()
             .map(|it| self.start_project_container(it.name(), post_start_hooks(project, &it.service), progress));
-        try_join_all(start).await.map(drop)
+        try_join_all(start_futures).await.map(drop)
     }
 
     /// Waits for the conditions on those dependencies of a service that `is_awaited` selects.
@@ -111,13 +111,18 @@ impl Engine {
         progress: Tell<'_>,
     ) -> Result<()> {
         let Some(service) = project.services.get(key) else { return Ok(()) };
-        for (other, dependency) in &service.depends_on {
-            if dependency.condition == Condition::Started || !is_awaited(other) {
+        for (dependency_name, dependency) in &service.depends_on {
+            if dependency.condition == Condition::Started || !is_awaited(dependency_name) {
                 continue;
             }
-            match self.wait_for_service_condition(project, other, dependency.condition).await {
+            match self.wait_for_service_condition(project, dependency_name, dependency.condition).await {
                 Err(error) if !dependency.required => {
-                    report_progress(progress, "Warning", &format!("{key} starts without {other}: {error}"), "");
+                    report_progress(
+                        progress,
+                        "Warning",
+                        &format!("{key} starts without {dependency_name}: {error}"),
+                        "",
+                    );
                 }
                 result => result?,
             }
@@ -126,18 +131,18 @@ impl Engine {
     }
 
     pub(super) async fn start_project_container(&self, name: &str, hooks: &[Hook], progress: Tell<'_>) -> Result<()> {
-        let (engine, started) = (self.clone(), name.to_owned());
-        for warning in run_blocking(move || engine.start_container(&started)).await? {
+        let (engine, name_to_start) = (self.clone(), name.to_owned());
+        for warning in run_blocking(move || engine.start_container(&name_to_start)).await? {
             report_progress(progress, "Warning", &format!("{name}: {warning}"), "");
         }
         report_progress(progress, "Container", name, "Started");
-        let done = self.run_container_hooks(name, "post_start", hooks).await;
-        if done.is_err() {
+        let hook_result = self.run_container_hooks(name, "post_start", hooks).await;
+        if hook_result.is_err() {
             // Otherwise the next command would assume that the hooks have run.
-            let (engine, failed) = (self.clone(), name.to_owned());
-            run_blocking(move || engine.stop_container(&failed, &StopOptions::default())).await.ok();
+            let (engine, failed_name) = (self.clone(), name.to_owned());
+            run_blocking(move || engine.stop_container(&failed_name, &StopOptions::default())).await.ok();
         }
-        done
+        hook_result
     }
 
     /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
@@ -156,11 +161,12 @@ impl Engine {
 
     async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
         let name = member.name();
-        let failed = |reason: String| Error::conflict(format!("dependency failed to start: container {name} {reason}"));
+        let dependency_error =
+            |reason: String| Error::conflict(format!("dependency failed to start: container {name} {reason}"));
         if condition == Condition::Completed {
             return match self.wait(&member.container.id, WaitCondition::NotRunning).await?.await? {
                 0 => Ok(()),
-                code => Err(failed(format!("didn't complete successfully: exit {code}"))),
+                code => Err(dependency_error(format!("didn't complete successfully: exit {code}"))),
             };
         }
         loop {
@@ -169,12 +175,12 @@ impl Engine {
             let health = state.health.as_ref().map(|health| health.status.as_str());
             match (health, condition) {
                 (Some("healthy"), _) => return Ok(()),
-                (Some("unhealthy"), _) => return Err(failed("is unhealthy".to_owned())),
+                (Some("unhealthy"), _) => return Err(dependency_error("is unhealthy".to_owned())),
                 _ if !state.running && !state.restarting => {
-                    return Err(failed(format!("exited ({})", state.exit_code)));
+                    return Err(dependency_error(format!("exited ({})", state.exit_code)));
                 }
                 (None | Some("none"), Condition::Healthy) => {
-                    return Err(failed("has no healthcheck configured".to_owned()));
+                    return Err(dependency_error("has no healthcheck configured".to_owned()));
                 }
                 (None | Some("none"), _) => return Ok(()),
                 _ => tokio::time::sleep(HEALTH_POLL_INTERVAL).await,

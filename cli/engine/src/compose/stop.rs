@@ -32,7 +32,7 @@ impl Engine {
     /// Removes a project's containers and networks and, on request, its volumes.
     ///
     /// # Errors
-    /// Something cannot be removed. The rest is left, and a retry continues from there.
+    /// A resource cannot be removed. The remaining resources are left in place, and a retry continues with them.
     pub async fn compose_down(&self, project: &Project, options: &Down, progress: Tell<'_>) -> Result<()> {
         let members = self.load_project_containers(project).await?;
         let should_remove = |member: &&Member| {
@@ -109,9 +109,9 @@ impl Engine {
     /// Signals containers immediately, including those that are being stopped.
     ///
     /// # Errors
-    /// One cannot be killed.
+    /// A container cannot be killed.
     pub async fn kill_members(&self, members: &[&Member], signal: &str, progress: Tell<'_>) -> Result<()> {
-        let kill = members.iter().map(async |member| {
+        let kill_futures = members.iter().map(async |member| {
             let (engine, id, signal) = (self.clone(), member.container.id.clone(), signal.to_owned());
             match run_blocking(move || engine.kill_container(&id, &signal)).await {
                 Ok(()) => report_progress(progress, "Container", member.name(), "Killed"),
@@ -121,7 +121,7 @@ impl Engine {
             }
             Ok(())
         });
-        try_join_all(kill).await?;
+        try_join_all(kill_futures).await?;
         Ok(())
     }
 
@@ -142,13 +142,13 @@ impl Engine {
             member.container.mounts.iter().any(|mount| mount.name == *name)
                 && project.volumes.values().all(|declared| declared.name != *name)
         };
-        let nameless: Vec<String> =
+        let anonymous_volumes: Vec<String> =
             inherited.into_iter().flat_map(|names| names.split(',')).filter(is_removable).map(str::to_owned).collect();
         match self.remove_container(&member.container.id, options).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => report_progress(progress, "Container", member.name(), "Removed"),
         }
-        for name in nameless {
+        for name in anonymous_volumes {
             let engine = self.clone();
             match run_blocking(move || engine.remove_volume(&name, true)).await {
                 Err(error) if error.kind() != ErrorKind::InUse => return Err(error),
@@ -165,7 +165,7 @@ impl Engine {
             match run_blocking(remove).await {
                 // Two services may share an image.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => report_resource_removal(removed, "Image", image, progress)?,
+                result => report_resource_removal(result, "Image", image, progress)?,
             }
         }
         Ok(())
@@ -175,16 +175,16 @@ impl Engine {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
-        let listed = run_blocking(move || engine.list_volumes(&filters)).await?;
+        let volume_list = run_blocking(move || engine.list_volumes(&filters)).await?;
         let is_external =
             |name: &str| project.volumes.values().any(|declared| declared.external && declared.name == name);
-        for volume in listed.volumes.iter().filter(|volume| !is_external(&volume.name)) {
+        for volume in volume_list.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
-            let removed = run_blocking(move || engine.remove_volume(&name, true)).await;
-            match removed {
-                // Something is mounted in it, which the user has to resolve.
+            let result = run_blocking(move || engine.remove_volume(&name, true)).await;
+            match result {
+                // A file system is mounted inside the volume, which the user has to resolve.
                 Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
-                removed => report_resource_removal(removed, "Volume", &volume.name, progress)?,
+                result => report_resource_removal(result, "Volume", &volume.name, progress)?,
             }
         }
         Ok(())
@@ -192,10 +192,10 @@ impl Engine {
 }
 
 /// A resource that is still in use is kept, and does not stop the removal of the rest.
-fn report_resource_removal(removed: Result<()>, kind: &'static str, name: &str, progress: Tell<'_>) -> Result<()> {
-    let state = match removed {
+fn report_resource_removal(result: Result<()>, kind: &'static str, name: &str, progress: Tell<'_>) -> Result<()> {
+    let state = match result {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
-        removed => removed.map(|()| "Removed")?,
+        result => result.map(|()| "Removed")?,
     };
     report_progress(progress, kind, name, state);
     Ok(())
@@ -203,11 +203,12 @@ fn report_resource_removal(removed: Result<()>, kind: &'static str, name: &str, 
 
 /// Groups containers by service, dependencies first. Containers of unknown services come last.
 pub(super) fn group_containers_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
-    let ordered = project.services_in_dependency_order();
-    let chosen = |predicate: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
+    let ordered_services = project.services_in_dependency_order();
+    let select_members = |predicate: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
         members.iter().copied().filter(|member| predicate(&member.service)).collect()
     };
-    let mut groups: Vec<Vec<&Member>> = ordered.iter().map(|key| chosen(&|service| service == *key)).collect();
-    groups.push(chosen(&|service| !ordered.contains(&service)));
+    let mut groups: Vec<Vec<&Member>> =
+        ordered_services.iter().map(|key| select_members(&|service| service == *key)).collect();
+    groups.push(select_members(&|service| !ordered_services.contains(&service)));
     groups
 }

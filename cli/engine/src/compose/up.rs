@@ -33,7 +33,7 @@ pub enum Recreate {
     /// The containers that differ from their definition.
     #[default]
     Changed,
-    /// All of the named services. Their dependencies are recreated only if they differ.
+    /// Recreate all containers of the named services. Their dependencies are recreated only if they have changed.
     Always,
     /// Never recreate a container.
     Never,
@@ -86,14 +86,15 @@ impl Engine {
     /// start, or a dependency fails. Objects already created remain.
     pub async fn compose_up(&self, project: &Project, options: &Up, progress: Tell<'_>) -> Result<Vec<Member>> {
         let services = project.select_services(&options.services, !options.is_alone).map_err(invalid_project_error)?;
-        // Nothing is stopped for a project that lacks a secret.
+        // Check the secrets first, so that no container is stopped if one of them is missing.
         services.iter().try_for_each(|key| collect_inline_secret_files(project, key).map(drop))?;
         self.ensure_project_resources(project, &services, progress).await?;
         if options.remove_orphans {
             let members = self.load_project_containers(project).await?;
             let is_orphan = |member: &&Member| {
-                let is_known =
-                    [&project.services, &project.inactive].iter().any(|all| all.contains_key(&member.service));
+                let is_known = [&project.services, &project.inactive]
+                    .iter()
+                    .any(|definitions| definitions.contains_key(&member.service));
                 !is_known && !member.is_one_off
             };
             let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
@@ -104,8 +105,8 @@ impl Engine {
             if !options.is_only_made {
                 self.wait_for_dependencies(project, key, &|other| services.contains(&other), progress).await?;
             }
-            let is_renewed = self.reconcile_compose_service(project, key, options, progress).await?;
-            if is_renewed && !options.is_only_made {
+            let was_recreated = self.reconcile_compose_service(project, key, options, progress).await?;
+            if was_recreated && !options.is_only_made {
                 self.stop_dependent_services(project, key, &services, options.timeout, progress).await?;
             }
         }
@@ -136,9 +137,10 @@ impl Engine {
         progress: Tell<'_>,
     ) -> Result<()> {
         self.ensure_project_resources(project, &[service], progress).await?;
-        let needed = project.services.get(service).map(|found| found.depends_on.clone()).unwrap_or_default();
-        if !is_alone && !needed.is_empty() {
-            let services = needed.keys().cloned().collect();
+        let dependencies =
+            project.services.get(service).map(|definition| definition.depends_on.clone()).unwrap_or_default();
+        if !is_alone && !dependencies.is_empty() {
+            let services = dependencies.keys().cloned().collect();
             let options = Up { services, recreate: Recreate::Never, ..Up::default() };
             self.compose_up(project, &options, progress).await?;
             self.wait_for_dependencies(project, service, &|_| true, progress).await?;
@@ -163,7 +165,7 @@ impl Engine {
     async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
         let created = self.create_container(request).await?;
         if let Err(error) = self.copy_inline_files(&created.id, files).await {
-            // The next run would take the container as complete. Keep its volumes, which may be inherited.
+            // Remove the container, or the next run would treat it as complete. Keep its volumes, which may be inherited.
             let options = RemoveContainer { force: true, volumes: false };
             if let Err(failure) = self.remove_container(&created.id, options).await {
                 tracing::warn!(
@@ -216,7 +218,7 @@ impl Engine {
         let Some(service) = project.services.get(key) else { return Ok(false) };
         let count = options.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
         let members = self.remove_surplus_project_containers(project, key, count, options.timeout, progress).await?;
-        let (mut started, mut is_renewed) = (Vec::new(), false);
+        let (mut names_to_start, mut was_recreated) = (Vec::new(), false);
         for number in 1..=count {
             let mut request = request::to_create_container(
                 project,
@@ -227,9 +229,10 @@ impl Engine {
             let files = collect_inline_secret_files(project, key)?;
             let fingerprint = self.container_fingerprint(project, key, &request, &files).await?;
             request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
-            let is_present = |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
-            let present = members.iter().find(is_present);
-            let name = match present {
+            let is_this_replica =
+                |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
+            let existing = members.iter().find(is_this_replica);
+            let name = match existing {
                 Some(member) if is_container_up_to_date(member, &fingerprint, options) => {
                     if member.is_running() {
                         continue;
@@ -238,18 +241,19 @@ impl Engine {
                     member.name().to_owned()
                 }
                 member => {
-                    is_renewed |= member.is_some();
+                    was_recreated |= member.is_some();
                     self.create_or_recreate_container(project, request, &files, member, options.timeout, progress)
                         .await?
                 }
             };
-            started.push(name);
+            names_to_start.push(name);
         }
         if !options.is_only_made {
-            let start = started.iter().map(|name| self.start_project_container(name, &service.post_start, progress));
-            try_join_all(start).await?;
+            let start_futures =
+                names_to_start.iter().map(|name| self.start_project_container(name, &service.post_start, progress));
+            try_join_all(start_futures).await?;
         }
-        Ok(is_renewed)
+        Ok(was_recreated)
     }
 
     /// Removes a service's surplus containers and restores the names of the others. Returns the project's remaining
@@ -308,23 +312,26 @@ impl Engine {
 
     /// Adds the old container's anonymous volumes to the request, where the new one would get such volumes.
     fn with_inherited_volumes(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
-        let before = self.inspect_container(old, false)?.mounts;
+        let old_mounts = self.inspect_container(old, false)?.mounts;
         let image = self.runtime()?.images().resolve(&request.body.config.image)?;
         let host = request.body.host_config.get_or_insert_default();
-        let mut covered: Vec<String> = host.tmpfs.iter().flat_map(|tmpfs| tmpfs.names()).map(str::to_owned).collect();
+        let mut mounted_targets: Vec<String> =
+            host.tmpfs.iter().flat_map(|tmpfs| tmpfs.names()).map(str::to_owned).collect();
         for text in host.binds.iter().flatten().flatten() {
-            covered.push(parse_bind(text).map_err(Error::bad_argument)?.target);
+            mounted_targets.push(parse_bind(text).map_err(Error::bad_argument)?.target);
         }
         for text in host.volumes_from.iter().flatten().flatten() {
             let other = text.split_once(':').map_or(text.as_str(), |(other, _)| other);
-            covered.extend(self.inspect_container(other, false)?.mounts.into_iter().map(|mount| mount.destination));
+            mounted_targets
+                .extend(self.inspect_container(other, false)?.mounts.into_iter().map(|mount| mount.destination));
         }
         let mounts = host.mounts.get_or_insert_default();
-        for volume in before.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
+        for volume in old_mounts.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
             let contains_destination =
                 |paths: &[String]| paths.iter().any(|path| same_place(path, &volume.destination));
-            let is_of_image = contains_destination(&image.config.volumes) && !contains_destination(&covered);
-            inherit_anonymous_volume(mounts, &volume.name, &volume.destination, is_of_image);
+            let is_image_volume =
+                contains_destination(&image.config.volumes) && !contains_destination(&mounted_targets);
+            inherit_anonymous_volume(mounts, &volume.name, &volume.destination, is_image_volume);
         }
         let mut inherited = owned_anonymous_volumes(&self.runtime()?.record(old)?.0);
         inherited.retain(|name| mounts.iter().any(|mount| mount.source == *name));
@@ -411,8 +418,9 @@ fn is_container_up_to_date(member: &Member, fingerprint: &Fingerprint, options: 
 /// Whether another container has this one's number and original name: an earlier `up` was killed after creating the
 /// replacement and before removing this one.
 fn has_replacement_container(member: &Member, replicas: &[&Member]) -> bool {
-    let has_its_name = |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
-    replicas.iter().any(|other| other.number == member.number && has_its_name(other))
+    let has_original_name =
+        |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
+    replicas.iter().any(|other| other.number == member.number && has_original_name(other))
 }
 
 /// The original name of a container that was renamed for replacement.
@@ -484,7 +492,7 @@ pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Resul
 }
 
 fn parse_file_uid_and_gid(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
-    let number = |text: &Option<String>| match text.as_deref() {
+    let parse_id = |text: &Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => text.parse::<u64>().map_err(|_| {
             invalid_project_error(
@@ -492,7 +500,7 @@ fn parse_file_uid_and_gid(project: &Project, key: &str, section: &str, file: &Fi
             )
         }),
     };
-    Ok((number(&file.uid)?, number(&file.gid)?))
+    Ok((parse_id(&file.uid)?, parse_id(&file.gid)?))
 }
 
 /// The file as a tar archive to extract at a container's root.

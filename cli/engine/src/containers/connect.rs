@@ -26,7 +26,7 @@ impl Engine {
     pub async fn connect_network(&self, network: &str, request: &ConnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         match run_blocking(move || engine.begin_connection(&network, &request)).await? {
-            Some(joining) => self.finish_connection(joining).await,
+            Some(pending) => self.finish_connection(pending).await,
             None => Ok(()),
         }
     }
@@ -78,22 +78,22 @@ impl Engine {
     ) -> Result<()> {
         let leases = self.acquire_address_leases(&runtime, &mut container, &[0]).await?;
         let (id, endpoints) = (container.id.unwrap_or_default(), container.endpoints);
-        let connected = run_blocking(move || {
+        let connect_result = run_blocking(move || {
             endpoints.into_iter().try_for_each(|endpoint| Ok(runtime.connect_network(&id, endpoint)?))
         });
-        let connected = connected.await;
-        if let Err(error) = &connected
+        let connect_result = connect_result.await;
+        if let Err(error) = &connect_result
             && error.kind() != crate::ErrorKind::Conflict
         {
             self.release_address_leases(&leases).await;
         }
-        connected
+        connect_result
     }
 
     /// Disconnects a container, running or not, from a network.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is not connected, unless it is forced.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not connected and the request is not forced.
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         let address_leases = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
@@ -139,5 +139,9 @@ impl Engine {
 /// container leave and join these like any network. As in Docker, the mode stays and applies at the next start.
 fn is_network_of_mode(runtime: &Runtime, mode: &NetworkMode, network: &str) -> bool {
     matches!(mode, NetworkMode::Host | NetworkMode::None)
-        && runtime.net().networks().get(network).is_ok_and(|found| found.name == network_mode_name(mode))
+        && runtime
+            .net()
+            .networks()
+            .get(network)
+            .is_ok_and(|resolved_network| resolved_network.name == network_mode_name(mode))
 }

@@ -66,7 +66,7 @@ impl Engine {
         let engine = self.clone();
         match run_blocking(move || engine.begin_container_creation(&request)).await? {
             CreateProgress::Made(created) => Ok(created),
-            CreateProgress::OnOverlays(unfinished) => self.finish_container_creation(*unfinished).await,
+            CreateProgress::OnOverlays(pending) => self.finish_container_creation(*pending).await,
         }
     }
 
@@ -77,38 +77,38 @@ impl Engine {
     /// Same errors as [`Self::create_container`].
     pub fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
-        let mut read = parse_container_request(&runtime, request)?;
+        let mut parsed = parse_container_request(&runtime, request)?;
         let image = runtime.images().resolve(&request.body.config.image)?;
-        let choice = PlatformChoice::read(request.platform.as_deref())?;
-        read.warnings.extend(choice.check(&request.body.config.image, &image)?);
+        let platform_choice = PlatformChoice::read(request.platform.as_deref())?;
+        parsed.warnings.extend(platform_choice.check(&request.body.config.image, &image)?);
         // Unlike a task, this container would not be recreated elsewhere after a crash, so sync the image to disk.
         runtime.images().make_image_durable(&image.id)?;
-        read.warnings.extend(validate::validate_on_host(&runtime, &mut read.config)?);
-        read.config.request = requested::encode_request_for_storage(&request.body, &image.config);
-        let overlays = match self.swarm_endpoint_indexes(&runtime, &read.config) {
+        parsed.warnings.extend(validate::validate_on_host(&runtime, &mut parsed.config)?);
+        parsed.config.request = requested::encode_request_for_storage(&request.body, &image.config);
+        let overlays = match self.swarm_endpoint_indexes(&runtime, &parsed.config) {
             // As in Docker, a network has to exist only when the container starts.
             Err(error) if error.kind() == ErrorKind::NotFound && !request.starts => Vec::new(),
             overlays => overlays?,
         };
         if !overlays.is_empty() {
-            return Ok(CreateProgress::OnOverlays(Box::new(PendingContainer { runtime, read, overlays })));
+            return Ok(CreateProgress::OnOverlays(Box::new(PendingContainer { runtime, read: parsed, overlays })));
         }
         let created = match request.starts {
-            true => runtime.create_for_start(&read.config)?,
-            false => runtime.create(&read.config)?,
+            true => runtime.create_for_start(&parsed.config)?,
+            false => runtime.create(&parsed.config)?,
         };
-        Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: read.warnings }))
+        Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: parsed.warnings }))
     }
 
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
     /// Same errors as [`Self::create_container`].
-    pub async fn finish_container_creation(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
-        let PendingContainer { runtime, mut read, overlays } = unfinished;
-        let leases = self.acquire_address_leases(&runtime, &mut read.config, &overlays).await?;
-        match run_blocking(move || Ok(runtime.create(&read.config)?)).await {
-            Ok(created) => Ok(CreateResponse { id: created.id, warnings: read.warnings }),
+    pub async fn finish_container_creation(&self, pending: PendingContainer) -> Result<CreateResponse> {
+        let PendingContainer { runtime, read: mut parsed, overlays } = pending;
+        let leases = self.acquire_address_leases(&runtime, &mut parsed.config, &overlays).await?;
+        match run_blocking(move || Ok(runtime.create(&parsed.config)?)).await {
+            Ok(created) => Ok(CreateResponse { id: created.id, warnings: parsed.warnings }),
             Err(error) => {
                 self.release_address_leases(&leases).await;
                 Err(error)
@@ -126,11 +126,11 @@ impl Engine {
 }
 
 fn parse_container_request(runtime: &Runtime, request: &CreateContainer) -> Result<config::ParsedConfig> {
-    let mut read = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
+    let mut parsed = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
     if request.binds_writable_below {
-        read.config.mounts.iter_mut().for_each(keep_submounts_writable);
+        parsed.config.mounts.iter_mut().for_each(keep_submounts_writable);
     }
-    Ok(read)
+    Ok(parsed)
 }
 
 fn keep_submounts_writable(mount: &mut MountSpec) {

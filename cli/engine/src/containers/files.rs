@@ -52,24 +52,24 @@ impl Engine {
         let runtime = self.runtime()?;
         let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
         thread::scope(|scope| {
-            let copying = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
+            let extract_thread = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
                 runtime.copy_in(name, path, placement, owner, &mut reader)?;
                 // Drain what follows the archive, so that the writer does not get a broken pipe.
                 io::copy(&mut reader, &mut io::sink()).ok();
                 Ok(())
             });
-            let copying = copying.map_err(Error::Pipe)?;
-            let passed = decompress_archive(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
+            let extract_thread = extract_thread.map_err(Error::Pipe)?;
+            let write_result = decompress_archive(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
             drop(writer);
-            let copied = copying.join().unwrap_or_else(|_| {
+            let extract_result = extract_thread.join().unwrap_or_else(|_| {
                 Err(skep_runtime::Error::System { call: "copy", source: io::ErrorKind::Interrupted.into() })
             });
-            match passed {
+            match write_result {
                 // On a broken pipe the extracting thread failed first, and its error is the one to report.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     Err(Error::bad_argument(format!("cannot read the archive: {error}")))
                 }
-                _ => Ok(copied?),
+                _ => Ok(extract_result?),
             }
         })
     }
@@ -121,8 +121,8 @@ fn to_go_file_mode(mode: u32) -> u32 {
         0o140_000 => SOCKET,
         _ => 0,
     };
-    let special = SPECIAL.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, bit)| bit).sum::<u32>();
-    kind | special | mode & 0o777
+    let special_bits = SPECIAL.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, bit)| bit).sum::<u32>();
+    kind | special_bits | mode & 0o777
 }
 
 #[cfg(test)]

@@ -201,9 +201,9 @@ fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
 }
 
 fn mounts_to_host_config(config: &ContainerConfig) -> HostConfig {
-    let convert =
+    let convert_mounts =
         if config.labels.contains_key(TASK_LABEL) { mounts::to_task_host_config } else { mounts::to_host_config };
-    convert(&config.mounts)
+    convert_mounts(&config.mounts)
 }
 
 fn to_docker_config(record: &ContainerRecord) -> Config {
@@ -249,7 +249,7 @@ fn to_docker_health_config(health: &HealthCheck) -> HealthConfig {
 fn to_docker_restart_policy(policy: RestartPolicy) -> create::RestartPolicy {
     let (name, maximum_retry_count) = match policy {
         RestartPolicy::No => ("no", 0),
-        RestartPolicy::OnFailure(times) => ("on-failure", times),
+        RestartPolicy::OnFailure(max_retries) => ("on-failure", max_retries),
         RestartPolicy::Always => ("always", 0),
         RestartPolicy::UnlessStopped => ("unless-stopped", 0),
     };
@@ -272,9 +272,9 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
     let config = &record.config;
     let or_private = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
     let addresses = config.dns.iter().map(ToString::to_string).collect();
-    let [masked, read_only] = config.system_paths();
+    let [masked_paths, read_only] = config.system_paths();
     // For a privileged container, Docker shows these lists only if they were requested.
-    let guarded = |paths: Vec<String>, requested: &Option<Vec<String>>| {
+    let paths_to_report = |paths: Vec<String>, requested: &Option<Vec<String>>| {
         Some(Some(paths).filter(|_| !config.privileged || requested.is_some()))
     };
     HostConfig {
@@ -301,8 +301,8 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
         publish_all_ports: config.publish_all,
         readonly_rootfs: config.read_only,
         security_opt: Some(none_if_empty(&config.security_opt)),
-        masked_paths: guarded(masked, &config.masked_paths),
-        readonly_paths: guarded(read_only, &config.read_only_paths),
+        masked_paths: paths_to_report(masked_paths, &config.masked_paths),
+        readonly_paths: paths_to_report(read_only, &config.read_only_paths),
         uts_mode: config.uts_mode.clone(),
         userns_mode: Some(config.userns_mode.clone()).filter(|mode| !mode.is_empty()),
         shm_size: Some(config.shm_size.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(64 << 20)),
@@ -317,14 +317,14 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
 
 /// The links on the default bridge; other links are shown with their network.
 fn format_legacy_links(record: &ContainerRecord) -> Vec<String> {
-    let legacy = record.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge");
-    let links = legacy.flat_map(|endpoint| &endpoint.links);
+    let bridge_endpoints = record.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge");
+    let links = bridge_endpoints.flat_map(|endpoint| &endpoint.links);
     links.map(|link| format!("/{}:/{}/{}", link.container, record.name, link.alias)).collect()
 }
 
 fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) -> Resources {
     let limits = &config.limits.cgroup;
-    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let to_signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let devices = config.devices.iter().map(|device| DeviceMapping {
         path_on_host: path_to_string(&device.source),
         path_in_container: device.target.clone(),
@@ -345,15 +345,15 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         hard: limit(ulimit.hard),
     });
     Resources {
-        cpu_shares: Some(limits.cpu_shares.map_or(0, signed)),
+        cpu_shares: Some(limits.cpu_shares.map_or(0, to_signed)),
         memory: Some(limits.memory.unwrap_or(0)),
         nano_cpus: Some(config.limits.nano_cpus.unwrap_or(0)),
         cgroup_parent: Some(cgroup_parent),
         blkio_weight: Some(limits.blkio_weight.unwrap_or(0)),
-        cpu_period: Some(limits.cpu_period.map_or(0, signed)),
+        cpu_period: Some(limits.cpu_period.map_or(0, to_signed)),
         cpu_quota: Some(limits.cpu_quota.unwrap_or(0)),
-        cpu_realtime_period: limits.cpu_rt_period.map(signed),
-        cpu_realtime_runtime: limits.cpu_rt_runtime.map(signed),
+        cpu_realtime_period: limits.cpu_rt_period.map(to_signed),
+        cpu_realtime_runtime: limits.cpu_rt_runtime.map(to_signed),
         cpuset_cpus: Some(limits.cpuset_cpus.clone().unwrap_or_default()),
         cpuset_mems: Some(limits.cpuset_mems.clone().unwrap_or_default()),
         devices: Some(Some(devices.collect())),
@@ -363,7 +363,7 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         memory_swap: Some(limits.memory_swap.or(limits.memory.map(|memory| memory * 2)).unwrap_or(0)),
         oom_kill_disable: Some(Some(limits.oom_kill_disable)),
         memory_swappiness: limits.memory_swappiness.map(Some),
-        // A task without a limit shows none, also after one was lifted.
+        // A task without a PID limit reports none, even if it had a limit that was later removed.
         pids_limit: Some(limits.pids.filter(|limit| *limit > 0 || config.request.is_some()).map(|limit| limit.max(0))),
         ulimits: Some(Some(ulimits.collect())),
         ..block::to_docker_resources(&limits.block_devices)
@@ -445,9 +445,12 @@ fn default_endpoint_settings() -> EndpointSettings {
 /// A container's endpoints by network name. As in Docker, the gateway bridge is omitted next to overlays: clients treat
 /// every address here as one where the container can be reached.
 pub(super) fn endpoints_by_network(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
-    let is_alone = sandbox.endpoints.len() == 1;
-    sandbox.endpoints.iter().filter(move |endpoint| is_alone || endpoint.network_name != skep_net::GATEWAY_BRIDGE).map(
-        |endpoint| {
+    let is_only_endpoint = sandbox.endpoints.len() == 1;
+    sandbox
+        .endpoints
+        .iter()
+        .filter(move |endpoint| is_only_endpoint || endpoint.network_name != skep_net::GATEWAY_BRIDGE)
+        .map(|endpoint| {
             let ipv6 = endpoint.ipv6.as_ref();
             let settings = EndpointSettings {
                 mac_address: endpoint.mac.to_string(),
@@ -463,8 +466,7 @@ pub(super) fn endpoints_by_network(id: &str, sandbox: &Sandbox) -> impl Iterator
                 ..default_endpoint_settings()
             };
             (endpoint.network_name.clone(), settings)
-        },
-    )
+        })
 }
 
 fn to_docker_port_map(record: &ContainerRecord, sandbox: &Sandbox) -> BTreeMap<String, Option<Vec<PortBinding>>> {

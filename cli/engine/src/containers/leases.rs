@@ -48,32 +48,32 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::NotFound`] for a non-local network if there is no swarm; the local networks cannot be read.
     pub(crate) fn swarm_endpoint_indexes(&self, runtime: &Runtime, config: &ContainerConfig) -> Result<Vec<usize>> {
-        let mut overlays = Vec::new();
+        let mut indexes = Vec::new();
         if config.network != NetworkMode::Endpoints {
-            return Ok(overlays);
+            return Ok(indexes);
         }
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
                 Ok(network)
                     if crate::networks::is_unambiguously_local(&network, name) && !network.is_swarms
                         || !self.is_in_swarm() => {}
-                Ok(_) => overlays.push(index),
+                Ok(_) => indexes.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })
                     if self.is_in_swarm() =>
                 {
-                    overlays.push(index)
+                    indexes.push(index)
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(overlays)
+        Ok(indexes)
     }
 
     /// Leases an address for each of these endpoints that is on a swarm network, and assigns the container the ID that
     /// the leases are under.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] for an unknown network, or the swarm's error. No lease is kept then.
+    /// [`ErrorKind::NotFound`] for an unknown network, or the swarm's error. On failure, no lease is retained.
     pub(crate) async fn acquire_address_leases(
         &self,
         runtime: &Runtime,
@@ -106,13 +106,14 @@ impl Engine {
         hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
     ) -> Result<Option<Lease>> {
-        let local = runtime.net().networks().get(&endpoint.network);
-        if matches!(local, Err(skep_net::Error::NetworkAmbiguous { .. })) {
+        let local_network = runtime.net().networks().get(&endpoint.network);
+        if matches!(local_network, Err(skep_net::Error::NetworkAmbiguous { .. })) {
             // Fails unless a swarm network has exactly this name.
             self.resolve_network(&endpoint.network).await?;
         }
-        let local = local.ok().filter(|network| !network.is_swarms).map(|network| network.id.to_string());
-        if local.is_some() {
+        let local_network =
+            local_network.ok().filter(|network| !network.is_swarms).map(|network| network.id.to_string());
+        if local_network.is_some() {
             match self.resolve_network(&endpoint.network).await {
                 Ok(ResolvedNetwork::Machines(view)) => {
                     endpoint.network = view.id.to_string();
@@ -144,8 +145,8 @@ impl Engine {
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
                     std::fs::remove_file(&marker).ok();
                 }
-                if let Some(local) = local.filter(|_| error.kind() == ErrorKind::NotFound) {
-                    endpoint.network = local;
+                if let Some(local_network) = local_network.filter(|_| error.kind() == ErrorKind::NotFound) {
+                    endpoint.network = local_network;
                     return Ok(None);
                 }
                 return Err(match error.kind() {
@@ -159,7 +160,7 @@ impl Engine {
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
-        // Written, not renamed: another command may hold the same lease and have renamed it already.
+        // Write the marker instead of renaming it, because another command may hold the same lease and have renamed the marker already.
         std::fs::write(lease.marker_path(self), "").map_err(Error::file("write", &lease.marker_path(self)))?;
         if marker != lease.marker_path(self) {
             std::fs::remove_file(&marker).ok();
@@ -169,7 +170,7 @@ impl Engine {
         endpoint.network_name = Some(network_name.clone());
         endpoint.address_is_assigned = endpoint.overlay && endpoint.address.is_none();
         let encrypted_network = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
-        let arrived = match endpoint.overlay {
+        let ready_result = match endpoint.overlay {
             true => {
                 wait_for_overlay(
                     runtime.net(),
@@ -182,7 +183,7 @@ impl Engine {
             }
             false => wait_for_node_local_network(runtime.net(), &endpoint.network, &config_from).await,
         };
-        if let Err(error) = arrived {
+        if let Err(error) = ready_result {
             self.try_release_leases(&[lease]).await.ok();
             return Err(error.because(format!("network {network_name} could not be set up on this node")));
         }
@@ -220,15 +221,16 @@ impl Engine {
 
 /// The DNS names of a container other than its name, as on local networks.
 fn collect_dns_aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConfig) -> Vec<String> {
-    let all = endpoint.aliases.iter().map(String::as_str).chain(hostname).chain([short_id(id)]);
-    let others: BTreeSet<&str> = all.filter(|alias| *alias != name).collect();
-    others.into_iter().map(str::to_owned).collect()
+    let dns_names = endpoint.aliases.iter().map(String::as_str).chain(hostname).chain([short_id(id)]);
+    let unique_aliases: BTreeSet<&str> = dns_names.filter(|alias| *alias != name).collect();
+    unique_aliases.into_iter().map(str::to_owned).collect()
 }
 
 fn parse_leased_address(response: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
     let address = response.attachment.as_ref().map_or("", |attachment| &attachment.address);
-    let bare = address.split('/').next().unwrap_or_default();
-    bare.parse()
+    let ip_text = address.split('/').next().unwrap_or_default();
+    ip_text
+        .parse()
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm allocated an invalid address {address:?}")))
 }
 
@@ -236,8 +238,8 @@ fn network_not_found_error(network: &str) -> Error {
     Error::not_found(format!("network {network} not found"))
 }
 
-/// Waits for the agent to set up the overlay for this lease. That the network exists means nothing until the node knows
-/// of the lease: it may be about to be removed with its last container. `encrypted_network` is its name, if it is encrypted.
+/// Waits for the agent to set up the overlay for this lease. It is not enough that the network exists: until the node knows of the lease,
+/// the network may be removed with its last container. `encrypted_network` is the network's name, if it is encrypted.
 async fn wait_for_overlay(
     net: &Net,
     container: &str,
@@ -246,13 +248,15 @@ async fn wait_for_overlay(
     encrypted_network: Option<&str>,
 ) -> Result<()> {
     let id = NetworkId::new(network)?;
-    let has_come = || net.is_address_leased(&id, address, short_id(container)).map_err(Error::from);
+    let is_lease_recorded = || net.is_address_leased(&id, address, short_id(container)).map_err(Error::from);
     if let Some(name) = encrypted_network
-        && tokio::time::timeout(ENCRYPTION_PROBE_DELAY, wait_for_network(net, network, has_come)).await.is_err()
+        && tokio::time::timeout(ENCRYPTION_PROBE_DELAY, wait_for_network(net, network, is_lease_recorded))
+            .await
+            .is_err()
     {
         net.check_encryption_support(name)?;
     }
-    wait_for_network(net, network, has_come).await
+    wait_for_network(net, network, is_lease_recorded).await
 }
 
 /// Waits for a network that is created from this host's config-only network `settings`, and stays even without
@@ -269,15 +273,15 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
     loop {
         // A network is recorded before it is created, and even if creation fails.
         let (is_known, now) = (is_recorded()?, tokio::time::Instant::now());
-        let outcome = net.load_network_outcomes().map_or(Some(None), |mut all| all.remove(network));
-        let mut is_late = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
+        let outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
+        let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
         match outcome {
             Some(None) if is_known => return Ok(()),
             // A network that is not recorded yet may be waiting for the removal of another, whose tasks are slow to stop.
-            Some(Some(reason)) if is_known && is_late() || now > deadline => {
+            Some(Some(reason)) if is_known && has_timed_out() || now > deadline => {
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
-            None if is_known && is_late() => return Ok(()),
+            None if is_known && has_timed_out() => return Ok(()),
             _ if now > deadline => return Ok(net.inspect_network(network).map(drop)?),
             _ => {}
         }
@@ -305,8 +309,8 @@ pub(crate) fn endpoint_leases(record: &ContainerRecord, endpoints: &[EndpointCon
     if record.is_task() {
         return Vec::new();
     }
-    let leased = endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint));
-    leased.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
+    let swarm_endpoints = endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint));
+    swarm_endpoints.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
 }
 
 /// Whether a task's container is on an overlay because its service is. `network` is a name or an ID prefix.
@@ -317,8 +321,8 @@ pub(crate) fn is_attached_by_service(engine: &Engine, record: &ContainerRecord, 
     record.is_task() && find_swarm_endpoint(record, network).is_some_and(|endpoint| !is_leased(endpoint))
 }
 
-/// A container's endpoint on a swarm network, by name or ID prefix: a killed command's marker names the network as the
-/// user did.
+/// Finds a container's endpoint on a swarm network by name or ID prefix. Both are needed because the lease marker left by a killed command
+/// names the network as the user typed it.
 fn find_swarm_endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
     let is_match = |endpoint: &&EndpointConfig| {
         endpoint.network.starts_with(network) || endpoint.network_name.as_deref() == Some(network)

@@ -13,12 +13,13 @@ impl Engine {
     /// Starts a container, unless it is running. Returns warnings for the user.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], or it cannot be started: [`crate::Error::exit_code`] is docker's.
+    /// [`crate::ErrorKind::NotFound`], or the container cannot be started. In that case [`crate::Error::exit_code`] matches Docker's exit
+    /// code.
     pub fn start_container(&self, name_or_id: &str) -> Result<Vec<String>> {
         Ok(self.runtime()?.start(name_or_id)?)
     }
 
-    /// The warnings about SELinux that starting this container will return, for clients that cannot receive them then.
+    /// The SELinux warnings that starting this container will return, for clients that cannot receive warnings when they start it.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -58,7 +59,7 @@ impl Engine {
     /// Sends a signal to a container's init process.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not running.
     pub fn kill_container(&self, name_or_id: &str, signal: &str) -> Result<()> {
         Ok(self.runtime()?.kill(name_or_id, signal)?)
     }
@@ -66,7 +67,7 @@ impl Engine {
     /// Pauses a container by freezing its processes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not running.
     pub fn pause_container(&self, name_or_id: &str) -> Result<()> {
         Ok(self.runtime()?.pause(name_or_id)?)
     }
@@ -74,7 +75,7 @@ impl Engine {
     /// Unpauses a container by thawing its processes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is not paused.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not paused.
     pub fn unpause_container(&self, name_or_id: &str) -> Result<()> {
         Ok(self.runtime()?.unpause(name_or_id)?)
     }
@@ -106,7 +107,7 @@ impl Engine {
     /// Resizes a container's terminal.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not running.
     pub fn resize_container(&self, name_or_id: &str, rows: u16, columns: u16) -> Result<()> {
         Ok(self.runtime()?.resize(name_or_id, rows, columns)?)
     }

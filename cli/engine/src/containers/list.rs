@@ -20,7 +20,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::filters::{Filters, Names, parse_go_bool};
 
-/// `isolation` distinguishes Windows containers; here all containers have the same.
+/// The supported filter keys. `isolation` only distinguishes Windows containers, so all of skep's containers have the same value.
 const FILTERS: [&str; 15] = [
     "id",
     "name",
@@ -61,8 +61,8 @@ impl Engine {
     /// Lists containers, newest first; by default only running ones.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`] for a
-    /// container that it names.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotFound`] if a filter names a container that does not
+    /// exist.
     pub fn list_containers(&self, request: &ListContainers) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
         let filter = ContainerFilter::parse(&runtime, request)?;
@@ -113,7 +113,7 @@ impl<'a> ContainerFilter<'a> {
         filters.validate_values_with("is-task", |value| parse_go_bool(value).is_some())?;
         filters.validate_values_with("publish", |ports| parse_exposed(ports).is_some())?;
         filters.validate_values_with("expose", |ports| parse_exposed(ports).is_some())?;
-        let created = |key: &str| -> Result<Option<Timestamp>> {
+        let creation_time_for = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(Some(runtime.record(name)?.0.created))
         };
@@ -123,8 +123,8 @@ impl<'a> ContainerFilter<'a> {
         Ok(Self {
             names: filters.names("name")?,
             all: request.all || request.limit.is_some() || about_ended,
-            before: created("before")?,
-            since: created("since")?,
+            before: creation_time_for("before")?,
+            since: creation_time_for("since")?,
             ancestors: filters.values("ancestor").iter().map(|image| AncestorFilter::parse(runtime, image)).collect(),
             networks: filters.values("network").iter().filter_map(network).collect(),
             filters,
@@ -135,7 +135,7 @@ impl<'a> ContainerFilter<'a> {
         let filters = self.filters;
         let health =
             container.state.health.as_ref().map_or("none", |health| health_status_name(&container.state, health));
-        let exited =
+        let exited_with =
             |code: &str| container.state.status == Status::Exited && container.state.exit_code.to_string() == code;
         let is_task = container.labels.contains_key(TASK_LABEL);
         (self.all || matches!(container.state.status, Status::Running | Status::Paused | Status::Restarting))
@@ -145,7 +145,7 @@ impl<'a> ContainerFilter<'a> {
             && self.names.has_any(&[&container.name, &format!("/{}", container.name)])
             && filters.all_labels_match("label", &container.labels)
             && filters.any_value_matches("status", |status| container.state.status.as_str() == status)
-            && filters.any_value_matches("exited", exited)
+            && filters.any_value_matches("exited", exited_with)
             && (self.ancestors.is_empty()
                 || self.ancestors.iter().any(|image| image.matches_image(&container.image, &container.image_id)))
             && filters
@@ -182,11 +182,11 @@ impl AncestorFilter {
     /// Whether a container with this image name and ID matches: it has the same image under any name, or was created
     /// from this name, which may since have moved to another image.
     fn matches_image(&self, image: &str, image_id: &str) -> bool {
-        let digits = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
+        let strip_algorithm = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
         self.id.as_deref() == Some(image_id)
             || image == self.reference
             || self.name.is_some() && self.name == canonical_image_name(image)
-            || digits(image_id).starts_with(&digits(&self.reference))
+            || strip_algorithm(image_id).starts_with(&strip_algorithm(&self.reference))
     }
 }
 
@@ -203,15 +203,15 @@ fn publishes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
 
 fn exposes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
     parse_exposed(ports).is_some_and(|(first, last, protocol)| {
-        let in_range = |port: u16, other| (first..=last).contains(&port) && other == protocol;
+        let in_range = |port: u16, port_protocol| (first..=last).contains(&port) && port_protocol == protocol;
         container.ports().iter().any(|port| in_range(port.container_port, port.protocol))
-            || exposed_ports(container).any(|(port, other)| in_range(port, other))
+            || exposed_ports(container).any(|(port, port_protocol)| in_range(port, port_protocol))
     })
 }
 
 fn exposed_ports(container: &ContainerSummary) -> impl Iterator<Item = (u16, PortProtocol)> {
-    let each = container.exposed.iter().filter_map(|text| parse_exposed(text));
-    each.flat_map(|(first, last, protocol)| (first..=last).map(move |port| (port, protocol)))
+    let ranges = container.exposed.iter().filter_map(|text| parse_exposed(text));
+    ranges.flat_map(|(first, last, protocol)| (first..=last).map(move |port| (port, protocol)))
 }
 
 /// The values that the `volume` filter matches: mount targets, volume names and host paths.
@@ -229,10 +229,10 @@ fn mount_sources_and_targets(container: &ContainerSummary) -> impl Iterator<Item
 
 /// A container's writable layer size and total size, in bytes.
 pub(super) fn compute_container_disk_sizes(runtime: &Runtime, id: &str, image_id: &str) -> (i64, i64) {
-    let written = directory_size(&runtime.files(id).upper).disk_bytes;
-    let of_image = runtime.images().resolve(image_id).map_or(0, |image| image.size);
-    let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-    (signed(written), signed(written.saturating_add(of_image)))
+    let writable_bytes = directory_size(&runtime.files(id).upper).disk_bytes;
+    let image_bytes = runtime.images().resolve(image_id).map_or(0, |image| image.size);
+    let to_i64 = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    (to_i64(writable_bytes), to_i64(writable_bytes.saturating_add(image_bytes)))
 }
 
 fn to_docker_summary(

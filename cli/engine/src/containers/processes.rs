@@ -58,8 +58,8 @@ impl Engine {
     /// Lists a container's processes, with the columns selected by ps(1) options.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run,
-    /// [`crate::ErrorKind::BadArgument`] for an option that is not known.
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] if the container is not running, or [`crate::ErrorKind::BadArgument`]
+    /// for an unknown option.
     pub fn top_container(&self, name_or_id: &str, options: &[String]) -> Result<Top> {
         let columns = parse_ps_options(options)?;
         Ok(build_process_table(&columns, self.runtime()?.top(name_or_id)?))
@@ -75,8 +75,8 @@ pub fn to_ps_ef_table(processes: Vec<TopRow>) -> Top {
 type Column = (String, Cell);
 
 fn find_column(name: &str) -> Option<Column> {
-    let found = COLUMNS.iter().find(|(names, ..)| names.contains(&name));
-    found.map(|(_, title, cell)| ((*title).to_owned(), *cell))
+    let column = COLUMNS.iter().find(|(names, ..)| names.contains(&name));
+    column.map(|(_, title, cell)| ((*title).to_owned(), *cell))
 }
 
 fn columns_by_name(names: &[&str]) -> Vec<Column> {
@@ -94,7 +94,7 @@ fn build_process_table(columns: &[Column], processes: Vec<TopRow>) -> Top {
 
 /// The columns that ps options select. Options that select processes are ignored: all of the container's are listed.
 fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
-    let mut chosen = Vec::new();
+    let mut selected_columns = Vec::new();
     let mut layout: &[&str] = &PS_EF_COLUMNS;
     let mut args = options.iter();
     while let Some(arg) = args.next() {
@@ -105,13 +105,14 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
                 'f' if arg.starts_with('-') => layout = &PS_EF_COLUMNS,
                 'u' => layout = &PS_AUX_COLUMNS,
                 'o' => {
-                    let rest = Some(letters.as_str()).filter(|rest| !rest.is_empty());
-                    let Some(list) = rest.or_else(|| args.next().map(String::as_str)) else {
+                    let inline_value = Some(letters.as_str()).filter(|inline_value| !inline_value.is_empty());
+                    let Some(column_list) = inline_value.or_else(|| args.next().map(String::as_str)) else {
                         return Err(Error::bad_argument(
                             "option -o of ps needs the names of columns, as in: -o pid,cmd",
                         ));
                     };
-                    chosen.extend(list.split([',', ' ']).map(parse_column_spec).collect::<Result<Vec<_>>>()?);
+                    selected_columns
+                        .extend(column_list.split([',', ' ']).map(parse_column_spec).collect::<Result<Vec<_>>>()?);
                     break;
                 }
                 _ => {
@@ -122,7 +123,7 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
             }
         }
     }
-    Ok(if chosen.is_empty() { columns_by_name(layout) } else { chosen })
+    Ok(if selected_columns.is_empty() { columns_by_name(layout) } else { selected_columns })
 }
 
 /// `NAME[:WIDTH][=TITLE]`
@@ -146,8 +147,8 @@ struct Process {
 impl Process {
     /// A field of `/proc/PID/status`; empty once the process has exited.
     fn status_field(&self, field: &str) -> &str {
-        let read = || fs::read_to_string(format!("/proc/{}/status", self.row.pid)).unwrap_or_default();
-        let status = self.status.get_or_init(read);
+        let read_status = || fs::read_to_string(format!("/proc/{}/status", self.row.pid)).unwrap_or_default();
+        let status = self.status.get_or_init(read_status);
         let mut fields = status.lines().filter_map(|line| line.split_once(':'));
         fields.find(|(name, _)| *name == field).map_or("", |(_, value)| value.trim())
     }
@@ -198,9 +199,9 @@ fn format_elapsed_time(seconds: u64) -> String {
 
 /// The host's user name for `uid`, or else the number.
 fn lookup_host_user_name(uid: u32) -> String {
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let id = uid.to_string();
-    let name = users.lines().find_map(|line| {
+    let name = passwd.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
         (fields.nth(1)? == id).then(|| name.to_owned())

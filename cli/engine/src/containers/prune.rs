@@ -44,7 +44,7 @@ impl Engine {
     /// Removes stopped containers.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn prune_containers(&self, request: &PruneContainers) -> Result<PrunedContainers> {
         request.check()?;
         let runtime = self.runtime()?;
@@ -52,13 +52,13 @@ impl Engine {
         let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
         let mut pruned = PrunedContainers::default();
         for container in runtime.list(true)? {
-            let stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
+            let is_stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
             // A task in the ready state is waiting to start, and needs its image and volumes.
-            let waits = container.state.status == Status::Created
+            let is_ready_task = container.state.status == Status::Created
                 && container.state.error.is_empty()
                 && container.labels.contains_key(TASK_LABEL);
-            let should_prune = stopped
-                && !waits
+            let should_prune = is_stopped
+                && !is_ready_task
                 && until.is_none_or(|until| container.created < until)
                 && request.filters.matches_label_filters(&container.labels);
             if !should_prune {

@@ -31,7 +31,7 @@ impl Engine {
     /// Removes a container and releases its swarm address leases.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that runs.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is running.
     pub async fn remove_container(&self, name_or_id: &str, options: RemoveContainer) -> Result<()> {
         let (engine, name) = (self.clone(), name_or_id.to_owned());
         let address_leases = run_blocking(move || engine.begin_container_removal(&name, options)).await?;

@@ -17,14 +17,17 @@ use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Res
 /// The request to store, with the image's settings merged into its `Config`.
 pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
     let mut config = request.config.clone();
-    let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
+    let variable_name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
     let requested = config.env.take().unwrap_or_default();
-    let inherited = image.env.iter().filter(|variable| requested.iter().all(|other| name(other) != name(variable)));
-    config.env = Some(requested.iter().chain(inherited).cloned().collect());
+    let image_env = image
+        .env
+        .iter()
+        .filter(|variable| requested.iter().all(|other| variable_name(other) != variable_name(variable)));
+    config.env = Some(requested.iter().chain(image_env).cloned().collect());
     if config.working_dir.is_empty() {
         config.working_dir.clone_from(&image.working_dir);
-    } else if let Some(clean) = target(&config.working_dir) {
-        config.working_dir = clean;
+    } else if let Some(clean_dir) = target(&config.working_dir) {
+        config.working_dir = clean_dir;
     }
     config.stop_signal = config.stop_signal.filter(|signal| !signal.is_empty()).or(image.stop_signal.clone());
     config.healthcheck = merge_health_check_with_image(
@@ -41,14 +44,15 @@ pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageC
 fn merge_health_check_with_image(requested: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
     requested.as_ref().or(image.as_ref())?;
     let (requested, image) = (requested.unwrap_or_default(), image.unwrap_or_default());
-    let pick = |field: fn(&HealthCheck) -> i64| [&requested, &image].map(field).into_iter().find(|value| *value != 0);
+    let first_nonzero =
+        |field: fn(&HealthCheck) -> i64| [&requested, &image].map(field).into_iter().find(|value| *value != 0);
     Some(HealthConfig {
         test: [&requested.test, &image.test].into_iter().find(|test| !test.is_empty()).cloned(),
-        interval: pick(|check| check.interval_ns),
-        timeout: pick(|check| check.timeout_ns),
-        start_period: pick(|check| check.start_period_ns),
-        start_interval: pick(|check| check.start_interval_ns),
-        retries: pick(|check| check.retries),
+        interval: first_nonzero(|check| check.interval_ns),
+        timeout: first_nonzero(|check| check.timeout_ns),
+        start_period: first_nonzero(|check| check.start_period_ns),
+        start_interval: first_nonzero(|check| check.start_interval_ns),
+        retries: first_nonzero(|check| check.retries),
     })
 }
 
@@ -68,21 +72,29 @@ pub(super) fn overlay_requested_settings(mut container: Container, record: &Cont
         ..request.config
     };
     // Docker lists only the tmpfs mounts of `Mounts`.
-    let is_tmpfs =
-        |mount: &MountPoint| host.tmpfs.iter().flat_map(|all| all.names()).any(|it| same_place(it, &mount.destination));
+    let is_tmpfs = |mount: &MountPoint| {
+        host.tmpfs.iter().flat_map(|tmpfs_mounts| tmpfs_mounts.names()).any(|path| same_place(path, &mount.destination))
+    };
     container.mounts.retain(|mount| !is_tmpfs(mount));
     container.mounts.iter_mut().for_each(|mount| mount.mode = requested_mount_mode(mount, &host));
     container.host_config = merge_requested_host_config(container.host_config, host);
     container
 }
 
-/// The options of `Binds` as they were written. Docker shows `z` for a volume without options, unless the image or `Volumes` asked for it.
+/// The mount's options as they were written in `Binds`. Docker shows `z` for a volume without options, unless the volume comes from the
+/// image or from `Volumes`.
 fn requested_mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
-    let is_here = |target: &str| same_place(target, &mount.destination);
-    let default = if mount.kind == "volume" { "z" } else { "" };
-    match host.binds.iter().flatten().flatten().find(|text| parse_bind(text).is_ok_and(|spec| is_here(&spec.target))) {
-        Some(text) => text.split(':').nth(2).unwrap_or(default),
-        None if host.mounts.iter().flatten().any(|other| is_here(&other.target)) => default,
+    let is_mount_target = |target: &str| same_place(target, &mount.destination);
+    let default_mode = if mount.kind == "volume" { "z" } else { "" };
+    match host
+        .binds
+        .iter()
+        .flatten()
+        .flatten()
+        .find(|text| parse_bind(text).is_ok_and(|spec| is_mount_target(&spec.target)))
+    {
+        Some(text) => text.split(':').nth(2).unwrap_or(default_mode),
+        None if host.mounts.iter().flatten().any(|other| is_mount_target(&other.target)) => default_mode,
         None => "",
     }
     .to_owned()

@@ -54,7 +54,7 @@ impl Engine {
 }
 
 impl NewContainer {
-    /// Starts it in the background, and returns the warnings.
+    /// Starts the container in the background, and returns the warnings.
     ///
     /// # Errors
     /// The container did not start. As in Docker, it is not removed unless it has `--rm`.
@@ -62,7 +62,7 @@ impl NewContainer {
         self.runtime.start(&self.id).map_err(|error| self.clean_up_failed_start(error))
     }
 
-    /// Starts it with its streams attached. Call [`Self::release_leases_after_exit`] when it has exited.
+    /// Starts the container with its streams attached. Call [`Self::release_leases_after_exit`] when it has exited.
     ///
     /// # Errors
     /// Same errors as [`Self::start`].
@@ -90,6 +90,6 @@ impl NewContainer {
 
 fn block_on_new_runtime<T>(work: impl Future<Output = T>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let failed = |error| Error::new(ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
-    Ok(runtime.map_err(failed)?.block_on(work))
+    let start_error = |error| Error::new(ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
+    Ok(runtime.map_err(start_error)?.block_on(work))
 }

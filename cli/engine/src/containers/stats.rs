@@ -8,51 +8,52 @@ use crate::time::rfc3339;
 #[allow(deprecated)]
 pub use crate::compat::shown;
 
-/// Converts a sample, with `before` as the previous one. A container that is not running has only its name and ID.
-pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
+/// Converts a sample to Docker's stats; `previous` holds those of the preceding sample. For a container that is not running, only the name
+/// and ID are set.
+pub fn to_docker_stats(sample: StatsSample, previous: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
-    let Some(used) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };
-    let blocks = used.blocks.iter().map(|traffic| BlockEntry {
+    let Some(usage) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };
+    let block_entries = usage.blocks.iter().map(|traffic| BlockEntry {
         major: traffic.major,
         minor: traffic.minor,
         op: if traffic.is_written { "write" } else { "read" }.to_owned(),
         value: traffic.bytes,
     });
-    let fresh = Stats::default();
-    let before = before.unwrap_or(&fresh);
+    let empty_stats = Stats::default();
+    let previous = previous.unwrap_or(&empty_stats);
     Stats {
         name,
         id,
         os_type: None,
         read: rfc3339(Some(sample.read)),
-        preread: before.read.clone(),
-        pids_stats: Pids { current: used.pids, limit: used.pids_limit },
+        preread: previous.read.clone(),
+        pids_stats: Pids { current: usage.pids, limit: usage.pids_limit },
         blkio_stats: Blocks {
-            io_service_bytes_recursive: (!used.blocks.is_empty()).then(|| blocks.collect()),
+            io_service_bytes_recursive: (!usage.blocks.is_empty()).then(|| block_entries.collect()),
             ..Blocks::default()
         },
         cpu_stats: CpuStats {
             cpu_usage: CpuUsage {
-                total_usage: used.cpu_usage_ns,
-                usage_in_kernelmode: used.cpu_system_ns,
-                usage_in_usermode: used.cpu_user_ns,
+                total_usage: usage.cpu_usage_ns,
+                usage_in_kernelmode: usage.cpu_system_ns,
+                usage_in_usermode: usage.cpu_user_ns,
             },
             system_cpu_usage: sample.cpus_ns,
             online_cpus: sample.cpus as u64,
             throttling_data: Throttling {
-                periods: used.cpu_periods,
-                throttled_periods: used.cpu_throttled_periods,
-                throttled_time: used.cpu_throttled_ns,
+                periods: usage.cpu_periods,
+                throttled_periods: usage.cpu_throttled_periods,
+                throttled_time: usage.cpu_throttled_ns,
             },
         },
-        precpu_stats: before.cpu_stats.clone(),
+        precpu_stats: previous.cpu_stats.clone(),
         memory_stats: Memory {
-            usage: used.memory_usage,
-            max_usage: used.memory_max_usage,
-            stats: used.memory_details,
-            failcnt: used.memory_failures,
+            usage: usage.memory_usage,
+            max_usage: usage.memory_max_usage,
+            stats: usage.memory_details,
+            failcnt: usage.memory_failures,
             // Without a container limit, report the host's total memory.
-            limit: used.memory_limit.min(sample.memory_total),
+            limit: usage.memory_limit.min(sample.memory_total),
         },
         networks: sample
             .interfaces

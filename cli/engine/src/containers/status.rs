@@ -6,22 +6,22 @@ use skep_runtime::state::{ContainerState, HealthStatus, Status};
 
 /// Docker's STATUS column: `Up 3 minutes (healthy)`, `Exited (0) 2 hours ago`, `Created`.
 pub(crate) fn format_container_status(state: &ContainerState, now: Timestamp) -> String {
-    let since = |time: Option<Timestamp>| time.map(|time| human::duration(now.duration_since(time).as_secs()));
+    let format_elapsed = |time: Option<Timestamp>| time.map(|time| human::duration(now.duration_since(time).as_secs()));
     match state.status {
         Status::Running => {
-            let up = since(state.started_at).unwrap_or_default();
+            let uptime = format_elapsed(state.started_at).unwrap_or_default();
             match state.health.as_ref().map(|health| health.status) {
-                Some(HealthStatus::Starting) => format!("Up {up} (health: starting)"),
-                Some(health) => format!("Up {up} ({})", health.as_str()),
-                None => format!("Up {up}"),
+                Some(HealthStatus::Starting) => format!("Up {uptime} (health: starting)"),
+                Some(health) => format!("Up {uptime} ({})", health.as_str()),
+                None => format!("Up {uptime}"),
             }
         }
-        Status::Paused => format!("Up {} (Paused)", since(state.started_at).unwrap_or_default()),
+        Status::Paused => format!("Up {} (Paused)", format_elapsed(state.started_at).unwrap_or_default()),
         Status::Restarting => {
-            format!("Restarting ({}) {} ago", state.exit_code, since(state.finished_at).unwrap_or_default())
+            format!("Restarting ({}) {} ago", state.exit_code, format_elapsed(state.finished_at).unwrap_or_default())
         }
-        Status::Exited => match since(state.finished_at) {
-            Some(ago) => format!("Exited ({}) {ago} ago", state.exit_code),
+        Status::Exited => match format_elapsed(state.finished_at) {
+            Some(elapsed) => format!("Exited ({}) {elapsed} ago", state.exit_code),
             None => format!("Exited ({})", state.exit_code),
         },
         Status::Created => "Created".to_owned(),

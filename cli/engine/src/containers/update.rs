@@ -19,8 +19,8 @@ impl UpdateContainer {
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
     pub fn read(request: &UpdateRequest) -> Result<Self> {
         // Docker's API reference lists `Init` among the resources, but dockerd ignores it.
-        let mut others = request.other.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Init"));
-        others.try_for_each(|(name, value)| reject_if_set(name, value))?;
+        let mut unknown_fields = request.other.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Init"));
+        unknown_fields.try_for_each(|(name, value)| reject_if_set(name, value))?;
         reject_if_set("Devices", &request.resources.devices)?;
         reject_if_set("DeviceCgroupRules", &request.resources.device_cgroup_rules)?;
         reject_if_set("Ulimits", &request.resources.ulimits)?;

@@ -24,17 +24,17 @@ pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
 pub(crate) fn to_docker_tls_info(root: &RootCa, authority: &NodeAuthority) -> TlsInfo {
     let find_root =
         |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
-    let trusted = authority.trusted.iter().map(|digest| match find_root(digest) {
+    let trusted_roots = authority.trusted.iter().map(|digest| match find_root(digest) {
         Some(root) => String::from_utf8_lossy(&root.cert_pem).into_owned(),
         None => format!("# {digest}\n"),
     });
     let signer = find_root(&authority.signer).and_then(|signer| name_and_key(&signer.cert_pem));
     let (subject, key) = signer.unzip();
-    let base64 = |der: Option<Vec<u8>>| der.map(|der| STANDARD.encode(der));
+    let to_base64 = |der: Option<Vec<u8>>| der.map(|der| STANDARD.encode(der));
     TlsInfo {
-        trust_root: Some(trusted.collect()),
-        cert_issuer_subject: base64(subject),
-        cert_issuer_public_key: base64(key),
+        trust_root: Some(trusted_roots.collect()),
+        cert_issuer_subject: to_base64(subject),
+        cert_issuer_public_key: to_base64(key),
     }
 }
 

@@ -11,8 +11,8 @@ use crate::docker::event::{Actor, Message};
 
 /// Converts an object change to Docker events.
 pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
-    let object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
-    let (before, now) = (object(&event.before), object(&event.now));
+    let object_of = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
+    let (old, new) = (object_of(&event.before), object_of(&event.now));
     let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |facts| &facts.name);
     let action = match (&event.before, &event.now) {
         (None, _) => "create",
@@ -25,14 +25,14 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
         attributes.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
         return vec![build_event_message(event, "service", "converge", &event.id, attributes)];
     }
-    let kind = match (&before, now.as_ref().or(before.as_ref())) {
-        (before, Some(Object::Task(task))) => return task_change_to_events(event, name, before.as_ref(), task),
-        (Some(Object::Service(before)), Some(Object::Service(now))) => {
-            record_service_changes(&mut attributes, before, now);
+    let kind = match (&old, new.as_ref().or(old.as_ref())) {
+        (old, Some(Object::Task(task))) => return task_change_to_events(event, name, old.as_ref(), task),
+        (Some(Object::Service(old)), Some(Object::Service(new))) => {
+            record_service_changes(&mut attributes, old, new);
             "service"
         }
-        (Some(Object::Node(before)), Some(Object::Node(now))) => {
-            record_node_changes(&mut attributes, before, now);
+        (Some(Object::Node(old)), Some(Object::Node(new))) => {
+            record_node_changes(&mut attributes, old, new);
             "node"
         }
         (_, Some(Object::Service(_))) => "service",
@@ -64,19 +64,19 @@ fn build_event_message(
 }
 
 /// Adds the attributes `NAME.old` and `NAME.new` if the values differ.
-fn record_attribute_change(attributes: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
-    for (suffix, value) in [("old", before), ("new", now)] {
-        if before != now && !value.is_empty() {
+fn record_attribute_change(attributes: &mut BTreeMap<String, String>, name: &str, old_value: &str, new_value: &str) {
+    for (suffix, value) in [("old", old_value), ("new", new_value)] {
+        if old_value != new_value && !value.is_empty() {
             attributes.insert(format!("{name}.{suffix}"), value.to_owned());
         }
     }
 }
 
-fn record_service_changes(attributes: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
-    let number = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
-    record_attribute_change(attributes, "image", &before.image, &now.image);
-    record_attribute_change(attributes, "replicas", &number(before.replicas), &number(now.replicas));
-    record_attribute_change(attributes, "updatestate", before.update_state().word(), now.update_state().word());
+fn record_service_changes(attributes: &mut BTreeMap<String, String>, old: &ServiceFacts, new: &ServiceFacts) {
+    let format_replicas = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
+    record_attribute_change(attributes, "image", &old.image, &new.image);
+    record_attribute_change(attributes, "replicas", &format_replicas(old.replicas), &format_replicas(new.replicas));
+    record_attribute_change(attributes, "updatestate", old.update_state().word(), new.update_state().word());
 }
 
 fn record_node_changes(attributes: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
@@ -94,39 +94,44 @@ fn has_container_started(task: &TaskFacts) -> bool {
 }
 
 /// A state in which the container runs or has run becomes a container event; any other becomes a task event.
-fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
-    let ran = matches!(before, Some(Object::Task(before)) if has_container_started(before));
-    let container = now.container.clone().unwrap_or_default();
+fn task_change_to_events(
+    event: &SwarmEvent,
+    name: &str,
+    previous: Option<&Object>,
+    current: &TaskFacts,
+) -> Vec<Message> {
+    let had_started = matches!(previous, Some(Object::Task(previous)) if has_container_started(previous));
+    let container = current.container.clone().unwrap_or_default();
     let mut attributes = BTreeMap::new();
     for (key, value) in [
         ("name", name),
-        ("image", &now.image),
-        ("service", &now.service_name),
-        ("node", &now.node_name),
+        ("image", &current.image),
+        ("service", &current.service_name),
+        ("node", &current.node_name),
         ("task", &event.id),
-        ("error", &now.err),
-        ("volumeWarning", &now.volume_warning),
+        ("error", &current.err),
+        ("volumeWarning", &current.volume_warning),
     ] {
         if !value.is_empty() {
             attributes.insert(key.to_owned(), value.to_owned());
         }
     }
     let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };
-    let of_container = |action: &str| build_event_message(event, "container", action, id, attributes.clone());
+    let container_event = |action: &str| build_event_message(event, "container", action, id, attributes.clone());
     let health = match container.health() {
         ContainerHealth::Unknown => None,
-        ContainerHealth::Healthy => Some(of_container("health_status: healthy")),
-        ContainerHealth::Unhealthy => Some(of_container("health_status: unhealthy")),
+        ContainerHealth::Healthy => Some(container_event("health_status: healthy")),
+        ContainerHealth::Unhealthy => Some(container_event("health_status: unhealthy")),
     };
-    match (ran, now.state()) {
-        (false, _) if has_container_started(now) => vec![of_container("start")],
+    match (had_started, current.state()) {
+        (false, _) if has_container_started(current) => vec![container_event("start")],
         (true, TaskState::Starting | TaskState::Running) => health.into_iter().collect(),
         (true, TaskState::Complete | TaskState::Shutdown | TaskState::Failed) => {
-            let mut died = of_container("die");
-            died.actor.attributes.insert("exitCode".to_owned(), container.exit_code.to_string());
-            let oom = container.oom_killed.then(|| of_container("oom"));
+            let mut die_event = container_event("die");
+            die_event.actor.attributes.insert("exitCode".to_owned(), container.exit_code.to_string());
+            let oom = container.oom_killed.then(|| container_event("oom"));
             let unhealthy = health.filter(|_| container.health() == ContainerHealth::Unhealthy);
-            unhealthy.into_iter().chain(oom).chain([died]).collect()
+            unhealthy.into_iter().chain(oom).chain([die_event]).collect()
         }
         (_, state) => vec![build_event_message(event, "task", state.word(), &event.id, attributes)],
     }

@@ -10,17 +10,18 @@ use crate::error::{Error, Result};
 
 /// Converts to Docker's list, with one entry per named unit; `None` if there are no resources.
 pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<GenericResource>> {
-    let unit = |kind: &String, name: &String| GenericResource {
+    let named_entry = |kind: &String, name: &String| GenericResource {
         named_resource_spec: Some(NamedResource { kind: Some(kind.clone()), value: Some(name.clone()) }),
         ..GenericResource::default()
     };
-    let counted = |(kind, count): (&String, &i64)| GenericResource {
+    let discrete_entry = |(kind, count): (&String, &i64)| GenericResource {
         discrete_resource_spec: Some(DiscreteResource { kind: Some(kind.clone()), value: Some(*count) }),
         ..GenericResource::default()
     };
-    let named = resources.named.iter().flat_map(|(kind, units)| units.names.iter().map(move |name| unit(kind, name)));
-    let all: Vec<_> = named.chain(resources.generic.iter().map(counted)).collect();
-    (!all.is_empty()).then_some(all)
+    let named =
+        resources.named.iter().flat_map(|(kind, units)| units.names.iter().map(move |name| named_entry(kind, name)));
+    let entries: Vec<_> = named.chain(resources.generic.iter().map(discrete_entry)).collect();
+    (!entries.is_empty()).then_some(entries)
 }
 
 /// Parses a service's reservations into counts by kind.
@@ -42,8 +43,7 @@ pub(crate) fn parse_reservations(requested: &[GenericResource]) -> Result<BTreeM
 /// Parses the generic resources that a node advertises.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] for a kind without a name, one that is both counted and named, and a unit or a count
-/// that comes twice.
+/// [`crate::ErrorKind::BadArgument`] if a resource kind has no name or is both counted and named, or if a unit or count is given twice.
 pub(crate) fn parse_advertised_resources(advertised: &[GenericResource]) -> Result<Resources> {
     let mut resources = Resources::default();
     for GenericResource { named_resource_spec, discrete_resource_spec } in advertised {
@@ -77,8 +77,8 @@ pub(crate) fn parse_advertised_resources(advertised: &[GenericResource]) -> Resu
 /// Validates a resource kind, which becomes part of an environment variable's name.
 pub(crate) fn parse_resource_kind(kind: Option<&str>) -> Result<String> {
     let kind = kind.unwrap_or_default();
-    let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    match !kind.is_empty() && kind.chars().all(is_word) {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    match !kind.is_empty() && kind.chars().all(is_name_char) {
         true => Ok(kind.to_owned()),
         false => Err(Error::bad_argument(format!(
             "invalid generic resource {kind:?}: its kind may have letters, digits and -_."

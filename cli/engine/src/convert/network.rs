@@ -115,7 +115,7 @@ pub(crate) fn local_view_to_docker(view: &NetworkView) -> Network {
 }
 
 fn list_attached_containers(view: &NetworkView) -> Named<NetworkContainer> {
-    let entry = |endpoint: &EndpointView| {
+    let to_entry = |endpoint: &EndpointView| {
         let container = NetworkContainer {
             name: endpoint.name.clone(),
             endpoint_id: format!("{}-{}", endpoint.sandbox, view.id).chars().take(64).collect(),
@@ -125,7 +125,7 @@ fn list_attached_containers(view: &NetworkView) -> Named<NetworkContainer> {
         };
         (endpoint.sandbox.clone(), container)
     };
-    view.endpoints.iter().map(entry).collect()
+    view.endpoints.iter().map(to_entry).collect()
 }
 
 /// Converts a swarm network to an entry of the network list.

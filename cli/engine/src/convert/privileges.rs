@@ -11,7 +11,7 @@ use crate::docker::privileges::{AppArmor, Privileges, Seccomp, SelinuxContext};
 use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
 
-/// Merges both forms of the request into security options.
+/// Merges the request's `security_opt` and `privileges` into one list of security options.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for invalid options, [`ErrorKind::NotSupported`] for those of another operating system.
@@ -47,8 +47,9 @@ fn to_selinux_label_options(context: &SelinuxContext) -> Vec<String> {
     if context.disable {
         return vec!["label=disable".to_owned()];
     }
-    let parts = [("user", &context.user), ("role", &context.role), ("type", &context.kind), ("level", &context.level)];
-    let non_empty = parts.into_iter().filter(|(_, value)| !value.is_empty());
+    let label_fields =
+        [("user", &context.user), ("role", &context.role), ("type", &context.kind), ("level", &context.level)];
+    let non_empty = label_fields.into_iter().filter(|(_, value)| !value.is_empty());
     non_empty.map(|(part, value)| format!("label={part}:{value}")).collect()
 }
 
@@ -69,23 +70,24 @@ fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
 
 /// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
 pub(crate) fn normalize_security_options(options: Vec<String>) -> Vec<String> {
-    let key = |option: &str| {
+    let option_key = |option: &str| {
         let end = if option.starts_with("label=") { ':' } else { '=' };
-        option.split_once(end).map_or(option, |(key, _)| key).to_owned()
+        option.split_once(end).map_or(option, |(option_key, _)| option_key).to_owned()
     };
-    let canonical = |option: String| match option.as_str() {
+    let canonicalize = |option: String| match option.as_str() {
         "no-new-privileges=true" => "no-new-privileges".to_owned(),
         _ => option,
     };
-    let options = options.into_iter().map(|option| (key(&option), canonical(option)));
+    let options = options.into_iter().map(|option| (option_key(&option), canonicalize(option)));
     options.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 /// Splits the options into Docker's `Privileges` and those that it has no field for.
 pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, Vec<String>) {
     let mut privileges = Privileges::default();
-    let others = options.iter().filter(|option| !apply_security_option(&mut privileges, option)).cloned().collect();
-    ((privileges != Privileges::default()).then_some(privileges), others)
+    let unmapped_options =
+        options.iter().filter(|option| !apply_security_option(&mut privileges, option)).cloned().collect();
+    ((privileges != Privileges::default()).then_some(privileges), unmapped_options)
 }
 
 fn apply_security_option(privileges: &mut Privileges, option: &str) -> bool {

@@ -13,7 +13,7 @@ use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS};
 use crate::convert::service_to_docker;
 use crate::docker::service::{EndpointSpec, Preference, RestartPolicy, ServiceSpec};
 
-/// A part that Docker shows only if the request had it.
+/// A part of a service spec that Docker shows only if the request included it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Part {
     Init,
@@ -118,9 +118,10 @@ struct RequestForm {
 
 impl RequestForm {
     fn new(requested: &ServiceSpec, stored: &ServiceSpec) -> Self {
-        let (mut written, mut shown) = (requested.clone(), stored.clone());
-        let is_omitted =
-            |part: &Part| part.is_absent_from_spec(&mut written, false) && !part.is_absent_from_spec(&mut shown, false);
+        let (mut requested_copy, mut stored_copy) = (requested.clone(), stored.clone());
+        let is_omitted = |part: &Part| {
+            part.is_absent_from_spec(&mut requested_copy, false) && !part.is_absent_from_spec(&mut stored_copy, false)
+        };
         let omitted = PARTS.into_iter().filter(is_omitted).collect();
         let stored_policy = stored.task_template.restart_policy.clone();
         let policy = requested.task_template.restart_policy.as_ref().map(|policy| {
@@ -128,16 +129,21 @@ impl RequestForm {
             RestartPolicy { window: policy.window, ..base }
         });
         let preferences = |spec: &ServiceSpec| {
-            spec.task_template.placement.as_ref()?.preferences.clone().filter(|all| !all.is_empty())
+            spec.task_template
+                .placement
+                .as_ref()?
+                .preferences
+                .clone()
+                .filter(|preference_list| !preference_list.is_empty())
         };
         // Docker's clients send an affinity back as an empty preference.
-        let is_complete = |all: &Vec<Preference>| !all.contains(&Preference::default());
+        let is_complete = |preference_list: &Vec<Preference>| !preference_list.contains(&Preference::default());
         Self {
             omitted,
             restart_policy: policy.and_then(|policy| Rewritten::if_different(stored_policy, Some(policy))),
             preferences: preferences(requested)
                 .filter(is_complete)
-                .and_then(|all| Rewritten::if_different(preferences(stored), Some(all))),
+                .and_then(|preference_list| Rewritten::if_different(preferences(stored), Some(preference_list))),
         }
     }
 
@@ -162,11 +168,11 @@ pub(crate) fn encode_request_form(requested: &ServiceSpec, spec: &api::ServiceSp
 
 /// The spec as its client wrote it; the normalised one if nothing was recorded.
 pub(crate) fn restore_spec_as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
-    let mut shown = service_to_docker::to_docker_spec(spec);
+    let mut docker_spec = service_to_docker::to_docker_spec(spec);
     if let Some(form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
-        form.apply_to_spec(&mut shown);
+        form.apply_to_spec(&mut docker_spec);
     }
-    shown
+    docker_spec
 }
 
 /// The restart policy of a service that has none, without its delay.

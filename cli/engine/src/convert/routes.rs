@@ -18,7 +18,7 @@ const CHALLENGES: [(AcmeChallenge, &str); 3] =
 /// [`crate::ErrorKind::BadArgument`], also for two routes with the same host and path.
 pub(crate) fn to_canonical_routes(routes: &[String]) -> Result<Vec<String>> {
     let mut names = BTreeSet::new();
-    let canonical = |text: &String| {
+    let canonicalize = |text: &String| {
         let route = text.parse::<RouteSpec>().map_err(|error| {
             // Only the name is shown: an option may hold a password.
             let name = skep_routes::route_name(text).map(|name| format!(" {name}")).unwrap_or_default();
@@ -29,7 +29,7 @@ pub(crate) fn to_canonical_routes(routes: &[String]) -> Result<Vec<String>> {
             None => Ok(route.to_string()),
         }
     };
-    routes.iter().map(canonical).collect()
+    routes.iter().map(canonicalize).collect()
 }
 
 /// The `HOST[/PATH]` of a route, or its whole text if it cannot be parsed.
@@ -86,7 +86,7 @@ fn parse_challenge(text: &str) -> Result<AcmeChallenge> {
     }
 }
 
-/// The switches, and the other settings that differ from their defaults.
+/// Converts the proxy spec. The on/off settings are always included, the others only if they differ from their defaults.
 pub(crate) fn to_docker_proxy_config(spec: ProxySpec) -> ProxyConfig {
     let challenge =
         CHALLENGES.into_iter().find(|(challenge, _)| Some(*challenge) == non_default(spec.acme_challenge()));

@@ -180,7 +180,7 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
 }
 
 fn to_docker_backup(policy: &BackupPolicy) -> docker::VolumeBackup {
-    let keep = policy.keep.unwrap_or_default();
+    let retention = policy.keep.unwrap_or_default();
     docker::VolumeBackup {
         volume: policy.volume.clone(),
         target: policy.target.clone(),
@@ -190,12 +190,12 @@ fn to_docker_backup(policy: &BackupPolicy) -> docker::VolumeBackup {
         pre_hook: policy.pre_hook.clone().unless_empty(),
         post_hook: policy.post_hook.clone().unless_empty(),
         keep: none_if_default(docker::BackupRetention {
-            last: keep.last.unless_empty(),
-            hourly: keep.hourly.unless_empty(),
-            daily: keep.daily.unless_empty(),
-            weekly: keep.weekly.unless_empty(),
-            monthly: keep.monthly.unless_empty(),
-            yearly: keep.yearly.unless_empty(),
+            last: retention.last.unless_empty(),
+            hourly: retention.hourly.unless_empty(),
+            daily: retention.daily.unless_empty(),
+            weekly: retention.weekly.unless_empty(),
+            monthly: retention.monthly.unless_empty(),
+            yearly: retention.yearly.unless_empty(),
         }),
     }
 }
@@ -256,7 +256,7 @@ fn to_docker_restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPol
 
 fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
     let placement = task.placement.clone().unwrap_or_default();
-    let spread = |descriptor: &String| docker::Preference {
+    let to_spread_preference = |descriptor: &String| docker::Preference {
         spread: Some(docker::Spread { spread_descriptor: descriptor.clone() }),
         affinity: None,
     };
@@ -264,7 +264,8 @@ fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
         spread: None,
         affinity: Some(docker::Affinity { service: affinity.service.clone(), weight: affinity.weight }),
     };
-    let preferences = placement.spread.iter().map(spread).chain(placement.affinities.iter().map(affinity));
+    let preferences =
+        placement.spread.iter().map(to_spread_preference).chain(placement.affinities.iter().map(affinity));
     let platform = |platform: &skep_cluster::api::Platform| docker::Platform {
         architecture: Some(platform.architecture.clone()),
         os: Some(platform.os.clone()),
@@ -359,7 +360,7 @@ fn to_docker_hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
 }
 
 fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {
-    let one = |reference: &BlobReference| {
+    let convert_reference = |reference: &BlobReference| {
         let (id, name) = (Some(reference.blob_id.clone()), Some(reference.name.clone()));
         let base = docker::FileReference {
             file: Some(docker::FileTarget {
@@ -378,7 +379,7 @@ fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Ve
             BlobKind::Config => docker::FileReference { config_id: id, config_name: name, ..base },
         }
     };
-    references.iter().map(one).collect()
+    references.iter().map(convert_reference).collect()
 }
 
 fn to_docker_device(device: &Device) -> DeviceMapping {
@@ -438,7 +439,7 @@ pub(crate) fn to_docker_update_config(config: &UpdateConfig) -> docker::UpdateCo
 }
 
 fn to_docker_ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
-    let one = |port: &PortConfig| docker::PortConfig {
+    let convert_port = |port: &PortConfig| docker::PortConfig {
         name: port.name.clone().unless_empty(),
         protocol: Some(port.protocol().word().to_owned()),
         target_port: Some(port.target_port),
@@ -447,7 +448,7 @@ fn to_docker_ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
         host_ip: port.host_ip.clone().unless_empty(),
         source: port.masquerade.then(|| MASQUERADE.to_owned()),
     };
-    ports.iter().map(one).collect()
+    ports.iter().map(convert_port).collect()
 }
 
 /// The name of the balancing method; `None` for the default, which is Docker's.
@@ -458,7 +459,7 @@ fn balancing_method_name(endpoint: &EndpointSpec) -> Option<String> {
 fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
     let endpoint = service.endpoint.clone().unwrap_or_default();
     let endpoint_spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
-    let address = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
+    let convert_vip = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
         network_id: Some(vip.network_id.clone()),
         addr: Some(vip.address.clone()),
     };
@@ -470,12 +471,12 @@ fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
             ports: to_docker_ports(&endpoint_spec.ports).unless_empty(),
         },
         ports: to_docker_ports(&endpoint.ports).unless_empty(),
-        virtual_ips: endpoint.virtual_ips.iter().map(address).collect::<Vec<_>>().unless_empty(),
+        virtual_ips: endpoint.virtual_ips.iter().map(convert_vip).collect::<Vec<_>>().unless_empty(),
         kept_ports: None,
     }
 }
 
-/// A published port that a node leaves to one of its own processes.
+/// Converts a published port that a node does not forward because one of the host's processes uses it.
 pub(crate) fn to_docker_conflicting_port(conflict: &KeptPort) -> docker::ConflictingPort {
     let port = conflict.port.unwrap_or_default();
     docker::ConflictingPort {
@@ -499,8 +500,8 @@ pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value
         "IPAMOptions": { "Driver": driver },
         "Scope": entry.scope,
     });
-    for (name, is_so) in [("Internal", entry.internal), ("Attachable", entry.attachable), ("Ingress", entry.ingress)] {
-        if is_so {
+    for (name, is_set) in [("Internal", entry.internal), ("Attachable", entry.attachable), ("Ingress", entry.ingress)] {
+        if is_set {
             spec[name] = true.into();
         }
     }
@@ -521,12 +522,12 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
     let meta = task.meta.unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     // The desired state of a job's task is `complete`.
-    let desired = match task.desired_state() {
+    let desired_state = match task.desired_state() {
         TaskState::Running if task.job_iteration.is_some() => TaskState::Complete,
-        desired => desired,
+        desired_state => desired_state,
     };
-    let bound = status.port_status.clone().unwrap_or_default();
-    let attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
+    let port_status = status.port_status.clone().unwrap_or_default();
+    let convert_attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
         network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
         // Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),
@@ -553,14 +554,14 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
                 pid: container.pid,
                 exit_code: container.exit_code,
             }),
-            port_status: docker_task::PortStatus { ports: to_docker_ports(&bound.ports).unless_empty() },
+            port_status: docker_task::PortStatus { ports: to_docker_ports(&port_status.ports).unless_empty() },
             next_start: model.crash_loop_until_ns().map(format_time),
             volume_warning: task.volume_warning.clone().unless_empty(),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },
         generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_generic_resources),
-        desired_state: Some(desired.word().to_owned()),
-        networks_attachments: task.networks.iter().map(attachment).collect::<Vec<_>>().unless_empty(),
+        desired_state: Some(desired_state.word().to_owned()),
+        networks_attachments: task.networks.iter().map(convert_attachment).collect::<Vec<_>>().unless_empty(),
         job_iteration: task.job_iteration.map(|index| docker::Version { index }),
         ..docker_task::Task::default()
     }

@@ -5,12 +5,12 @@ use skep_traefik::{Mount, Service};
 
 use crate::docker::service::{PortConfig, ServiceSpec};
 
-/// The service without its configs and secrets: see [`mounted_blobs`].
+/// Converts a service's spec for the check of Traefik's labels. Configs and secrets are left out: see [`mounted_blobs`].
 pub(crate) fn to_checked_service(spec: &ServiceSpec) -> Service {
     let container = spec.task_template.container_spec.clone().unwrap_or_default();
     let networks = || spec.task_template.networks.iter().flatten();
     let ports = || spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten();
-    let numbers = |port: &PortConfig| {
+    let to_port_numbers = |port: &PortConfig| {
         Some((u16::try_from(port.target_port?).ok()?, u16::try_from(port.published_port.unwrap_or(0)).ok()?))
     };
     let mounts = container.mounts.into_iter().flatten().filter_map(|mount| match mount.kind.as_str() {
@@ -26,7 +26,7 @@ pub(crate) fn to_checked_service(spec: &ServiceSpec) -> Service {
         container_labels: container.labels.unwrap_or_default(),
         ports: ports()
             .filter(|port| port.protocol.as_deref().is_none_or(|it| it == "tcp"))
-            .filter_map(numbers)
+            .filter_map(to_port_numbers)
             .collect(),
         is_on_ingress: !routes.is_empty() || ports().any(|port| port.publish_mode.as_deref() != Some("host")),
         routes,
@@ -60,7 +60,7 @@ pub(crate) fn is_traefik_label(key: &str) -> bool {
     key.split_once('.').is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
 }
 
-/// A config or secret that is filled in for each task.
+/// The mount of a templated config or secret. It counts as unreadable, because the template is rendered for each task.
 pub(crate) fn template_mount(name: &str) -> Mount {
     Mount::Unreadable(format!("{name} is a template, which is filled in for each task"))
 }

@@ -11,13 +11,13 @@ use crate::filters::Filters;
 const TYPES: [&str; 11] =
     ["config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "task", "volume"];
 
-/// Actions that have a suffix after a colon. Without the suffix, a filter matches any.
+/// Actions that have a suffix after a colon. A filter that omits the suffix matches the action with any suffix.
 const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
 /// Rejects invalid filters.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] if a filter is invalid.
 pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
     let valid_keys: Vec<&str> = TYPES.into_iter().chain(["event", "label", "scope", "type"]).collect();
     filters.reject_unknown_keys(&valid_keys)?;
@@ -28,18 +28,18 @@ pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
 /// Whether an event matches the filters.
 pub(super) fn matches_filters(filters: &Filters, event: &Message) -> bool {
     let (id, attributes) = (&event.actor.id, &event.actor.attributes);
-    let attribute = |key: &str| attributes.get(key).map_or("", String::as_str);
-    let matches_prefix = |value: &str| id.starts_with(value) || attribute("name").starts_with(value);
-    let open = filters.values("event").iter().any(|value| OPEN_ENDED.contains(&value.as_str()));
-    filters.any_value_matches("event", |value| event.action == value || open && event.action.starts_with(value))
+    let get_attribute = |key: &str| attributes.get(key).map_or("", String::as_str);
+    let matches_prefix = |value: &str| id.starts_with(value) || get_attribute("name").starts_with(value);
+    let matches_action_by_prefix = filters.values("event").iter().any(|value| OPEN_ENDED.contains(&value.as_str()));
+    filters.any_value_matches("event", |value| event.action == value || matches_action_by_prefix && event.action.starts_with(value))
         && filters.any_value_matches("type", |value| event.kind == value)
         && filters.any_value_matches("scope", |value| event.scope == value)
-        // Unlike in Docker, an object of another type with that name does not match.
+        // Unlike in Docker, a filter such as `container=NAME` does not match an object of another type that has the same name.
         && TYPES.iter().filter(|kind| **kind != "image").all(|kind| {
             filters.any_value_matches(kind, |value| event.kind == *kind && matches_prefix(value))
         })
         && filters.any_value_matches("image", |value| {
-            let image = attribute(if event.kind == "image" { "name" } else { "image" });
+            let image = get_attribute(if event.kind == "image" { "name" } else { "image" });
             [id.as_str(), image, &without_tag(id), &without_tag(image)].contains(&value)
         })
         && filters.all_labels_match("label", attributes)

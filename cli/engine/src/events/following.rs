@@ -71,18 +71,18 @@ impl SwarmEventWatch {
 
     /// Waits for a response; false at the end of the stream. Cancel safe.
     async fn receive_response(&mut self) -> Result<bool> {
-        let mut broken = None;
+        let mut retryable_error = None;
         loop {
-            if let Some(error) = broken.take() {
+            if let Some(error) = retryable_error.take() {
                 self.responses = None;
-                // An incomplete batch is sent again.
+                // Discard the incomplete batch, because the managers send it again after reconnecting.
                 self.partial_batch.clear();
                 self.responses = Some(retry_request(error, || self.client.watch_events(self.request.clone())).await?);
             }
             if self.responses.is_none() {
                 match self.connect().await {
                     Err(error) if error.is_retryable() => {
-                        broken = Some(error);
+                        retryable_error = Some(error);
                         continue;
                     }
                     result => result?,
@@ -94,7 +94,7 @@ impl SwarmEventWatch {
                     self.apply_response(response);
                     return Ok(true);
                 }
-                Some(Err(error)) if error.is_retryable() => broken = Some(error),
+                Some(Err(error)) if error.is_retryable() => retryable_error = Some(error),
                 Some(Err(error)) => {
                     self.responses = None;
                     return Err(error.into());

@@ -36,8 +36,8 @@ pub struct ReadEvents {
     pub since: Option<Timestamp>,
     /// The end time; `None` streams indefinitely.
     pub until: Option<Timestamp>,
-    /// `config`, `container`, `daemon`, `event`, `image`, `label`, `network`, `node`, `plugin`, `scope`, `secret`,
-    /// `service`, `type`, `volume`.
+    /// The supported filter keys are `config`, `container`, `daemon`, `event`, `image`, `label`, `network`, `node`, `plugin`, `scope`,
+    /// `secret`, `service`, `type` and `volume`.
     pub filters: Filters,
 }
 
@@ -45,7 +45,7 @@ impl ReadEvents {
     /// Validates the time range and filters.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if `until` is before `since`, or a filter is invalid.
     pub fn check(&self) -> Result<()> {
         match (self.since, self.until) {
             (Some(since), Some(until)) if until < since => Err(Error::bad_argument(format!(
@@ -94,15 +94,15 @@ impl Engine {
         let local_events = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
         let swarm = match self.watch_swarm_events(&request).await {
             Ok(None) => None,
-            Ok(Some(mut following)) => {
-                match tokio::time::timeout(HISTORY_TIMEOUT, following.read_history()).await {
+            Ok(Some(mut swarm_watch)) => {
+                match tokio::time::timeout(HISTORY_TIMEOUT, swarm_watch.read_history()).await {
                     Ok(Ok(events)) => history.extend(events),
                     Ok(Err(error)) => history.push(missing_events_notice(&error)),
                     Err(_) => {
                         history.push(EventItem::Notice("swarm events will follow once the managers respond".to_owned()))
                     }
                 }
-                Some(following)
+                Some(swarm_watch)
             }
             Err(error) => {
                 history.push(missing_events_notice(&error));
@@ -114,8 +114,8 @@ impl Engine {
             EventItem::Notice(_) => 0,
         });
         let swarm_events = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
-        let live = stream::select(local_events, request.take_until_deadline(swarm_events));
-        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live)))
+        let live_events = stream::select(local_events, request.take_until_deadline(swarm_events));
+        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live_events)))
     }
 
     /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
@@ -174,14 +174,14 @@ impl Swarm {
 
     async fn events(&self, scope: EventScope, names: &[String], request: ReadEvents) -> Result<Events> {
         request.check()?;
-        let mut following = SwarmEventWatch::new(self.client().clone(), request.to_watch_request(scope, names));
-        following.connect().await?;
-        let history = following.read_history().await?;
-        let live = stream::try_unfold(following, async |mut following| {
-            Ok(following.next().await?.map(|item| (item, following)))
+        let mut swarm_watch = SwarmEventWatch::new(self.client().clone(), request.to_watch_request(scope, names));
+        swarm_watch.connect().await?;
+        let history = swarm_watch.read_history().await?;
+        let live_events = stream::try_unfold(swarm_watch, async |mut swarm_watch| {
+            Ok(swarm_watch.next().await?.map(|item| (item, swarm_watch)))
         });
-        let live = request.take_until_deadline(live);
-        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live)))
+        let live_events = request.take_until_deadline(live_events);
+        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live_events)))
     }
 }
 
@@ -198,17 +198,17 @@ impl ReadEvents {
     }
 
     /// Ends the stream at the `until` time.
-    fn take_until_deadline<T>(&self, live: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
+    fn take_until_deadline<T>(&self, live_events: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
     where
         T: Send + 'static,
     {
-        let Some(until) = self.until else { return live.boxed() };
+        let Some(until) = self.until else { return live_events.boxed() };
         let remaining = Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default();
-        live.take_until(tokio::time::sleep(remaining)).boxed()
+        live_events.take_until(tokio::time::sleep(remaining)).boxed()
     }
 
     /// Keeps the events that match the request.
-    fn filter_events(self, all: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
+    fn filter_events(self, events: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
         let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
         let is_match = move |item: &EventItem| match item {
             EventItem::Event(event) => {
@@ -216,7 +216,7 @@ impl ReadEvents {
             }
             EventItem::Notice(_) => true,
         };
-        all.try_filter(move |item| std::future::ready(is_match(item))).boxed()
+        events.try_filter(move |item| std::future::ready(is_match(item))).boxed()
     }
 }
 
@@ -225,15 +225,15 @@ fn missing_events_notice(error: &Error) -> EventItem {
 }
 
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
-fn stream_events_with_gap_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
-    stream::unfold(Some((following, false)), async |state| {
-        let (mut following, mut gap_reported) = state?;
+fn stream_events_with_gap_notices(swarm_watch: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
+    stream::unfold(Some((swarm_watch, false)), async |state| {
+        let (mut swarm_watch, mut gap_reported) = state?;
         loop {
-            match following.next().await {
-                Ok(item) => return Some((Ok(item?), Some((following, false)))),
+            match swarm_watch.next().await {
+                Ok(item) => return Some((Ok(item?), Some((swarm_watch, false)))),
                 Err(error) if !error.kind().is_retryable() => return Some((Ok(missing_events_notice(&error)), None)),
                 Err(error) if !gap_reported => {
-                    return Some((Ok(missing_events_notice(&error)), Some((following, true))));
+                    return Some((Ok(missing_events_notice(&error)), Some((swarm_watch, true))));
                 }
                 Err(_) => gap_reported = true,
             }
@@ -243,10 +243,10 @@ fn stream_events_with_gap_notices(following: SwarmEventWatch) -> impl Stream<Ite
 
 fn to_docker_event(event: Event) -> Message {
     let Event { time, subject, action, id, attributes } = event;
-    let of_old = matches!(subject, Subject::Container | Subject::Image);
+    let has_legacy_fields = matches!(subject, Subject::Container | Subject::Image);
     Message {
-        status: if of_old { action.clone() } else { String::new() },
-        id: if of_old { id.clone() } else { String::new() },
+        status: if has_legacy_fields { action.clone() } else { String::new() },
+        id: if has_legacy_fields { id.clone() } else { String::new() },
         from: match subject {
             Subject::Container => attributes.get("image").cloned().unwrap_or_default(),
             Subject::Image | Subject::Network | Subject::Volume => String::new(),

@@ -13,7 +13,7 @@ use crate::error::{Result, chain_of};
 
 /// Stands for a host on the internet (RFC 5737). Nothing is sent to it.
 const UNKNOWN_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
-/// Nodes that are listed for one port.
+/// The maximum number of nodes that are reported individually for one closed port.
 const LISTED_MAX: usize = 5;
 
 impl Engine {
@@ -33,7 +33,7 @@ impl Engine {
         if firewalls.is_empty() {
             return Ok(Vec::new());
         }
-        // firewalld then also refuses the agent's changes, which is no separate problem.
+        // In panic mode firewalld also rejects the agent's changes, which is not reported as a separate problem.
         if firewalls.contains(&Firewall::Firewalld) && firewalld::is_in_panic_mode()? {
             let problem = "firewalld is in panic mode, and drops all packets";
             return Ok(vec![Finding::new(problem, "firewall-cmd --panic-off")]);
@@ -53,12 +53,12 @@ impl Engine {
                 "remove that cause; the agent retries",
             )
         }));
-        let recorded = record::list_rules()?;
+        let recorded_rules = record::list_rules()?;
         for firewall in firewalls {
             let ruleset = firewall.read_rules()?;
             findings.extend(find_closed_ports(&ruleset, &flows));
-            findings.extend(find_overridden_limits(&ruleset, &flows, &recorded));
-            findings.extend(find_overridden_denials(&ruleset, &flows, &recorded));
+            findings.extend(find_overridden_limits(&ruleset, &flows, &recorded_rules));
+            findings.extend(find_overridden_denials(&ruleset, &flows, &recorded_rules));
             findings.extend(find_exposed_vxlan(&ruleset, &member, Net::find_route_link(UNKNOWN_PEER)));
         }
         Ok(findings)
@@ -67,13 +67,13 @@ impl Engine {
 
 pub(super) fn find_closed_ports(ruleset: &Ruleset, flows: &[Flow]) -> Vec<Finding> {
     let is_open = |flow: &Flow| ruleset.accepts(flow) || flow.is_from_anyone() && ruleset.limits_sources(flow, flows);
-    let mut closed: Vec<&Flow> = flows.iter().filter(|flow| flow.is_required && !is_open(flow)).collect();
-    closed.sort_by_key(|flow| (flow.port.protocol(), flow.port.number()));
+    let mut closed_flows: Vec<&Flow> = flows.iter().filter(|flow| flow.is_required && !is_open(flow)).collect();
+    closed_flows.sort_by_key(|flow| (flow.port.protocol(), flow.port.number()));
     let mut findings = Vec::new();
-    for same_port in closed.chunk_by(|a, b| a.port == b.port) {
-        findings.extend(same_port.iter().take(LISTED_MAX).map(|flow| describe_closed_port(ruleset, flow)));
-        if let Some(rest @ [first, ..]) = same_port.get(LISTED_MAX..) {
-            let problem = format!("{} is closed to {} more nodes", first.port, rest.len());
+    for same_port_flows in closed_flows.chunk_by(|a, b| a.port == b.port) {
+        findings.extend(same_port_flows.iter().take(LISTED_MAX).map(|flow| describe_closed_port(ruleset, flow)));
+        if let Some(unlisted_flows @ [first, ..]) = same_port_flows.get(LISTED_MAX..) {
+            let problem = format!("{} is closed to {} more nodes", first.port, unlisted_flows.len());
             findings.push(Finding::new(problem, "use the nodes' subnet in the command above"));
         }
     }
@@ -90,41 +90,42 @@ fn describe_closed_port(ruleset: &Ruleset, flow: &Flow) -> Finding {
     }
 }
 
-/// Reports skep's wide rules for ports whose sources the operator has limited since. The agent leaves them, because the
-/// operator's rules may be incomplete or temporary.
+/// Reports skep's rules that admit a whole subnet or any source on a port whose sources the operator has since restricted. The agent does
+/// not remove them, because the operator's rules may be incomplete or temporary.
 fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
-    let of_operator = ruleset.without(recorded);
-    let entries = [of_operator.entries.clone(), of_operator.entries_of_source_zones()].concat();
+    let operator_rules = ruleset.without(recorded);
+    let entries = [operator_rules.entries.clone(), operator_rules.entries_of_source_zones()].concat();
     let describe = |flow: &Flow| {
         let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded.contains(rule) && ruleset.has(rule))?;
         let mut candidates = entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
         let limit = candidates.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
-        let removal = match rule.firewall {
+        let removal_command = match rule.firewall {
             Firewall::Firewalld => rule.command().replace("--add-rich-rule", "--remove-rich-rule"),
             Firewall::Ufw => format!("ufw delete {}", rule.text()),
         };
         Some(Finding::new(
             format!("`{}` does not limit {}, which skep has opened to {}", limit.text, flow.port, flow.source),
-            format!("remove your rule, or admit all nodes yourself and run: {removal}"),
+            format!("remove your rule, or admit all nodes yourself and run: {removal_command}"),
         ))
     };
-    let is_widened = |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !of_operator.accepts(flow);
+    let is_widened = |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !operator_rules.accepts(flow);
     flows.iter().filter(is_widened).filter_map(describe).collect()
 }
 
-/// Reports bans that ufw has appended after skep's rules. firewalld evaluates denials first.
+/// Reports deny rules that have no effect because ufw appended them after skep's rules. firewalld is not affected, because it evaluates
+/// deny rules first.
 fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
-    let of_operator = ruleset.without(recorded);
+    let operator_rules = ruleset.without(recorded);
     let describe = |denial: &Entry| {
-        let mut denied = flows.iter().flat_map(|flow| narrow_flow(&flow.interface, flow, denial));
+        let mut denied_flows = flows.iter().flat_map(|flow| narrow_flow(&flow.interface, flow, denial));
         let (port, text) =
-            (denied.find(|flow| ruleset.accepts(flow) && !of_operator.accepts(flow))?.port, &denial.text);
+            (denied_flows.find(|flow| ruleset.accepts(flow) && !operator_rules.accepts(flow))?.port, &denial.text);
         Some(Finding::new(
             format!("`{text}` does not close {port}, because skep's rule comes first in ufw"),
             format!("ufw delete {text} && ufw prepend {text}"),
         ))
     };
-    let denials = of_operator.entries.iter().filter(|entry| !entry.accepts && ruleset.firewall == Firewall::Ufw);
+    let denials = operator_rules.entries.iter().filter(|entry| !entry.accepts && ruleset.firewall == Firewall::Ufw);
     denials.filter_map(describe).take(LISTED_MAX).collect()
 }
 
@@ -132,14 +133,16 @@ fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule])
 fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
     match &entry.source {
         Addresses::In(sources) if entry.matches_except_source(scope, flow) => {
-            let inside = sources.iter().filter(|source| source.prefix_len() > 0 && flow.source.contains(*source));
-            inside.map(|source| Flow { source: *source, ..flow.clone() }).collect()
+            let contained_sources =
+                sources.iter().filter(|source| source.prefix_len() > 0 && flow.source.contains(*source));
+            contained_sources.map(|source| Flow { source: *source, ..flow.clone() }).collect()
         }
         _ => Vec::new(),
     }
 }
 
-/// A rule for a private interface alone is no exposure. `uplink` is the interface of the default route.
+/// Reports a rule that opens the VXLAN port to everyone on `uplink`, the interface of the default route. A rule that applies only to a
+/// private interface is not reported.
 pub(super) fn find_exposed_vxlan(ruleset: &Ruleset, member: &Member, uplink: Option<String>) -> Option<Finding> {
     let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink.unwrap_or_default());
     let flow =
@@ -147,10 +150,10 @@ pub(super) fn find_exposed_vxlan(ruleset: &Ruleset, member: &Member, uplink: Opt
     let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..flow.clone() };
     let scope = ruleset.scope_of(&from_unknown_peer);
     let entry = ruleset.first_match_in(scope, &flow).filter(|entry| entry.accepts)?;
-    let example = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
+    let example_command = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
     Some(Finding::new(
         format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, scope)),
-        format!("replace `{}` with a rule for the nodes' subnet or addresses: {example}", entry.text),
+        format!("replace `{}` with a rule for the nodes' subnet or addresses: {example_command}", entry.text),
     ))
 }
 

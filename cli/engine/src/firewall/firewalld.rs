@@ -70,14 +70,14 @@ pub(super) fn command(rule: &Rule) -> String {
     format!("{command} && {command} --permanent")
 }
 
-/// The permanent rule comes first, because the running one marks the work as done.
+/// Adds a rule to firewalld. The permanent rule is added first, because the presence of the runtime rule marks the work as done.
 pub(super) fn add(rule: &Rule) -> Result<()> {
     let (mut client, text) = (Client::connect()?, rule_text(rule));
     ignore_codes(client.change_permanently(&rule.scope, "addRichRule", &[&text]), &["ALREADY_ENABLED"])?;
     let mut body = Text::default();
     body.string(&rule.scope);
     body.string(&text);
-    // A timeout of 0, which has the encoding of `false`.
+    // The timeout argument is 0, which D-Bus encodes in the same way as `false`.
     body.write_bool(false);
     let [name, path, interface] = ZONE;
     client.0.call(&Object { name, path, interface }, "addRichRule", "ssi", body).map_err(to_error)
@@ -101,23 +101,24 @@ pub(super) fn remove(rule: &Rule) -> Result<()> {
     }
 }
 
-/// The running rules of the default zone and the active ones.
+/// Reads the runtime rules of the default zone and of all active zones.
 pub(super) fn read_rules() -> Result<Ruleset> {
     let mut client = Client::connect()?;
     let read_binding = |reply: &mut Reply| Some((reply.read_string()?, reply.read_strings()?));
     let read_zone = |reply: &mut Reply| Some((reply.read_string()?, reply.read_array(8, read_binding)?));
-    let mut active = BTreeMap::from_iter(client.query(ZONE, "getActiveZones", &[], |it| it.read_array(8, read_zone))?);
+    let mut active_zones =
+        BTreeMap::from_iter(client.query(ZONE, "getActiveZones", &[], |it| it.read_array(8, read_zone))?);
     let default = client.query(MAIN, "getDefaultZone", &[], Reply::read_string)?;
-    active.entry(default.clone()).or_default();
+    active_zones.entry(default.clone()).or_default();
     let (mut zones, mut entries) = (Zones { default, ..Zones::default() }, Vec::new());
-    for (zone, bindings) in active {
+    for (zone, bindings) in active_zones {
         let mut bindings = BTreeMap::from_iter(bindings);
         zones.by_interface.extend(bindings.remove("interfaces").into_iter().flatten().map(|it| (it, zone.clone())));
         entries.extend(client.read_zone(&zone)?.into_iter().map(|entry| Entry { scope: zone.clone(), ..entry }));
         for source in bindings.remove("sources").unwrap_or_default() {
             let subnets = Client::resolve_addresses(&source)?;
             zones.by_source.extend(subnets.iter().map(|subnet| (*subnet, zone.clone())));
-            // This is how an operator bans a source.
+            // An operator bans a source by adding it to the `drop` or `block` zone.
             if matches!(zone.as_str(), "drop" | "block") {
                 let (text, source) = (format!("source {source}"), Addresses::In(subnets));
                 entries.push(Entry { text, scope: zone.clone(), source, ..Entry::default() });
@@ -141,8 +142,9 @@ impl Client {
         arguments: &[&str],
         read: impl FnOnce(&mut Reply) -> Option<T>,
     ) -> Result<T> {
-        let malformed = || Error::new(ErrorKind::Internal, format!("cannot parse firewalld's reply to {method}"));
-        read(&mut self.0.query(target, method, arguments).map_err(to_error)?).ok_or_else(malformed)
+        let malformed_reply_error =
+            || Error::new(ErrorKind::Internal, format!("cannot parse firewalld's reply to {method}"));
+        read(&mut self.0.query(target, method, arguments).map_err(to_error)?).ok_or_else(malformed_reply_error)
     }
 
     fn change_permanently(&mut self, zone: &str, method: &str, arguments: &[&str]) -> Result<()> {
@@ -153,30 +155,32 @@ impl Client {
     /// Resolves a subnet or `ipset:NAME`. A MAC address yields nothing.
     fn resolve_addresses(text: &str) -> Result<Vec<IpNet>> {
         let Some(name) = text.strip_prefix("ipset:") else { return Ok(Vec::from_iter(parse_subnet(text))) };
-        // A reply that is too long, as for a list of countries, ends its connection. Such a set is taken to have no node.
+        // Use a separate D-Bus connection, because an oversized reply, such as an ipset of whole countries, closes the connection. Such an
+        // ipset is assumed to contain no node.
         let entries = Self::connect()?.query(IPSET, "getEntries", &[name], Reply::read_strings).unwrap_or_default();
         Ok(entries.iter().filter_map(|entry| parse_subnet(entry)).collect())
     }
 
     /// A zone's rules in the order of evaluation: by priority, and denials first.
     fn read_zone(&mut self, zone: &str) -> Result<Vec<Entry>> {
-        let accept = |text: String| Entry { text, accepts: true, ..Entry::default() };
-        let mut plain = Vec::new();
+        let accept_entry = |text: String| Entry { text, accepts: true, ..Entry::default() };
+        let mut plain_entries = Vec::new();
         for port in self.query(ZONE, "getPorts", &[zone], |reply| reply.read_array(4, Reply::read_strings))? {
             let [ports, protocol] = &port[..] else { continue };
-            plain.extend(with_port(&accept(format!("port {ports}/{protocol}")), ports, protocol));
+            plain_entries.extend(with_port(&accept_entry(format!("port {ports}/{protocol}")), ports, protocol));
         }
         for protocol in self.query(ZONE, "getProtocols", &[zone], Reply::read_strings)? {
-            plain.extend(with_port(&accept(format!("protocol {protocol}")), "", &protocol));
+            plain_entries.extend(with_port(&accept_entry(format!("protocol {protocol}")), "", &protocol));
         }
         for service in self.query(ZONE, "getServices", &[zone], Reply::read_strings)? {
-            plain.extend(self.expand_service(&accept(format!("service {service}")), &service)?);
+            plain_entries.extend(self.expand_service(&accept_entry(format!("service {service}")), &service)?);
         }
-        let mut all: Vec<(i32, Entry)> = plain.into_iter().map(|entry| (0, entry)).collect();
+        let mut prioritized_entries: Vec<(i32, Entry)> = plain_entries.into_iter().map(|entry| (0, entry)).collect();
         for text in self.query(ZONE, "getRichRules", &[zone], Reply::read_strings)? {
             let fields = parse_rich_rule(&text);
             let priority = fields.get("rule priority").and_then(|it| it.parse().ok()).unwrap_or(0);
-            all.extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (priority, entry)));
+            prioritized_entries
+                .extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (priority, entry)));
         }
         let read_target = |reply: &mut Reply| {
             skip_description(reply)?;
@@ -184,10 +188,10 @@ impl Client {
             reply.read_string()
         };
         if self.query(MAIN, "getZoneSettings", &[zone], read_target)? == "ACCEPT" {
-            all.push((i32::MAX, accept("target ACCEPT".to_owned())));
+            prioritized_entries.push((i32::MAX, accept_entry("target ACCEPT".to_owned())));
         }
-        all.sort_by_key(|(priority, entry)| (*priority, entry.accepts));
-        Ok(all.into_iter().map(|(_, entry)| entry).collect())
+        prioritized_entries.sort_by_key(|(priority, entry)| (*priority, entry.accepts));
+        Ok(prioritized_entries.into_iter().map(|(_, entry)| entry).collect())
     }
 
     fn expand_service(&mut self, entry: &Entry, service: &str) -> Result<Vec<Entry>> {
@@ -223,13 +227,13 @@ impl Client {
     }
 
     fn read_condition(fields: &BTreeMap<String, &str>, side: &str) -> Result<Addresses> {
-        let field = |name| fields.get(&format!("{side} {name}"));
-        let subnets = match (field("address").or(field("mac")), field("ipset")) {
+        let get_field = |name| fields.get(&format!("{side} {name}"));
+        let subnets = match (get_field("address").or(get_field("mac")), get_field("ipset")) {
             (Some(address), _) => Self::resolve_addresses(address)?,
             (None, Some(name)) => Self::resolve_addresses(&format!("ipset:{name}"))?,
             (None, None) => return Ok(Addresses::Any),
         };
-        Ok(if field("not").is_some() { Addresses::NotIn(subnets) } else { Addresses::In(subnets) })
+        Ok(if get_field("not").is_some() { Addresses::NotIn(subnets) } else { Addresses::In(subnets) })
     }
 }
 
@@ -238,7 +242,7 @@ fn skip_description(reply: &mut Reply) -> Option<()> {
     (0..3).try_for_each(|_| reply.read_string().map(drop))
 }
 
-/// Empty `ports` stand for the whole protocol.
+/// Copies `entry` with this port range and protocol. Empty `ports` match all traffic of the protocol.
 fn with_port(entry: &Entry, ports: &str, protocol: &str) -> Option<Entry> {
     let ports = if ports.is_empty() { None } else { Some(parse_port_range(ports)?) };
     Some(Entry { ports, protocol: Some(protocol.to_owned()), ..entry.clone() })

@@ -38,7 +38,7 @@ pub(super) struct Flow {
     pub source: IpNet,
     pub destination: IpAddr,
     pub interface: String,
-    /// The swarm fails without it. Other flows serve future nodes, or addresses that a peer may never use for this port.
+    /// Whether the swarm fails without this flow. Optional flows serve future nodes, or addresses that a peer may never use for this port.
     pub is_required: bool,
 }
 
@@ -75,7 +75,7 @@ impl LocalAddress {
     }
 }
 
-/// All addresses of the same family.
+/// The subnet that contains all addresses of the same IP family as `family`.
 pub(super) fn anyone(family: IpAddr) -> IpNet {
     if family.is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() }
 }
@@ -85,32 +85,37 @@ impl Member {
         self.flows(&list_local_addresses()?, Net::find_route_link)
     }
 
-    /// Wide flows come first, because their rules make those of single nodes unnecessary.
+    /// Lists the incoming flows that this node needs. Flows from a subnet or from any source come first, because their rules make the rules
+    /// for single nodes unnecessary.
     pub(super) fn flows(&self, local: &[LocalAddress], route: impl Fn(IpAddr) -> Option<String>) -> Result<Vec<Flow>> {
         if self.data_path.is_loopback() {
             return Ok(Vec::new());
         }
-        let find = |ip: IpAddr| {
-            let missing = || Error::new(ErrorKind::Unavailable, format!("no interface has this node's address {ip}"));
-            local.iter().find(|local| local.address.addr() == ip).ok_or_else(missing)
+        let find_local_address = |ip: IpAddr| {
+            let missing_address_error =
+                || Error::new(ErrorKind::Unavailable, format!("no interface has this node's address {ip}"));
+            local.iter().find(|local| local.address.addr() == ip).ok_or_else(missing_address_error)
         };
-        let data = find(self.data_path)?;
+        let data = find_local_address(self.data_path)?;
         let mut ports = vec![(Port::Tcp(self.node_port), data)];
         ports.extend(self.tunnels.iter().flat_map(|it| [(Port::Udp(it.port), data), (Port::Esp, data)]));
         let tunnel_peers = self.tunnels.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
         let mut peers = &self.control_peers | &tunnel_peers;
-        peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find(*peer).is_err());
+        peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find_local_address(*peer).is_err());
         let mut flows = Vec::new();
         if let Some(manager) = self.manager {
-            let (port, local) = (Port::Tcp(manager.port()), find(manager.ip())?);
+            let (port, local) = (Port::Tcp(manager.port()), find_local_address(manager.ip())?);
             flows.push(local.flow(port, anyone(manager.ip()), peers.is_empty()));
             ports.push((port, local));
         }
-        let wide = |(port, local): &(Port, &LocalAddress)| Some(local.flow(*port, local.private_subnet()?, false));
-        flows.extend(ports.iter().filter_map(wide));
+        let subnet_flow =
+            |(port, local): &(Port, &LocalAddress)| Some(local.flow(*port, local.private_subnet()?, false));
+        flows.extend(ports.iter().filter_map(subnet_flow));
         for peer in peers {
-            let on_link = ports.iter().find(|(_, local)| local.address.contains(&peer));
-            let Some(interface) = on_link.map(|(_, it)| it.interface.clone()).or_else(|| route(peer)) else { continue };
+            let on_link_port = ports.iter().find(|(_, local)| local.address.contains(&peer));
+            let Some(interface) = on_link_port.map(|(_, it)| it.interface.clone()).or_else(|| route(peer)) else {
+                continue;
+            };
             for (port, local) in ports.iter().filter(|(_, local)| local.address.addr().is_ipv4() == peer.is_ipv4()) {
                 let has_tunnel = tunnel_peers.contains(&peer);
                 let is_tcp_on_interface = matches!(port, Port::Tcp(_)) && interface == local.interface;
@@ -125,15 +130,18 @@ impl Member {
 }
 
 fn list_local_addresses() -> Result<Vec<LocalAddress>> {
-    let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
+    let to_ip_addr = |address: SockaddrStorage| match address.as_sockaddr_in() {
         Some(address) => Some(IpAddr::from(address.ip())),
         None => Some(address.as_sockaddr_in6()?.ip().into()),
     };
-    let failed = |error| Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {error}"));
-    let all = nix::ifaddrs::getifaddrs().map_err(failed)?.filter_map(|found| {
+    let to_error = |error| Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {error}"));
+    let addresses = nix::ifaddrs::getifaddrs().map_err(to_error)?.filter_map(|ifaddr| {
         // `eth0:1` is a label of an address of `eth0`.
-        let interface = found.interface_name.split(':').next()?.to_owned();
-        Some(LocalAddress { interface, address: IpNet::with_netmask(ip(found.address?)?, ip(found.netmask?)?).ok()? })
+        let interface = ifaddr.interface_name.split(':').next()?.to_owned();
+        Some(LocalAddress {
+            interface,
+            address: IpNet::with_netmask(to_ip_addr(ifaddr.address?)?, to_ip_addr(ifaddr.netmask?)?).ok()?,
+        })
     });
-    Ok(all.collect())
+    Ok(addresses.collect())
 }

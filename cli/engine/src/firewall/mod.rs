@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A rule is recorded before it is added, and only recorded rules are removed.
 //! - No rule is added for traffic that the operator's rules already accept or deny.
-//! - An upgrade never admits more than before.
+//! - After an upgrade, the firewall never admits more traffic than before.
 //! - The firewall is never reloaded, which would drop the runtime rules of other programs.
 
 mod check;
@@ -40,8 +40,8 @@ impl Firewall {
         if !is_in_host_network() {
             return Ok(Vec::new());
         }
-        let all = [(Self::Firewalld, firewalld::is_running()?), (Self::Ufw, ufw::is_enabled())];
-        Ok(all.into_iter().filter_map(|(firewall, is_active)| is_active.then_some(firewall)).collect())
+        let firewall_states = [(Self::Firewalld, firewalld::is_running()?), (Self::Ufw, ufw::is_enabled())];
+        Ok(firewall_states.into_iter().filter_map(|(firewall, is_active)| is_active.then_some(firewall)).collect())
     }
 
     fn read_rules(self) -> Result<Ruleset> {
@@ -61,7 +61,7 @@ impl Rule {
         }
     }
 
-    /// The command with which an operator adds it.
+    /// The command with which an operator would add this rule.
     fn command(&self) -> String {
         match self.firewall {
             Firewall::Firewalld => firewalld::command(self),
@@ -76,7 +76,7 @@ impl Rule {
         }
     }
 
-    /// Succeeds also if the rule is missing, or its firewall is stopped or uninstalled.
+    /// Removes this rule. Also succeeds if the rule is missing, or its firewall is stopped or uninstalled.
     fn remove(&self) -> Result<()> {
         match self.firewall {
             Firewall::Firewalld => firewalld::remove(self),
@@ -87,6 +87,7 @@ impl Rule {
 
 /// A node in another network namespace shares /etc and the system bus with the host, but not its firewall.
 fn is_in_host_network() -> bool {
-    let [init, this] = ["/proc/1/ns/net", "/proc/thread-self/ns/net"].map(|link| std::fs::read_link(link).ok());
-    nix::unistd::geteuid().is_root() && (init.is_none() || init == this)
+    let [init_netns, current_netns] =
+        ["/proc/1/ns/net", "/proc/thread-self/ns/net"].map(|link| std::fs::read_link(link).ok());
+    nix::unistd::geteuid().is_root() && (init_netns.is_none() || init_netns == current_netns)
 }

@@ -17,7 +17,7 @@ use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
-/// How often the node's role and addresses are compared.
+/// How often the node's role and addresses are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon a firewall that was enabled or changed is noticed, and a failure is retried.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ const FIREWALLD_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long `swarm init` and `swarm join` wait for the rules.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The agent's last round.
+/// The outcome of the agent's last firewall reconciliation pass.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Status {
     pid: u32,
@@ -40,7 +40,7 @@ impl Status {
         engine.roots().run_root.join("swarm/firewall.json")
     }
 
-    /// `None` unless the running agent wrote it.
+    /// Reads the published status. Returns `None` unless the currently running agent wrote it.
     pub(super) fn load(engine: &Engine) -> Option<Self> {
         let status: Self = record::load(Self::path(engine)).ok()??;
         (engine.agent_pid() == Some(status.pid.cast_signed())).then_some(status)
@@ -53,21 +53,21 @@ impl Status {
     }
 }
 
-/// Clones share the network tables.
+/// A handle to the firewall monitor. All clones share the same network tables.
 #[derive(Clone, Default)]
 pub(crate) struct FirewallMonitor(watch::Sender<Option<Tunnels>>);
 
 impl FirewallMonitor {
-    /// Sets the node's network tables; `None` when it leaves.
+    /// Sets the node's network tables. `network` is `None` when the node leaves the swarm.
     pub(crate) fn set_network(&self, network: Option<&NodeNetwork>) {
         let tunnels = network.and_then(|network| {
             // Each node has an endpoint without a task on each of its networks, which include the ingress network.
             let endpoints = network.tables.endpoints.iter().filter(|endpoint| endpoint.task_id.is_empty());
-            let others = endpoints.filter(|endpoint| endpoint.node_addr != network.data_path_addr);
-            let peers: BTreeSet<_> = others.filter_map(|endpoint| endpoint.node_addr.parse().ok()).collect();
+            let peer_endpoints = endpoints.filter(|endpoint| endpoint.node_addr != network.data_path_addr);
+            let peers: BTreeSet<_> = peer_endpoints.filter_map(|endpoint| endpoint.node_addr.parse().ok()).collect();
             Some(Tunnels { port: network.tables.data_path_port.try_into().ok().filter(|port| *port != 0)?, peers })
         });
-        self.0.send_if_modified(|known| std::mem::replace(known, tunnels) != *known);
+        self.0.send_if_modified(|current_tunnels| std::mem::replace(current_tunnels, tunnels) != *current_tunnels);
     }
 
     fn member(&self, health: &Vitals) -> Option<Member> {
@@ -88,28 +88,29 @@ impl FirewallMonitor {
         }
         health.wait_until_started().await;
         let mut changes = self.0.subscribe();
-        let (mut status, mut due) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
+        let (mut status, mut next_check_at) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
         loop {
             let member = self.member(&health);
-            if member == status.member && Instant::now() < due {
+            if member == status.member && Instant::now() < next_check_at {
                 tokio::time::timeout(POLL_INTERVAL, changes.changed()).await.ok();
                 continue;
             }
             status.is_settled &= member == status.member;
             status.member.clone_from(&member);
             status.publish(&engine);
-            let handle = engine.clone();
-            let pause = run_blocking(move || run_round(&handle, member.as_ref())).await;
-            let error = pause.as_ref().err().map(|error| chain_of(error));
+            let engine_handle = engine.clone();
+            let recheck_delay = run_blocking(move || run_round(&engine_handle, member.as_ref())).await;
+            let error = recheck_delay.as_ref().err().map(|error| chain_of(error));
             liveness().set_feature_error(FIREWALL_FEATURE, error.clone());
-            let pause = pause.unwrap_or(RECHECK_INTERVAL);
-            (status.is_settled, status.error, due) = (!pause.is_zero(), error, Instant::now() + pause);
+            let recheck_delay = recheck_delay.unwrap_or(RECHECK_INTERVAL);
+            (status.is_settled, status.error, next_check_at) =
+                (!recheck_delay.is_zero(), error, Instant::now() + recheck_delay);
             status.publish(&engine);
         }
     }
 }
 
-/// Returns the time until the next round; zero after a change.
+/// Runs one reconciliation pass, and returns the delay until the next one. The delay is zero after a change.
 fn run_round(engine: &Engine, member: Option<&Member>) -> Result<Duration> {
     let Some(member) = member else { return engine.close_unused_swarm_ports().map(|()| RECHECK_INTERVAL) };
     let firewalls = if record::may_change_firewall()? { Firewall::list_active()? } else { Vec::new() };

@@ -18,7 +18,7 @@ use crate::error::{Error, Result, chain_of};
 const INSTALLATION: &str = "/etc/skep/installed.json";
 const RECORD: &str = "/etc/skep/firewall.json";
 const LOCK: &str = "/etc/skep/firewall.lock";
-/// Changes in one round. An agent that is stopping waits for the round.
+/// The maximum number of rule changes per reconciliation pass. A stopping agent waits for the pass to finish.
 const BATCH: usize = 8;
 
 /// The fields of the installer's record that concern the firewall.
@@ -52,7 +52,8 @@ impl OpenPort {
 #[serde(default)]
 struct Record {
     rules: Vec<Rule>,
-    /// If an earlier version joined the current swarm: the ports that it had open.
+    /// The ports that an earlier version of skep had open, if that version joined the current swarm. New rules may not admit more than
+    /// these.
     ceiling: Option<Vec<Rule>>,
     /// The node that the rules are for. Another node on this host does not remove them.
     run_root: Option<PathBuf>,
@@ -99,14 +100,14 @@ impl Record {
         self.rules.clone().iter().try_for_each(|rule| self.remove(rule))
     }
 
-    /// Returns whether there was nothing to change.
+    /// Reconciles one firewall's rules. Returns true if nothing had to change.
     fn reconcile(&mut self, firewall: Firewall, member: &Member) -> Result<bool> {
         let ruleset = firewall.read_rules()?;
         if let Some(ceiling) = &mut self.ceiling {
-            // A port that the operator has closed since then stays closed.
+            // A port that the earlier version opened, and the operator has since closed, stays closed.
             let is_new = |rule: &&Rule| rule.is_open_to_all() && ruleset.has(rule) && !ceiling.contains(rule);
-            let open: Vec<Rule> = self.rules.iter().filter(is_new).cloned().collect();
-            ceiling.extend(open);
+            let open_to_all_rules: Vec<Rule> = self.rules.iter().filter(is_new).cloned().collect();
+            ceiling.extend(open_to_all_rules);
         }
         let mut plan = plan(&ruleset, &member.flows_on_host()?, &self.rules, self.ceiling.as_deref());
         if !member.is_complete {
@@ -132,15 +133,15 @@ pub(super) fn list_rules() -> Result<Vec<Rule>> {
     Ok(load::<Record>(RECORD)?.unwrap_or_default().rules)
 }
 
-/// Whether skep is installed on this host, and without `--no-firewall`.
+/// Whether skep was installed on this host without `--no-firewall`.
 pub(super) fn may_change_firewall() -> Result<bool> {
     Ok(is_in_host_network() && load::<Installation>(INSTALLATION)?.is_some_and(|it| !it.no_firewall))
 }
 
-/// Makes one round of changes, and returns whether there was nothing to change.
+/// Applies one batch of rule changes. Returns true if nothing had to change.
 pub(super) fn reconcile(engine: &Engine, firewalls: &[Firewall], member: &Member) -> Result<bool> {
     let (_lock, mut record) = Record::lock_and_load(engine)?;
-    // The node may have left while this waited for the lock.
+    // The node may have left the swarm while this call waited for the lock.
     if !engine.is_in_swarm() || record.is_used_by_other_node(engine) {
         return Ok(true);
     }
@@ -152,7 +153,7 @@ impl Engine {
     /// Removes skep's rules from firewalld and ufw if this node is in no swarm. Blocks.
     ///
     /// # Errors
-    /// The firewall refuses, or the record of the rules cannot be used. Calling it again continues.
+    /// The firewall rejects a change, or the record of skep's rules cannot be used. Calling this function again resumes the removal.
     pub fn close_unused_swarm_ports(&self) -> Result<()> {
         if !may_change_firewall()? {
             return Ok(());
@@ -175,7 +176,7 @@ impl Engine {
             return Ok(());
         }
         Record::lock_and_load(self)?.1.remove_all()?;
-        // A member needs the record to open the same ports after another installation.
+        // A swarm member needs the record of its rules to open the same ports after skep is reinstalled.
         if !self.is_in_swarm() {
             files::remove_replaced(Path::new(RECORD))?;
         }

@@ -57,7 +57,7 @@ pub(super) struct Rule {
 }
 
 impl Rule {
-    /// Only version 0.2.0 added such rules.
+    /// Whether the rule opens its port to everyone. Only version 0.2.0 added such rules.
     pub(super) fn is_open_to_all(&self) -> bool {
         self.source.is_none() && self.destination.is_none()
     }
@@ -84,8 +84,10 @@ impl Addresses {
     fn contains(&self, subnet: IpNet) -> bool {
         match self {
             Self::Any => true,
-            Self::In(list) => list.iter().any(|listed| listed.contains(&subnet)),
-            Self::NotIn(list) => !list.iter().any(|listed| listed.contains(&subnet) || subnet.contains(listed)),
+            Self::In(subnets) => subnets.iter().any(|listed_subnet| listed_subnet.contains(&subnet)),
+            Self::NotIn(subnets) => {
+                !subnets.iter().any(|listed_subnet| listed_subnet.contains(&subnet) || subnet.contains(listed_subnet))
+            }
         }
     }
 }
@@ -121,7 +123,7 @@ impl Entry {
 /// How firewalld assigns traffic to zones.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Zones {
-    /// The first match counts.
+    /// Source subnets and their zones. The first match wins.
     pub by_source: Vec<(IpNet, String)>,
     pub by_interface: BTreeMap<String, String>,
     pub default: String,
@@ -169,19 +171,20 @@ impl Ruleset {
         self.first_match(flow).is_some_and(|entry| entry.accepts)
     }
 
-    /// Whether a rule chooses the sources of the flow's port: it names that port, or admits one of the swarm's nodes.
-    pub(super) fn limits_sources(&self, flow: &Flow, all: &[Flow]) -> bool {
+    /// Whether a rule restricts the sources for the flow's port, by naming that port or by admitting one of the swarm's nodes.
+    pub(super) fn limits_sources(&self, flow: &Flow, all_flows: &[Flow]) -> bool {
         let scope = self.scope_of(flow);
         let is_limit = |entry: &Entry, flows: &[Flow]| {
-            let mut nodes = flows.iter().map(|other| other.source).chain([flow.destination.into()]);
+            let mut node_addresses = flows.iter().map(|other| other.source).chain([flow.destination.into()]);
             entry.accepts
                 && entry.matches_except_source(scope, flow)
-                && (entry.names_port(flow.port) || nodes.any(|node| entry.source.contains(node)))
+                && (entry.names_port(flow.port) || node_addresses.any(|node| entry.source.contains(node)))
         };
-        // A zone for the nodes' addresses on another interface says nothing about this one.
-        let on_interface = Vec::from_iter(all.iter().filter(|other| other.interface == flow.interface).cloned());
-        self.entries.iter().any(|entry| is_limit(entry, all))
-            || self.entries_of_source_zones().iter().any(|entry| is_limit(entry, &on_interface))
+        // A zone that holds the nodes' addresses on another interface does not restrict the sources on this flow's interface.
+        let interface_flows =
+            Vec::from_iter(all_flows.iter().filter(|other| other.interface == flow.interface).cloned());
+        self.entries.iter().any(|entry| is_limit(entry, all_flows))
+            || self.entries_of_source_zones().iter().any(|entry| is_limit(entry, &interface_flows))
     }
 
     /// The rules of firewalld's zones that have sources, each as a rule for those sources on all interfaces.
@@ -205,10 +208,12 @@ impl Ruleset {
     }
 
     pub(super) fn without(&self, rules: &[Rule]) -> Self {
-        let texts: Vec<(&String, String)> = rules.iter().map(|rule| (&rule.scope, rule.text())).collect();
-        let mut rest = self.clone();
-        rest.entries.retain(|entry| !texts.iter().any(|(scope, text)| entry.scope == **scope && entry.text == *text));
-        rest
+        let rule_texts: Vec<(&String, String)> = rules.iter().map(|rule| (&rule.scope, rule.text())).collect();
+        let mut remaining_rules = self.clone();
+        remaining_rules
+            .entries
+            .retain(|entry| !rule_texts.iter().any(|(scope, text)| entry.scope == **scope && entry.text == *text));
+        remaining_rules
     }
 }
 
@@ -222,7 +227,7 @@ pub(super) fn parse_subnet(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| IpNet::with_netmask(address.parse().ok()?, mask.parse().ok()?).ok())
 }
 
-/// A single address has no prefix length.
+/// Formats a subnet, omitting the prefix length for a single address.
 pub(super) fn format_subnet(subnet: IpNet) -> String {
     if subnet.prefix_len() == subnet.max_prefix_len() { subnet.addr().to_string() } else { subnet.to_string() }
 }

@@ -20,7 +20,7 @@ pub(super) fn is_installed(program: &str) -> bool {
     PATH.split(':').any(|directory| Path::new(directory).join(program).is_file())
 }
 
-/// Returns the beginning of the output; the program has to succeed.
+/// Runs a program and returns the beginning of its output. Fails if the program fails.
 pub(super) fn run(program: &str, arguments: &[&str]) -> Result<String> {
     let reason = match run_with_timeout(program, arguments) {
         Ok((Some(status), output)) if status.success() => return Ok(output),
@@ -32,7 +32,7 @@ pub(super) fn run(program: &str, arguments: &[&str]) -> Result<String> {
 }
 
 fn run_with_timeout(program: &str, arguments: &[&str]) -> io::Result<(Option<ExitStatus>, String)> {
-    // Unlike a pipe, a file never blocks the program.
+    // Collect the output in a memfd, because a full pipe would block the child process.
     let mut file = File::from(memfd_create("output", MemfdFlags::CLOEXEC)?);
     let mut command = Command::new(program);
     command.args(arguments).env_clear().env("PATH", PATH).stdin(Stdio::null());

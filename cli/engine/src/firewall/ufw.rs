@@ -14,24 +14,24 @@ const COMMENT: &str = " comment=736b6570";
 
 fn has_setting(path: &str, key: &str, value: &str) -> bool {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let found = text.lines().rev().find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
-    found.is_some_and(|found| found.trim_matches(['"', '\'']).eq_ignore_ascii_case(value))
+    let setting_value = text.lines().rev().find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
+    setting_value.is_some_and(|setting_value| setting_value.trim_matches(['"', '\'']).eq_ignore_ascii_case(value))
 }
 
 pub(super) fn is_enabled() -> bool {
     has_setting("/etc/ufw/ufw.conf", "ENABLED", "yes") && tool::is_installed("ufw")
 }
 
-/// Whether the kernel has its rules. A stopped ufw is still enabled.
+/// Whether ufw's rules are loaded in the kernel. A stopped ufw still counts as enabled.
 pub(super) fn is_loaded() -> Result<bool> {
     Ok(tool::run("ufw", &["status"])?.contains("Status: active"))
 }
 
 fn read_rule_files() -> Result<String> {
-    let read = |path: &str| fs::read_to_string(path).map_err(Error::file("read", Path::new(path)));
-    let mut text = read("/etc/ufw/user.rules")?;
+    let read_file = |path: &str| fs::read_to_string(path).map_err(Error::file("read", Path::new(path)));
+    let mut text = read_file("/etc/ufw/user.rules")?;
     if has_setting(DEFAULTS, "IPV6", "yes") {
-        text += &read("/etc/ufw/user6.rules")?;
+        text += &read_file("/etc/ufw/user6.rules")?;
     }
     Ok(text)
 }
@@ -49,7 +49,7 @@ pub(super) fn parse_rules(text: &str) -> Ruleset {
     Ruleset { firewall: Firewall::Ufw, zones: None, entries: tuples.filter_map(parse_tuple).flatten().collect() }
 }
 
-/// `None` for a rule on outgoing or routed traffic, or on a source port.
+/// Parses a `### tuple ###` line of ufw's rule files. Returns `None` for a rule on outgoing or routed traffic, or on a source port.
 fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
     let fields: Vec<&str> = tuple.split(" comment=").next()?.split_whitespace().collect();
     let [action, protocol, ports, destination, "any", source, .., direction] = fields[..] else { return None };
@@ -72,9 +72,10 @@ fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
 }
 
 fn format_rule(action: &str, interface: &str, [from, to]: [&str; 2], ports: &str, protocol: &str) -> String {
-    let option =
+    let format_option =
         |name, value: &str| if matches!(value, "" | "any") { String::new() } else { format!(" {name} {value}") };
-    let (interface, ports, protocol) = (option("in on", interface), option("port", ports), option("proto", protocol));
+    let (interface, ports, protocol) =
+        (format_option("in on", interface), format_option("port", ports), format_option("proto", protocol));
     format!("{action}{interface} from {from} to {to}{ports}{protocol}")
 }
 
@@ -89,17 +90,18 @@ pub(super) fn add(rule: &Rule) -> Result<()> {
     let text = rule_text(rule);
     run(&format!("{text} comment skep"))?;
     // ufw also exits with 0 when it skips a rule.
-    let skipped = || Error::new(ErrorKind::Unavailable, format!("`ufw {text}` did not add the rule"));
-    read_rules()?.has(rule).then_some(()).ok_or_else(skipped)
+    let skipped_error = || Error::new(ErrorKind::Unavailable, format!("`ufw {text}` did not add the rule"));
+    read_rules()?.has(rule).then_some(()).ok_or_else(skipped_error)
 }
 
 pub(super) fn remove(rule: &Rule) -> Result<()> {
     if !tool::is_installed("ufw") {
         return Ok(());
     }
-    // When the operator adds an equal rule, ufw only replaces the comment.
-    let is_taken_over = read_rule_files()?.lines().any(|line| !line.ends_with(COMMENT) && parse_rules(line).has(rule));
-    if is_taken_over { Ok(()) } else { run(&format!("delete {}", rule_text(rule))) }
+    // When the operator adds an identical rule, ufw only replaces skep's comment. The rule then belongs to the operator and is not deleted.
+    let is_operator_rule =
+        read_rule_files()?.lines().any(|line| !line.ends_with(COMMENT) && parse_rules(line).has(rule));
+    if is_operator_rule { Ok(()) } else { run(&format!("delete {}", rule_text(rule))) }
 }
 
 fn run(arguments: &str) -> Result<()> {

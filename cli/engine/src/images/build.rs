@@ -76,7 +76,7 @@ pub struct BuildStreams {
     pub output: Stdio,
     /// Error output.
     pub errors: Stdio,
-    /// The build is killed once the other end of this is closed.
+    /// A cancellation descriptor. The build is killed when its other end is closed.
     pub wanted: Option<OwnedFd>,
 }
 
@@ -127,15 +127,16 @@ impl Engine {
         let mut request = request.clone();
         if !request.pull && build_dir.import_base_images(runtime, &request)? {
             // With any --platform, buildah prefers a registry's image to the local one of the same name.
-            let native = Platform { variant: None, ..Platform::host() }.to_string();
-            request.options.retain(|(name, value)| name != "platform" || *value != native);
+            let native_platform = Platform { variant: None, ..Platform::host() }.to_string();
+            request.options.retain(|(name, value)| name != "platform" || *value != native_platform);
         }
         let id = build_dir.run_buildah_build(&request, streams)?;
         let archive = build_dir.directory.join("image.tar");
         build_dir.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
-        let loaded = self.load_images(&LoadImages::default(), file, &NoProgress)?;
-        let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah produced no image"))?;
+        let loaded_images = self.load_images(&LoadImages::default(), file, &NoProgress)?;
+        let image =
+            loaded_images.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah produced no image"))?;
         for tag in request.tags.iter().skip(1) {
             runtime.images().tag(&image.id.to_string(), tag)?;
         }
@@ -202,19 +203,19 @@ impl BuildDir {
         let context = self.directory.join("context");
         fs::create_dir(&context).map_err(Error::file("create", &context))?;
         let context = fs::canonicalize(&context).map_err(Error::file("find", &context))?;
-        let unreadable = |error: io::Error| Error::bad_argument(format!("cannot read the build context: {error}"));
+        let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the build context: {error}"));
         let name = context.display().to_string();
-        let mut files = decompress_archive(&mut *archive).map_err(unreadable)?;
-        skep_runtime::unpack_to_host_path(&name, true, &mut files).map_err(unreadable)?;
+        let mut files = decompress_archive(&mut *archive).map_err(read_error)?;
+        skep_runtime::unpack_to_host_path(&name, true, &mut files).map_err(read_error)?;
         drop(files);
         // Drain the request body: a client disconnect is not detected while part of it is unread.
-        io::copy(archive, &mut io::sink()).map_err(unreadable)?;
+        io::copy(archive, &mut io::sink()).map_err(read_error)?;
         let dockerfile = request.values("file").next().unwrap_or("Dockerfile");
         let file = fs::canonicalize(context.join(dockerfile)).ok().filter(|file| file.starts_with(&context));
         let file =
             file.ok_or_else(|| Error::bad_argument(format!("Cannot locate specified Dockerfile: {dockerfile}")))?;
-        let others = request.options.iter().filter(|(name, _)| name != "file").cloned();
-        let options = others.chain([("file".to_owned(), file.display().to_string())]).collect();
+        let other_options = request.options.iter().filter(|(name, _)| name != "file").cloned();
+        let options = other_options.chain([("file".to_owned(), file.display().to_string())]).collect();
         Ok(BuildImage { context: name, options, ..request.clone() })
     }
 
@@ -227,7 +228,7 @@ impl BuildDir {
         command
     }
 
-    /// Imports the local base images. Returns whether the Dockerfile names some, and all of them are local.
+    /// Imports the local base images. Returns true if the Dockerfile names at least one base image and all of them are local.
     fn import_base_images(&self, runtime: &Runtime, request: &BuildImage) -> Result<bool> {
         let names = request.base_images();
         let mut are_local = !names.is_empty();
@@ -237,27 +238,30 @@ impl BuildDir {
         Ok(are_local)
     }
 
-    /// Imports a local image into buildah's storage. Returns whether there is one.
+    /// Imports a local image into buildah's storage. Returns whether a matching local image exists.
     fn import_base_image(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<bool> {
         let platform = PlatformChoice::read(request.values("platform").next())?;
         let Ok(name) = name.parse::<Reference>() else { return Ok(false) };
-        let found = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
-        let fits = found.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
-        let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(false) };
+        let local_images = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
+        let matches_platform =
+            local_images.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
+        let Some(base) = local_images.first().filter(|_| matches_platform && name.digest().is_none()) else {
+            return Ok(false);
+        };
         let cached_name = cache::cached_base_image_name(&base.image.id);
-        let tagged =
+        let tag_status =
             self.buildah_command().args(["tag", &cached_name, &name.canonical()]).stderr(Stdio::null()).status();
-        if tagged.is_ok_and(|status| status.success()) {
+        if tag_status.is_ok_and(|status| status.success()) {
             return Ok(true);
         }
         let path = self.directory.join("base.tar");
-        skep_image::save(runtime.images(), &found, File::create(&path).map_err(Error::file("create", &path))?)?;
-        let mut pull = self.buildah_command();
-        pull.args(["pull", "--quiet"]).arg(format!("docker-archive:{}", path.display()));
-        let pulled = pull.stderr(Stdio::inherit()).output();
-        let id = pulled.as_ref().map(|pulled| String::from_utf8_lossy(&pulled.stdout).trim().to_owned());
+        skep_image::save(runtime.images(), &local_images, File::create(&path).map_err(Error::file("create", &path))?)?;
+        let mut pull_command = self.buildah_command();
+        pull_command.args(["pull", "--quiet"]).arg(format!("docker-archive:{}", path.display()));
+        let pull_output = pull_command.stderr(Stdio::inherit()).output();
+        let id = pull_output.as_ref().map(|pull_output| String::from_utf8_lossy(&pull_output.stdout).trim().to_owned());
         let id = id.unwrap_or_default();
-        check_exit_status("import of an image", pulled.map(|pulled| pulled.status))?;
+        check_exit_status("import of an image", pull_output.map(|pull_output| pull_output.status))?;
         fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         // buildah does not resolve an archive's short names to Docker Hub.
         check_exit_status(

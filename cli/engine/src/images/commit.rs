@@ -48,7 +48,7 @@ pub struct CommitContainer {
 pub struct ImportImage {
     /// The name to tag the new image with.
     pub reference: Option<Reference>,
-    /// The commit message; if empty, the source is named.
+    /// The commit message. If it is empty, a default message names the import's source.
     pub message: String,
     /// Dockerfile instructions to apply to the image's configuration.
     pub changes: Vec<String>,
@@ -65,24 +65,24 @@ impl Engine {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
         let (record, _) = runtime.record(&request.container)?;
-        let base: ImageId = record
+        let base_image_id: ImageId = record
             .image_id
             .parse()
             .map_err(|_| Error::bad_argument(format!("invalid image id {:?}", record.image_id)))?;
-        let image = runtime.images().image(&base)?;
+        let image = runtime.images().image(&base_image_id)?;
         if image.layers.len() >= LAYERS_MAX {
             return Err(Error::bad_argument(format!(
                 "max depth exceeded: {} has {LAYERS_MAX} layers",
                 record.config.image
             )));
         }
-        let mut changed = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
-        merge_config(&mut changed, &request.config)?;
-        changed.apply_instructions(&request.changes)?;
-        let mut draft = Draft::new(runtime.images(), Some(&base))?;
+        let mut edited_config = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
+        merge_config(&mut edited_config, &request.config)?;
+        edited_config.apply_instructions(&request.changes)?;
+        let mut draft = Draft::new(runtime.images(), Some(&base_image_id))?;
         let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut draft)?;
 
-        let mut document = runtime.images().configuration(&base)?;
+        let mut document = runtime.images().configuration(&base_image_id)?;
         let inherited_keys = ["architecture", "variant", "os", "os.version", "os.features", "history"];
         document.retain(|name, _| inherited_keys.contains(&name.as_str()));
         if !request.author.is_empty() {
@@ -96,8 +96,8 @@ impl Engine {
         if !has_layer {
             step.insert("empty_layer".to_owned(), true.into());
         }
-        let id = store_image(draft, document, step, &changed, request.reference.as_ref())?;
-        log_new_image_events(&runtime, "create", &id, &changed, request.reference.as_ref());
+        let id = store_image(draft, document, step, &edited_config, request.reference.as_ref())?;
+        log_new_image_events(&runtime, "create", &id, &edited_config, request.reference.as_ref());
         let name = request.reference.as_ref().map(Reference::familiar_reference).unwrap_or_default();
         let attributes = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
         runtime.journal().record_container_event(&record, "commit", &attributes);
@@ -111,8 +111,8 @@ impl Engine {
     pub fn import_image(&self, request: &ImportImage, archive: &mut dyn Read) -> Result<String> {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
-        let mut changed = EditedConfig::default();
-        changed.apply_instructions(&request.changes)?;
+        let mut edited_config = EditedConfig::default();
+        edited_config.apply_instructions(&request.changes)?;
         if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
         }
@@ -125,8 +125,8 @@ impl Engine {
         document.insert("os".to_owned(), platform.os.into());
         document.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
         let message = if request.message.is_empty() { "Imported from -" } else { &request.message };
-        let id = store_image(draft, document, new_history_entry(message), &changed, request.reference.as_ref())?;
-        log_new_image_events(&runtime, "import", &id, &changed, request.reference.as_ref());
+        let id = store_image(draft, document, new_history_entry(message), &edited_config, request.reference.as_ref())?;
+        log_new_image_events(&runtime, "import", &id, &edited_config, request.reference.as_ref());
         Ok(id)
     }
 
@@ -141,12 +141,12 @@ impl Engine {
         settings: &RegistrySettings,
         progress: Arc<dyn Progress>,
     ) -> Result<String> {
-        let (engine, mut request, from) = (self.clone(), request.clone(), url.to_owned());
+        let (engine, mut request, source_url) = (self.clone(), request.clone(), url.to_owned());
         if request.message.is_empty() {
-            request.message = format!("Imported from {from}");
+            request.message = format!("Imported from {source_url}");
         }
         let import = skep_image::download(url, settings, move |archive| {
-            progress.message(&format!("Downloading from {from}"));
+            progress.message(&format!("Downloading from {source_url}"));
             engine.import_image(&request, archive)
         });
         import.await?
@@ -184,8 +184,8 @@ fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfi
 }
 
 /// Overrides the container's configuration with the requested values. Lists and labels are merged.
-fn merge_config(changed: &mut EditedConfig, overrides: &Config) -> Result<()> {
-    let config = &mut changed.config;
+fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<()> {
+    let config = &mut edited_config.config;
     for (new_value, field) in [(&overrides.user, &mut config.user), (&overrides.working_dir, &mut config.working_dir)] {
         if !new_value.is_empty() {
             field.clone_from(new_value);
@@ -212,7 +212,7 @@ fn merge_config(changed: &mut EditedConfig, overrides: &Config) -> Result<()> {
     let stop_signal = overrides.stop_signal.clone().filter(|signal| !signal.is_empty());
     config.stop_signal = stop_signal.or(config.stop_signal.take());
     config.healthcheck = overrides.healthcheck.as_ref().map(to_runtime_health_check).or(config.healthcheck.take());
-    changed.on_build.extend(overrides.on_build.clone().unwrap_or_default());
+    edited_config.on_build.extend(overrides.on_build.clone().unwrap_or_default());
     Ok(())
 }
 
@@ -221,29 +221,29 @@ fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
         let pack = move || runtime.pack_changes(id, pause, &mut writer);
-        let packing = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
-        // This owns the only read end, so the packing thread gets `EPIPE` if it stops early.
-        let added = add_layer_unless_empty(draft, reader);
-        match packing.join() {
+        let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
+        // This call owns the pipe's only read end, so the packing thread gets `EPIPE` if the call returns early.
+        let add_result = add_layer_unless_empty(draft, reader);
+        match pack_thread.join() {
             Ok(Err(skep_runtime::Error::Copy { source, .. }))
-                if source.kind() == io::ErrorKind::BrokenPipe && added.is_err() =>
+                if source.kind() == io::ErrorKind::BrokenPipe && add_result.is_err() =>
             {
-                added
+                add_result
             }
-            Ok(packed) => packed.map_err(Error::from).and(added),
+            Ok(pack_result) => pack_result.map_err(Error::from).and(add_result),
             Err(_) => Err(Error::Pipe(io::Error::other("the thread that writes the layer archive exited early"))),
         }
     })
 }
 
 fn add_layer_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
-    let mut start = Vec::with_capacity(TAR_BLOCK_BYTES);
-    archive.by_ref().take(TAR_BLOCK_BYTES as u64).read_to_end(&mut start).map_err(Error::Pipe)?;
-    if start.iter().all(|byte| *byte == 0) {
+    let mut first_block = Vec::with_capacity(TAR_BLOCK_BYTES);
+    archive.by_ref().take(TAR_BLOCK_BYTES as u64).read_to_end(&mut first_block).map_err(Error::Pipe)?;
+    if first_block.iter().all(|byte| *byte == 0) {
         io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
         return Ok(false);
     }
-    draft.add_layer(Cursor::new(start).chain(archive))?;
+    draft.add_layer(Cursor::new(first_block).chain(archive))?;
     Ok(true)
 }
 

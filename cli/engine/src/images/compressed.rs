@@ -18,10 +18,10 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The archive cannot be read.
 pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut archive = BufReader::with_capacity(BUFFER_BYTES, archive);
-    let mut start = Vec::with_capacity(6);
-    archive.by_ref().take(6).read_to_end(&mut start)?;
-    let archive = Cursor::new(start.clone()).chain(archive);
-    Ok(match start.as_slice() {
+    let mut magic = Vec::with_capacity(6);
+    archive.by_ref().take(6).read_to_end(&mut magic)?;
+    let archive = Cursor::new(magic.clone()).chain(archive);
+    Ok(match magic.as_slice() {
         // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
             Box::new(MultiBzDecoder::new(archive))
@@ -60,9 +60,9 @@ impl<R: BufRead> XzReader<R> {
             if buffer.is_empty() {
                 return Ok(true);
             }
-            let zeros = buffer.iter().take_while(|byte| **byte == 0).count();
-            self.is_between = zeros == buffer.len();
-            self.source.consume(zeros);
+            let padding_len = buffer.iter().take_while(|byte| **byte == 0).count();
+            self.is_between = padding_len == buffer.len();
+            self.source.consume(padding_len);
         }
         Ok(false)
     }

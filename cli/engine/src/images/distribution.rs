@@ -13,9 +13,9 @@ pub struct Distribution {
     pub image: String,
     /// The digest of its manifest or index.
     pub digest: String,
-    /// Host names of the nodes that have it.
+    /// Host names of the nodes that have the image.
     pub nodes: Vec<String>,
-    /// Host names of the nodes that are pulling it.
+    /// Host names of the nodes that are pulling the image.
     pub coming: Vec<String>,
 }
 
@@ -26,12 +26,12 @@ impl Swarm {
     /// [`crate::ErrorKind::NotAManager`].
     pub async fn image_distribution(&self) -> Result<Vec<Distribution>> {
         let images = self.client().list_images().await?.into_iter();
-        let shape = |image: skep_cluster::api::ImagePlaces| Distribution {
+        let to_distribution = |image: skep_cluster::api::ImagePlaces| Distribution {
             image: image.name,
             digest: image.digest,
             nodes: image.here,
             coming: image.coming,
         };
-        Ok(images.map(shape).collect())
+        Ok(images.map(to_distribution).collect())
     }
 }

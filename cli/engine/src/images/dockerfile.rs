@@ -31,10 +31,10 @@ impl EditedConfig {
         let has_command = self.config.cmd.clone();
         let mut sets_command = false;
         for line in join_continuation_lines(changes) {
-            let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
+            let (name, arguments) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
             sets_command |= name.eq_ignore_ascii_case("cmd");
             let is_entrypoint = name.eq_ignore_ascii_case("entrypoint");
-            self.apply_instruction(name, rest.trim()).map_err(Error::bad_argument)?;
+            self.apply_instruction(name, arguments.trim()).map_err(Error::bad_argument)?;
             if is_entrypoint && !sets_command {
                 // The old `CMD` holds arguments for the old entrypoint.
                 self.config.cmd.clear();
@@ -46,29 +46,29 @@ impl EditedConfig {
         Ok(())
     }
 
-    fn apply_instruction(&mut self, name: &str, rest: &str) -> Result<(), String> {
+    fn apply_instruction(&mut self, name: &str, arguments: &str) -> Result<(), String> {
         let env = self.config.env.clone();
         let config = &mut self.config;
         match name.to_ascii_lowercase().as_str() {
-            "cmd" => config.cmd = parse_command(rest, &config.shell),
-            "entrypoint" => config.entrypoint = parse_command(rest, &config.shell),
-            "env" => parse_key_values("ENV", rest, &env)?
+            "cmd" => config.cmd = parse_command(arguments, &config.shell),
+            "entrypoint" => config.entrypoint = parse_command(arguments, &config.shell),
+            "env" => parse_key_values("ENV", arguments, &env)?
                 .into_iter()
                 .for_each(|(name, value)| set_env_var(&mut config.env, &name, &value)),
-            "expose" => add_exposed_ports(&mut config.exposed_ports, rest, &env)?,
-            "healthcheck" => config.healthcheck = Some(parse_health_check(rest)?),
-            "label" => config.labels.extend(parse_key_values("LABEL", rest, &env)?),
-            "onbuild" => self.on_build.push(parse_onbuild_trigger(rest)?),
+            "expose" => add_exposed_ports(&mut config.exposed_ports, arguments, &env)?,
+            "healthcheck" => config.healthcheck = Some(parse_health_check(arguments)?),
+            "label" => config.labels.extend(parse_key_values("LABEL", arguments, &env)?),
+            "onbuild" => self.on_build.push(parse_onbuild_trigger(arguments)?),
             "stopsignal" => {
-                let name = parse_single_argument("STOPSIGNAL", rest, &env)?;
+                let name = parse_single_argument("STOPSIGNAL", arguments, &env)?;
                 signal::parse(&name).map_err(|error| error.to_string())?;
                 config.stop_signal = Some(name);
             }
-            "user" => config.user = parse_single_argument("USER", rest, &env)?,
+            "user" => config.user = parse_single_argument("USER", arguments, &env)?,
             "volume" => {
-                let listed = parse_json_array(rest).unwrap_or_else(|| split_words(rest));
-                require_arguments("VOLUME", &listed)?;
-                for path in listed {
+                let entries = parse_json_array(arguments).unwrap_or_else(|| split_words(arguments));
+                require_arguments("VOLUME", &entries)?;
+                for path in entries {
                     let path = expand_quotes_and_variables(&path, &env, 0)?;
                     if path.is_empty() {
                         return Err("VOLUME specified can not be an empty string".to_owned());
@@ -77,12 +77,12 @@ impl EditedConfig {
                 }
             }
             "workdir" => {
-                let path = expand_quotes_and_variables(rest, &env, 0)?;
+                let path = expand_quotes_and_variables(arguments, &env, 0)?;
                 if path.is_empty() {
                     return Err("WORKDIR requires exactly one argument".to_owned());
                 }
-                let from = if path.starts_with('/') { "" } else { config.working_dir.as_str() };
-                config.working_dir = mount_point::normalised(&format!("/{from}/{path}"));
+                let base_dir = if path.starts_with('/') { "" } else { config.working_dir.as_str() };
+                config.working_dir = mount_point::normalised(&format!("/{base_dir}/{path}"));
             }
             _ => return Err(format!("{name} is not a valid change command")),
         }
@@ -92,20 +92,20 @@ impl EditedConfig {
 
 /// Joins lines into whole instructions: a trailing backslash continues a line, and `#` starts a comment line.
 fn join_continuation_lines(changes: &[String]) -> Vec<String> {
-    let mut joined = Vec::new();
-    let mut partial = String::new();
+    let mut instructions = Vec::new();
+    let mut current_instruction = String::new();
     for line in changes.iter().flat_map(|change| change.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         match line.strip_suffix('\\') {
-            Some(line) => partial.push_str(line),
-            None => joined.push(std::mem::take(&mut partial) + line),
+            Some(line) => current_instruction.push_str(line),
+            None => instructions.push(std::mem::take(&mut current_instruction) + line),
         }
     }
-    joined.extend((!partial.is_empty()).then_some(partial));
-    joined
+    instructions.extend((!current_instruction.is_empty()).then_some(current_instruction));
+    instructions
 }
 
 /// Parses a JSON array of strings, if the input is one.
@@ -115,12 +115,12 @@ fn parse_json_array(text: &str) -> Option<Vec<String>> {
 
 /// Parses a command in exec form or shell form.
 fn parse_command(text: &str, shell: &[String]) -> Vec<String> {
-    let script = || match (text, shell) {
+    let shell_form = || match (text, shell) {
         ("", _) => Vec::new(),
         (text, []) => ["/bin/sh", "-c", text].map(str::to_owned).to_vec(),
         (text, shell) => shell.iter().cloned().chain([text.to_owned()]).collect(),
     };
-    parse_json_array(text).unwrap_or_else(script)
+    parse_json_array(text).unwrap_or_else(shell_form)
 }
 
 fn require_arguments(instruction: &str, args: &[String]) -> Result<(), String> {
@@ -146,15 +146,16 @@ fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec
             expand_quotes_and_variables(value.trim(), env, 0)?,
         )]);
     }
-    let pair = |arg: &String| {
-        let missing = || format!("Syntax error - can't find = in {arg:?}. Must be of the form: name=value");
-        let (name, value) = arg.split_once('=').ok_or_else(missing)?;
+    let parse_pair = |arg: &String| {
+        let missing_equals_error =
+            || format!("Syntax error - can't find = in {arg:?}. Must be of the form: name=value");
+        let (name, value) = arg.split_once('=').ok_or_else(missing_equals_error)?;
         match expand_quotes_and_variables(name, env, 0)? {
             name if name.is_empty() => Err(format!("{instruction} names can not be blank")),
             name => Ok((name, expand_quotes_and_variables(value, env, 0)?)),
         }
     };
-    args.iter().map(pair).collect()
+    args.iter().map(parse_pair).collect()
 }
 
 pub(super) fn set_env_var(env: &mut Vec<String>, name: &str, value: &str) {
@@ -189,10 +190,10 @@ pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[St
 /// Parses the arguments of `HEALTHCHECK`: `NONE`, or `[--FLAG=VALUE …] CMD COMMAND`.
 fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
     let mut check = HealthCheck::default();
-    let mut rest = text;
-    while let Some(flag) = rest.strip_prefix("--") {
-        let (flag, next) = flag.split_once(char::is_whitespace).unwrap_or((flag, ""));
-        rest = next.trim_start();
+    let mut unparsed = text;
+    while let Some(flag) = unparsed.strip_prefix("--") {
+        let (flag, after_flag) = flag.split_once(char::is_whitespace).unwrap_or((flag, ""));
+        unparsed = after_flag.trim_start();
         let (name, value) = flag.split_once('=').ok_or_else(|| format!("missing a value on flag: {flag}"))?;
         let time = || match duration::parse_positive_nanoseconds(value) {
             Ok(time) if time != 0 && time < 1_000_000 => Err(format!("interval {value:?} cannot be less than 1ms")),
@@ -210,14 +211,14 @@ fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
             _ => return Err(format!("unknown flag: {name}")),
         }
     }
-    let (kind, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let rest = rest.trim();
-    check.test = match (kind.to_ascii_uppercase().as_str(), parse_json_array(rest)) {
+    let (kind, unparsed) = unparsed.split_once(char::is_whitespace).unwrap_or((unparsed, ""));
+    let unparsed = unparsed.trim();
+    check.test = match (kind.to_ascii_uppercase().as_str(), parse_json_array(unparsed)) {
         ("", _) => return Err("HEALTHCHECK requires at least one argument".to_owned()),
-        ("NONE", _) if rest.is_empty() => vec!["NONE".to_owned()],
+        ("NONE", _) if unparsed.is_empty() => vec!["NONE".to_owned()],
         ("NONE", _) => return Err("HEALTHCHECK NONE takes no arguments".to_owned()),
         ("CMD", Some(args)) if !args.is_empty() => [vec!["CMD".to_owned()], args].concat(),
-        ("CMD", None) if !rest.is_empty() => vec!["CMD-SHELL".to_owned(), rest.to_owned()],
+        ("CMD", None) if !unparsed.is_empty() => vec!["CMD-SHELL".to_owned(), unparsed.to_owned()],
         ("CMD", _) => return Err("missing command after HEALTHCHECK CMD".to_owned()),
         (kind, _) => return Err(format!("Unknown type {kind:?} in HEALTHCHECK (try CMD)")),
     };
@@ -246,7 +247,7 @@ fn split_words(text: &str) -> Vec<String> {
         match (quote, character) {
             _ if is_escaped => {}
             (None, '"' | '\'') => quote = Some(character),
-            (Some(open), _) if open == character => quote = None,
+            (Some(open_quote), _) if open_quote == character => quote = None,
             _ => {}
         }
         is_escaped = character == '\\' && !is_escaped && quote != Some('\'');
@@ -260,7 +261,8 @@ fn split_words(text: &str) -> Vec<String> {
 
 /// Removes quotes and backslashes, and expands variables.
 fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Result<String, String> {
-    let unfinished = |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
+    let unclosed_quote_error =
+        |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
     let mut characters = token.chars().peekable();
     let (mut text, mut is_quoted) = (String::new(), false);
     while let Some(character) = characters.next() {
@@ -269,7 +271,7 @@ fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Res
                 match characters.next() {
                     Some('\'') => break,
                     Some(other) => text.push(other),
-                    None => return Err(unfinished("single")),
+                    None => return Err(unclosed_quote_error("single")),
                 }
             },
             '"' => is_quoted = !is_quoted,
@@ -281,7 +283,7 @@ fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Res
             other => text.push(other),
         }
     }
-    if is_quoted { Err(unfinished("double")) } else { Ok(text) }
+    if is_quoted { Err(unclosed_quote_error("double")) } else { Ok(text) }
 }
 
 /// Expands the text after a `$`: `NAME`, `{NAME}`, or a form with a modifier such as `{NAME:-DEFAULT}`.
@@ -290,34 +292,34 @@ fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: 
         let defined = env.iter().filter_map(|variable| variable.split_once('='));
         defined.into_iter().find(|(defined, _)| *defined == name).map(|(_, value)| value.to_owned())
     };
-    let is_named = |character: &char| character.is_ascii_alphanumeric() || *character == '_';
+    let is_name_char = |character: &char| character.is_ascii_alphanumeric() || *character == '_';
     if characters.next_if_eq(&'{').is_none() {
-        let name: String = std::iter::from_fn(|| characters.next_if(is_named)).collect();
+        let name: String = std::iter::from_fn(|| characters.next_if(is_name_char)).collect();
         return Ok(if name.is_empty() { "$".to_owned() } else { value(&name).unwrap_or_default() });
     }
-    let (mut inside, mut open) = (String::new(), 1);
-    while open > 0 {
+    let (mut expression, mut open_braces) = (String::new(), 1);
+    while open_braces > 0 {
         let character = characters.next().ok_or("syntax error: missing '}'")?;
-        open = match character {
-            '{' => open + 1,
-            '}' => open - 1,
-            _ => open,
+        open_braces = match character {
+            '{' => open_braces + 1,
+            '}' => open_braces - 1,
+            _ => open_braces,
         };
-        inside.extend((open > 0).then_some(character));
+        expression.extend((open_braces > 0).then_some(character));
     }
     if depth >= NESTED_MAX {
         return Err("syntax error: variables are nested too deeply".to_owned());
     }
-    let end = inside.find(|character| !is_named(&character)).unwrap_or(inside.len());
-    let (name, modifier) = inside.split_at(end);
+    let name_end = expression.find(|character| !is_name_char(&character)).unwrap_or(expression.len());
+    let (name, modifier) = expression.split_at(name_end);
     // With a colon, an empty variable counts as unset.
-    let (found, rest) = match modifier.strip_prefix(':') {
+    let (variable_value, rest) = match modifier.strip_prefix(':') {
         Some(rest) => (value(name).filter(|value| !value.is_empty()), rest),
         None => (value(name), modifier),
     };
-    match (rest.chars().next(), found) {
-        (None, found) if modifier.is_empty() => Ok(found.unwrap_or_default()),
-        (Some('-'), Some(found)) => Ok(found),
+    match (rest.chars().next(), variable_value) {
+        (None, variable_value) if modifier.is_empty() => Ok(variable_value.unwrap_or_default()),
+        (Some('-'), Some(variable_value)) => Ok(variable_value),
         (Some('-'), None) | (Some('+'), Some(_)) => expand_quotes_and_variables(&rest[1..], env, depth + 1),
         (Some('+'), None) => Ok(String::new()),
         _ => Err(format!("unsupported modifier ({modifier}) in substitution")),

@@ -25,8 +25,9 @@ impl Engine {
 
 fn build_history_items(image: &Image) -> Vec<HistoryItem> {
     let mut sizes = image.layers.iter().map(|layer| i64::try_from(layer.size).unwrap_or(i64::MAX));
-    let unknown = vec![HistoryEntry::default(); if image.history.is_empty() { image.layers.len() } else { 0 }];
-    let item = |step: &HistoryEntry| HistoryItem {
+    let placeholder_steps =
+        vec![HistoryEntry::default(); if image.history.is_empty() { image.layers.len() } else { 0 }];
+    let to_item = |step: &HistoryEntry| HistoryItem {
         id: MISSING.to_owned(),
         created: step
             .created
@@ -38,11 +39,11 @@ fn build_history_items(image: &Image) -> Vec<HistoryItem> {
         size: if step.empty_layer { 0 } else { sizes.next().unwrap_or_default() },
         comment: step.comment.clone().unwrap_or_default(),
     };
-    let mut items: Vec<HistoryItem> = image.history.iter().chain(&unknown).map(item).collect();
+    let mut items: Vec<HistoryItem> = image.history.iter().chain(&placeholder_steps).map(to_item).collect();
     items.reverse();
-    if let Some(last) = items.first_mut() {
-        last.id = image.id.to_string();
-        last.tags = Some(image.references.iter().map(Reference::familiar_reference).collect());
+    if let Some(newest_item) = items.first_mut() {
+        newest_item.id = image.id.to_string();
+        newest_item.tags = Some(image.references.iter().map(Reference::familiar_reference).collect());
     }
     items
 }

@@ -62,11 +62,11 @@ impl Engine {
                 && is_before(image, until)
                 && since.is_none_or(|since| image.created.is_some_and(|created| created > since))
         });
-        let users = if request.containers { Some(runtime.list(true)?) } else { None };
+        let all_containers = if request.containers { Some(runtime.list(true)?) } else { None };
         let summaries = images.iter().filter_map(|image| {
             let summary = to_image_summary(image, &name_filter)?;
-            let containers = users.as_ref().map_or(-1, |users| {
-                let count = users.iter().filter(|container| container.image_id == summary.id).count();
+            let containers = all_containers.as_ref().map_or(-1, |all_containers| {
+                let count = all_containers.iter().filter(|container| container.image_id == summary.id).count();
                 i64::try_from(count).unwrap_or(i64::MAX)
             });
             let shared_size = layers.as_ref().map_or(-1, |layers| layers.shared_size(image));
@@ -98,31 +98,31 @@ impl NameFilter {
 
     fn matches(&self, name: &Reference) -> bool {
         let (repository, reference) = (name.familiar_name(), name.familiar_reference());
-        let is_named = match (&self.name, &self.exact, &self.pattern) {
+        let matches_name = match (&self.name, &self.exact, &self.pattern) {
             (Some(text), Some(exact), _) => {
                 exact == name || (Reference::repository(text).is_some() && exact.name() == name.name())
             }
             (_, _, Some(pattern)) => pattern.is_match(&repository),
             _ => true,
         };
-        let forms = [repository, reference, name.name(), name.to_string()];
-        let matches = |pattern: &Regex| forms.iter().any(|form| pattern.is_match(form));
-        is_named && (self.patterns.is_empty() || self.patterns.iter().any(matches))
+        let name_forms = [repository, reference, name.name(), name.to_string()];
+        let matches = |pattern: &Regex| name_forms.iter().any(|form| pattern.is_match(form));
+        matches_name && (self.patterns.is_empty() || self.patterns.iter().any(matches))
     }
 
     /// An image's matching tags and digests; `None` if the image does not match.
     fn matching_names(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
-        let tagged: Vec<&Reference> = tags.iter().filter(|name| self.matches(name)).collect();
+        let matching_tags: Vec<&Reference> = tags.iter().filter(|name| self.matches(name)).collect();
         // Clients treat a digest as a name of its own if its repository is not shown with a tag.
         let is_shown =
-            |digest: &&Reference| self.matches(digest) || tagged.iter().any(|name| name.name() == digest.name());
-        let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(format_repo_digest).collect();
+            |digest: &&Reference| self.matches(digest) || matching_tags.iter().any(|name| name.name() == digest.name());
+        let repo_digests: Vec<String> = digests.iter().filter(is_shown).filter_map(format_repo_digest).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();
         let is_match = match is_nameless {
             true => self.name.is_none() && self.patterns.is_empty(),
-            false => !tagged.is_empty() || !pinned.is_empty(),
+            false => !matching_tags.is_empty() || !repo_digests.is_empty(),
         };
-        is_match.then(|| (tagged.into_iter().map(Reference::familiar_reference).collect(), pinned))
+        is_match.then(|| (matching_tags.into_iter().map(Reference::familiar_reference).collect(), repo_digests))
     }
 }
 
@@ -148,25 +148,25 @@ fn to_image_summary(image: &Image, name_filter: &NameFilter) -> Option<Summary> 
 /// Converts a Go `path.Match` pattern: `*` matches any run of non-slash characters, `?` matches one, `[a-z]` and
 /// `[^a-z]` are character classes, and a backslash escapes the next character.
 fn glob_to_regex(text: &str) -> Result<Regex> {
-    let invalid = || Error::bad_argument(format!("invalid reference format: {text:?}: syntax error in pattern"));
+    let syntax_error = || Error::bad_argument(format!("invalid reference format: {text:?}: syntax error in pattern"));
     let mut pattern = String::from(r"(?s)\A");
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match character {
             '*' => pattern.push_str("[^/]*"),
             '?' => pattern.push_str("[^/]"),
-            '[' => pattern.push_str(&parse_char_class(&mut characters).ok_or_else(invalid)?),
-            '\\' => pattern.push_str(&regex::escape(&characters.next().ok_or_else(invalid)?.to_string())),
+            '[' => pattern.push_str(&parse_char_class(&mut characters).ok_or_else(syntax_error)?),
+            '\\' => pattern.push_str(&regex::escape(&characters.next().ok_or_else(syntax_error)?.to_string())),
             other => pattern.push_str(&regex::escape(&other.to_string())),
         }
     }
     pattern.push_str(r"\z");
-    Regex::new(&pattern).map_err(|_| invalid())
+    Regex::new(&pattern).map_err(|_| syntax_error())
 }
 
 /// Parses a glob's character class after its opening bracket.
 fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
-    let literal = |character: char| format!("\\x{{{:x}}}", u32::from(character));
+    let escape_char = |character: char| format!("\\x{{{:x}}}", u32::from(character));
     let mut class = String::from("[");
     let mut next = characters.next()?;
     if next == '^' {
@@ -177,19 +177,19 @@ fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
     while is_first || next != ']' {
         match next {
             '-' | ']' => return None,
-            '\\' => class.push_str(&literal(characters.next()?)),
-            other => class.push_str(&literal(other)),
+            '\\' => class.push_str(&escape_char(characters.next()?)),
+            other => class.push_str(&escape_char(other)),
         }
         is_first = false;
         next = characters.next()?;
         if next == '-' {
-            let last = match characters.next()? {
+            let range_end = match characters.next()? {
                 '\\' => characters.next()?,
                 '-' | ']' => return None,
                 other => other,
             };
             class.push('-');
-            class.push_str(&literal(last));
+            class.push_str(&escape_char(range_end));
             next = characters.next()?;
         }
     }

@@ -37,27 +37,27 @@ impl Engine {
 fn find_manifest_descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descriptor> {
     let image = runtime.images().resolve(id).ok()?;
     let digest = image.manifest?;
-    // If a blob that it lists is missing locally, the image would be exported with a different manifest.
-    let found = export_manifest_summary(runtime.images(), &image.id).ok().filter(|found| found.digest == digest);
-    let (media_type, size) = found.map(|found| (found.media_type, found.size)).unzip();
+    // If a blob listed in the original manifest is missing locally, the image would be exported with a different manifest.
+    let summary = export_manifest_summary(runtime.images(), &image.id).ok().filter(|summary| summary.digest == digest);
+    let (media_type, size) = summary.map(|summary| (summary.media_type, summary.size)).unzip();
     Some(docker::Descriptor { media_type, digest: Some(digest.to_string()), size })
 }
 
-/// Empty for an image that can run, but lacks the local content needed to save it.
+/// Lists an image's manifests. The list is empty if the image can run but lacks the local content needed to save it.
 pub(super) fn to_docker_manifests(runtime: &Runtime, image: &Image) -> Vec<docker::Manifest> {
-    let Ok(found) = export_manifest_summary(runtime.images(), &image.id) else { return Vec::new() };
+    let Ok(summary) = export_manifest_summary(runtime.images(), &image.id) else { return Vec::new() };
     let platform =
         Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant: image.variant.clone() };
     let users = runtime.image_users(&image.id).into_iter();
     vec![docker::Manifest {
-        id: found.digest.to_string(),
+        id: summary.digest.to_string(),
         descriptor: docker::Descriptor {
-            media_type: Some(found.media_type),
-            digest: Some(found.digest.to_string()),
-            size: Some(found.size),
+            media_type: Some(summary.media_type),
+            digest: Some(summary.digest.to_string()),
+            size: Some(summary.size),
         },
         available: true,
-        size: docker::ManifestSize { content: found.content, total: found.content + image.size },
+        size: docker::ManifestSize { content: summary.content, total: summary.content + image.size },
         kind: "image".to_owned(),
         image_data: Some(docker::ImageData {
             platform: platform.into(),

@@ -90,13 +90,13 @@ impl Engine {
     /// # Errors
     /// The registry returns an error.
     pub async fn image_distribution(&self, reference: &Reference, options: &PullOptions) -> Result<Distribution> {
-        let found = skep_image::resolve_digest(reference, options).await?;
+        let resolved = skep_image::resolve_digest(reference, options).await?;
         let descriptor = Descriptor {
-            media_type: Some(found.media_type),
-            digest: Some(found.digest.to_string()),
-            size: Some(found.size),
+            media_type: Some(resolved.media_type),
+            digest: Some(resolved.digest.to_string()),
+            size: Some(resolved.size),
         };
-        Ok(Distribution { descriptor, platforms: found.platforms.into_iter().map(Into::into).collect() })
+        Ok(Distribution { descriptor, platforms: resolved.platforms.into_iter().map(Into::into).collect() })
     }
 
     /// Searches a registry for repositories.
@@ -107,22 +107,22 @@ impl Engine {
         let filters = &request.filters;
         filters.reject_unknown_keys(&["is-automated", "is-official", "stars"])?;
         let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
-        let mut stars = 0;
+        let mut min_stars = 0;
         for text in filters.values("stars") {
-            let invalid = |_| Error::bad_argument(format!("invalid filter 'stars={text}'"));
-            stars = text.parse::<i64>().map_err(invalid)?.max(stars);
+            let invalid_filter_error = |_| Error::bad_argument(format!("invalid filter 'stars={text}'"));
+            min_stars = text.parse::<i64>().map_err(invalid_filter_error)?.max(min_stars);
         }
         let limit = if request.limit == 0 { RESULTS_DEFAULT } else { request.limit };
         let limit = u32::try_from(limit).ok().filter(|limit| (1..=RESULTS_MAX).contains(&i64::from(*limit)));
         let limit = limit.ok_or_else(|| {
             Error::bad_argument(format!("limit {} is outside the range of [1, {RESULTS_MAX}]", request.limit))
         })?;
-        let mut found = skep_image::search(&request.term, limit, options).await?;
-        found.retain(|one| {
-            one.star_count >= stars
-                && official.is_none_or(|official| official == one.is_official)
-                && automated.is_none_or(|automated| automated == one.is_automated)
+        let mut results = skep_image::search(&request.term, limit, options).await?;
+        results.retain(|result| {
+            result.star_count >= min_stars
+                && official.is_none_or(|official| official == result.is_official)
+                && automated.is_none_or(|automated| automated == result.is_automated)
         });
-        Ok(found)
+        Ok(results)
     }
 }

@@ -56,11 +56,11 @@ pub fn push_finished_message(tag: &str, pushed: &Pushed) -> String {
 
 /// The output for a loaded image.
 pub fn loaded(image: &Loaded) -> Vec<String> {
-    let taken = image.taken.iter().map(|(name, other)| {
+    let rename_messages = image.taken.iter().map(|(name, other)| {
         let name = name.familiar_reference();
         format!("The image {name} already exists, renaming the old one with ID {other} to empty string")
     });
     let names = image.names.iter().map(|name| format!("Loaded image: {}", name.familiar_reference()));
-    let nameless = image.names.is_empty().then(|| format!("Loaded image ID: {}", image.id));
-    taken.chain(names).chain(nameless).collect()
+    let id_message = image.names.is_empty().then(|| format!("Loaded image ID: {}", image.id));
+    rename_messages.chain(names).chain(id_message).collect()
 }

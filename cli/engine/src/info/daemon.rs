@@ -61,8 +61,8 @@ pub fn daemon_version(oldest: &str, newest: &str) -> Version {
 }
 
 fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
-    let is_unified = info.cgroup_version.as_deref() == Some("2");
-    let none = || Some(into_json_object(json!({ "ID": NOT_AVAILABLE, "Expected": NOT_AVAILABLE })));
+    let is_cgroup_v2 = info.cgroup_version.as_deref() == Some("2");
+    let unavailable_commit = || Some(into_json_object(json!({ "ID": NOT_AVAILABLE, "Expected": NOT_AVAILABLE })));
     let registry = json!({ "Name": "docker.io", "Mirrors": [], "Secure": true, "Official": true });
     Info {
         driver_status: Some(Vec::new()),
@@ -73,7 +73,7 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         cpu_shares: Some(true),
         cpu_set: Some(true),
         pids_limit: Some(true),
-        oom_kill_disable: Some(!is_unified),
+        oom_kill_disable: Some(!is_cgroup_v2),
         // skep enables forwarding when the first network needs it.
         ipv4_forwarding: Some(true),
         // skep does not want bridge netfilter enabled, but old clients warn if these fields are false.
@@ -104,9 +104,9 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         live_restore_enabled: Some(true),
         isolation: Some(String::new()),
         init_binary: Some("docker-init".to_owned()),
-        containerd_commit: none(),
-        runc_commit: none(),
-        init_commit: none(),
+        containerd_commit: unavailable_commit(),
+        runc_commit: unavailable_commit(),
+        init_commit: unavailable_commit(),
         warnings: info.warnings.clone().map(|all| all.iter().map(|warning| format!("WARNING: {warning}")).collect()),
         ..info
     }

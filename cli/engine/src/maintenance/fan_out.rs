@@ -19,13 +19,13 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::nodes::ListNodes;
 
-/// How many nodes work at a time.
+/// The maximum number of nodes that handle a request concurrently.
 const CONCURRENCY: usize = 32;
-/// How long a node may take. Both walk every file of its volumes and containers.
+/// How long a node may take. Measuring disk usage and pruning both walk every file of the node's volumes and containers.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// One node's answer.
+/// The result of a maintenance request on one node.
 #[derive(Debug)]
 pub struct NodeResult<T> {
     /// The node's ID.
@@ -57,7 +57,7 @@ impl Swarm {
 
     /// The volumes of every node that match the filters of `volume ls`, with their sizes.
     pub(crate) async fn volume_usage_of_all_nodes(&self, filters: &Filters) -> Result<Vec<NodeResult<Vec<Volume>>>> {
-        // A bad filter is one error, not one for each node.
+        // Validate the filters here, so that an invalid one gives a single error instead of one per node.
         filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
         filters.flag("dangling")?;
         filters.names("name")?;
@@ -69,15 +69,15 @@ impl Swarm {
     /// are being moved, backed up or restored.
     ///
     /// # Errors
-    /// A filter is invalid, or the nodes or services cannot be listed. Nothing was removed then.
+    /// A filter is invalid, or the nodes or services cannot be listed. In these cases nothing has been removed.
     pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<PruneReport>>> {
         let results = self.prune_all_nodes_with_notes(selection).await?.into_iter();
-        let report = |it: NodeResult<NodePrune>| NodeResult {
-            node_id: it.node_id,
-            hostname: it.hostname,
-            result: it.result.map(|pruned| pruned.report),
+        let to_report = |node_result: NodeResult<NodePrune>| NodeResult {
+            node_id: node_result.node_id,
+            hostname: node_result.hostname,
+            result: node_result.result.map(|pruned| pruned.report),
         };
-        Ok(results.map(report).collect())
+        Ok(results.map(to_report).collect())
     }
 
     /// Prunes like [`Self::prune_all_nodes`], and also reports the volumes that were not removed.
@@ -86,7 +86,7 @@ impl Swarm {
     /// As [`Self::prune_all_nodes`].
     pub async fn prune_all_nodes_with_notes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<NodePrune>>> {
         let selection = &selection.normalize()?;
-        let mounted = &match selection.volumes {
+        let mounted_volumes = &match selection.volumes {
             Some(_) => self.list_mounted_volume_names().await?,
             None => BTreeSet::new(),
         };
@@ -97,7 +97,7 @@ impl Swarm {
                 let state = self.client().list_volumes(ListVolumesRequest {}).await.map_err(|error| {
                     Error::from(error).because("nothing was pruned: cannot ask the leader which volumes services use")
                 })?;
-                spared_volumes = volumes_to_spare(&state, mounted, &node_id);
+                spared_volumes = volumes_to_spare(&state, mounted_volumes, &node_id);
             }
             let request = Request::Prune { selection: selection.clone(), spared_volumes };
             self.call_node(node_id, &request, PRUNE_TIMEOUT).await
@@ -140,13 +140,14 @@ impl Swarm {
         request: &Request,
         limit: Duration,
     ) -> Result<T> {
-        let malformed = |error| Error::new(ErrorKind::Internal, format!("malformed maintenance message: {error}"));
-        let request = serde_json::to_vec(request).map_err(malformed)?;
+        let malformed_error =
+            |error| Error::new(ErrorKind::Internal, format!("malformed maintenance message: {error}"));
+        let request = serde_json::to_vec(request).map_err(malformed_error)?;
         let response = timeout(limit, self.client().maintain(&node_id, request)).await.map_err(|_| {
             Error::new(ErrorKind::Timeout, format!("no answer within {} s; it may still be working", limit.as_secs()))
         })?;
         let response = response.map_err(|error| match error.kind() {
-            // Release 0.2.0 has no status code for this.
+            // Release 0.2.0 has no status code for an unknown request, so match the error message.
             _ if error.to_string().contains("the node does not understand the request") => {
                 Error::new(ErrorKind::NotSupported, "its version is too old for this command: upgrade it")
             }
@@ -156,7 +157,7 @@ impl Swarm {
             ErrorKind::Unavailable => Error::from(error).because("cannot reach it on port 7946/tcp"),
             _ => error.into(),
         })?;
-        serde_json::from_slice(&response).map_err(malformed)
+        serde_json::from_slice(&response).map_err(malformed_error)
     }
 }
 
@@ -173,19 +174,22 @@ pub(crate) async fn await_unless_down<T>(node: Node, response: impl Future<Outpu
 
 /// The volumes that a prune must keep on a node. `mounted` has the names in services' current and previous mounts.
 fn volumes_to_spare(state: &ListVolumesResponse, mounted: &BTreeSet<String>, node_id: &str) -> BTreeSet<String> {
-    let used = state.volumes.iter().filter(|volume| !volume.users.is_empty()).filter_map(|volume| volume.copy.as_ref());
-    // The leader does not know where the data is of a service that has run no task since the upgrade: keep every copy.
+    let used_copies =
+        state.volumes.iter().filter(|volume| !volume.users.is_empty()).filter_map(|volume| volume.copy.as_ref());
+    // Start by keeping every copy, because the leader does not know which node has the data of a service that has run no task since the
+    // upgrade.
     let mut spared = mounted.clone();
-    for copy in used.clone() {
+    for copy in used_copies.clone() {
         spared.remove(&copy.name);
     }
-    spared.extend(used.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
-    let protected = state.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
-    spared.extend(protected.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
+    spared.extend(used_copies.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
+    let protected_copies =
+        state.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
+    spared.extend(protected_copies.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
     for operation in &state.operations {
         let has_ended = matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed);
-        let is_here = operation.source == node_id || operation.destination == node_id;
-        if is_here && !(has_ended && operation.cleanup_nodes.is_empty()) {
+        let involves_node = operation.source == node_id || operation.destination == node_id;
+        if involves_node && !(has_ended && operation.cleanup_nodes.is_empty()) {
             spared.extend(operation.volumes.iter().cloned());
         }
     }

@@ -52,21 +52,23 @@ impl Engine {
         Ok((pruned?, warning))
     }
 
-    /// Uses a thread, because the caller may be inside an async runtime.
+    /// Fetches the images of the stacks' recent releases. It uses a separate thread, because the caller may be inside an async runtime.
     fn fetch_release_images(&self) -> Result<Vec<String>> {
-        let failed = |cause: &dyn std::fmt::Display| Error::new(ErrorKind::Unavailable, cause.to_string());
+        let unavailable_error = |cause: &dyn std::fmt::Display| Error::new(ErrorKind::Unavailable, cause.to_string());
         let fetch = || {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|it| failed(&it))?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .map_err(|it| unavailable_error(&it))?;
             let call = async {
                 Ok(self.connect_to_local_agent().await?.list_release_images(ListReleaseImagesRequest {}).await?.images)
             };
             let response = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, call).await });
-            response.map_err(|_| failed(&"the managers do not answer"))?
+            response.map_err(|_| unavailable_error(&"the managers do not answer"))?
         };
         std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, fetch).map_err(|it| failed(&it))?;
-            thread.join().map_err(|_| failed(&"the lookup has panicked"))?
+            let thread = std::thread::Builder::new().spawn_scoped(scope, fetch).map_err(|it| unavailable_error(&it))?;
+            thread.join().map_err(|_| unavailable_error(&"the lookup has panicked"))?
         })
     }
 

@@ -55,8 +55,8 @@ impl Engine {
                 serde_json::to_vec(&self.prune_selection(selection.normalize()?, spared_volumes, service_images).await)
             }
             Request::UsageHistory { service_id, end_age_ms } => {
-                let read = move || read_local_series(&engine.roots().root, service_id.as_deref(), end_age_ms);
-                serde_json::to_vec(&run_blocking(read).await?)
+                let read_series = move || read_local_series(&engine.roots().root, service_id.as_deref(), end_age_ms);
+                serde_json::to_vec(&run_blocking(read_series).await?)
             }
             Request::RemoveVolume { name, created_at } => {
                 self.wait_for_tasks_to_release(&name).await?;
@@ -103,7 +103,7 @@ impl Engine {
         Ok(volumes)
     }
 
-    /// Containers go first, because they keep the other objects in use.
+    /// Prunes the selected kinds of objects. Containers are pruned first, because they keep the other objects in use.
     async fn prune_selection(
         &self,
         selection: PruneSelection,
@@ -135,10 +135,10 @@ impl Engine {
             report.space_reclaimed += pruned.space_reclaimed;
         }
         if let Some(filters) = selection.images {
-            let (engine, spared) = (self.clone(), service_images.await);
+            let (engine, spared_images) = (self.clone(), service_images.await);
             let result = run_blocking(move || {
-                let spared = spared?;
-                engine.prune_images_except(&PruneImages { filters }, Some(&|image| spared.contains(image)))
+                let spared_images = spared_images?;
+                engine.prune_images_except(&PruneImages { filters }, Some(&|image| spared_images.contains(image)))
             });
             let pruned = report.record_error("images", result.await);
             report.images = pruned.images_deleted;
@@ -155,7 +155,7 @@ impl Engine {
 }
 
 impl PruneReport {
-    /// The result of one step; empty if it failed, which is added to the errors.
+    /// Returns the value of one prune step. If the step failed, records its error and returns the default value.
     fn record_error<T: Default>(&mut self, objects: &str, result: Result<T>) -> T {
         result.unwrap_or_else(|error| {
             self.errors.push(format!("cannot prune {objects}: {}", chain_of(&error)));

@@ -16,7 +16,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[non_exhaustive]
 pub enum LogArchiveRequest {
-    /// Changes nothing.
+    /// Lists the archive without changing it.
     List,
     /// Deletes the logs of these services or tasks.
     Remove(Vec<String>),
@@ -37,11 +37,11 @@ pub enum LogArchiveRequest {
 pub struct LogArchiveReport {
     /// The limits in force.
     pub limits: LogArchiveLimits,
-    /// What the archive holds.
+    /// The services that have logs in the archive.
     pub services: Vec<ArchivedService>,
-    /// What a removal has deleted.
+    /// The services whose logs the request deleted.
     pub removed: Vec<ArchivedService>,
-    /// The names in a removal that matched something.
+    /// The names in a removal request that matched archived logs.
     pub matched: BTreeSet<String>,
 }
 
@@ -73,9 +73,9 @@ impl Engine {
 
 fn explain_limits_error(error: skep_runtime::Error, has_removed: bool) -> Error {
     let skep_runtime::Error::Damaged { path, .. } = &error else { return error.into() };
-    let done = if has_removed { "the logs were deleted, but " } else { "" };
+    let prefix = if has_removed { "the logs were deleted, but " } else { "" };
     let remedy = "run `skep system log-archive limits` with both --max-age and --max-size";
-    Error::new(error.kind(), format!("{done}{} is damaged, so its limits do not apply: {remedy}", path.display()))
+    Error::new(error.kind(), format!("{prefix}{} is damaged, so its limits do not apply: {remedy}", path.display()))
 }
 
 /// Keeps the archive within its limits. Never returns.

@@ -29,9 +29,9 @@ pub(crate) enum Request {
     VolumeUsage { filters: Filters },
     /// Answered with a [`NodePrune`].
     Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
-    /// Removes a volume if it is still the one that was created at that time. Answered with `null`.
+    /// Removes a volume if its creation time is still `created_at`. The response is `null`.
     RemoveVolume { name: String, created_at: String },
-    /// Answered with the CPU and memory history of a service or, without one, of the machine.
+    /// Requests the CPU and memory history of a service, or of the host if `service_id` is `None`.
     UsageHistory { service_id: Option<String>, end_age_ms: u32 },
 }
 
@@ -40,7 +40,7 @@ pub(crate) enum Request {
 pub struct NodeDiskUsage {
     /// In the order of [`crate::usage::Kind::ALL`].
     pub totals: [Totals; 4],
-    /// Each object; empty unless details were requested.
+    /// The usage of each object. Empty unless details were requested.
     pub details: DiskUsage,
 }
 
@@ -73,9 +73,9 @@ impl PruneSelection {
         let now = Timestamp::now();
         for filters in [&mut self.containers, &mut self.networks, &mut self.images].into_iter().flatten() {
             for text in filters.take("until") {
-                let invalid =
+                let invalid_filter_error =
                     |_| Error::bad_argument(format!("invalid filter 'until={text}': use a time or a duration"));
-                filters.add("until", parse_time_arg(&text, now).map_err(invalid)?.to_string());
+                filters.add("until", parse_time_arg(&text, now).map_err(invalid_filter_error)?.to_string());
             }
         }
         Ok(self)
@@ -96,7 +96,7 @@ pub struct PruneReport {
     pub images: Vec<Deleted>,
     /// The reclaimed disk space in bytes.
     pub space_reclaimed: u64,
-    /// One for each kind of object that could not be pruned. The other kinds were.
+    /// One error message for each kind of object that could not be pruned. The other kinds were still pruned.
     pub errors: Vec<String>,
 }
 
@@ -104,10 +104,10 @@ pub struct PruneReport {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodePrune {
-    /// What it removed.
+    /// The objects that the prune removed.
     #[serde(flatten)]
     pub report: PruneReport,
-    /// One sentence for each unused volume that it kept for the swarm.
+    /// One note for each unused volume that the prune kept for the swarm.
     #[serde(default)]
     pub kept: Vec<String>,
 }

@@ -27,7 +27,7 @@ impl Engine {
         step: &[&Item],
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
-        let failed = |error: Error| {
+        let add_step_context = |error: Error| {
             let names: Vec<&str> = step.iter().map(|item| item.name.as_str()).collect();
             let kind = step.first().map_or("", |item| item.kind.word());
             error.because(format!("cannot migrate {kind} {}", names.join(", ")))
@@ -36,7 +36,7 @@ impl Engine {
             [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
             images => self.migrate_images(docker, images, progress).await,
         };
-        result.map_err(failed)
+        result.map_err(add_step_context)
     }
 
     async fn migrate_images(
@@ -47,9 +47,9 @@ impl Engine {
     ) -> Result<Vec<String>> {
         let (mut export_names, mut names) = (Vec::new(), Vec::new());
         for item in images {
-            if let Some(MigrationWork::Image(called, free)) = &item.work {
-                export_names.extend(called.iter().cloned());
-                names.extend(free.iter().cloned());
+            if let Some(MigrationWork::Image(docker_references, unclaimed_names)) = &item.work {
+                export_names.extend(docker_references.iter().cloned());
+                names.extend(unclaimed_names.iter().cloned());
             }
         }
         let engine = self.clone();
@@ -71,10 +71,12 @@ impl Engine {
                 let request = request.clone();
                 run_blocking(move || engine.create_volume(&request)).await?;
             }
-            Some(MigrationWork::Files(VolumeCopy { from, labels, anonymous })) => {
-                let (from, labels, anonymous) = (from.clone(), labels.clone(), *anonymous);
-                run_blocking(move || Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &from)?))
-                    .await?;
+            Some(MigrationWork::Files(VolumeCopy { from: source_dir, labels, anonymous })) => {
+                let (source_dir, labels, anonymous) = (source_dir.clone(), labels.clone(), *anonymous);
+                run_blocking(move || {
+                    Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &source_dir)?)
+                })
+                .await?;
             }
             Some(MigrationWork::Network(request)) => _ = self.migrate_network(request).await?,
             Some(MigrationWork::Container(creation)) => return self.migrate_container(creation).await,
@@ -125,9 +127,9 @@ impl Engine {
     /// The local name of a container's image: the requested name, or the id if that name now refers to another image.
     fn local_image_name(&self, requested: &str, image: &Image) -> Result<String> {
         let images = self.local_image_inventory()?;
-        let found = images.iter().find(|other| other.is_same_image(image));
-        let found = found.ok_or_else(|| Error::not_found(format!("No such image: {requested}")))?;
-        let is_named = requested.parse::<Reference>().is_ok_and(|name| found.names.contains(&name));
-        Ok(if is_named { requested.to_owned() } else { found.ids.first().cloned().unwrap_or_default() })
+        let local_image = images.iter().find(|other| other.is_same_image(image));
+        let local_image = local_image.ok_or_else(|| Error::not_found(format!("No such image: {requested}")))?;
+        let has_requested_name = requested.parse::<Reference>().is_ok_and(|name| local_image.names.contains(&name));
+        Ok(if has_requested_name { requested.to_owned() } else { local_image.ids.first().cloned().unwrap_or_default() })
     }
 }

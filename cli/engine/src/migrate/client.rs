@@ -25,7 +25,7 @@ use crate::error::{Error, Result, chain_of};
 /// The timeout for responses other than image archives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The size limit for responses other than image archives. One may hold the contents of all configs.
+/// The size limit for responses other than image archives. A single response may hold the contents of all configs.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The response header with the daemon's API version.
@@ -60,11 +60,15 @@ impl Docker {
     /// [`ErrorKind::BadArgument`] for a remote daemon, [`ErrorKind::Unavailable`] if it does not respond.
     pub async fn connect(address: &str) -> Result<Self> {
         let docker = Self { address: address.to_owned(), socket: parse_socket_path(address)?, version: String::new() };
-        let spoken = with_timeout(docker.send_get_request("/_ping")).await?.response;
-        let version =
-            spoken.headers().get(API_HEADER).and_then(|version| version.to_str().ok()).and_then(negotiate_api_version);
-        let unknown = || Error::new(ErrorKind::Unavailable, format!("the server at {address} is not a Docker daemon"));
-        Ok(Self { version: version.ok_or_else(unknown)?, ..docker })
+        let ping_response = with_timeout(docker.send_get_request("/_ping")).await?.response;
+        let version = ping_response
+            .headers()
+            .get(API_HEADER)
+            .and_then(|version| version.to_str().ok())
+            .and_then(negotiate_api_version);
+        let not_docker_error =
+            || Error::new(ErrorKind::Unavailable, format!("the server at {address} is not a Docker daemon"));
+        Ok(Self { version: version.ok_or_else(not_docker_error)?, ..docker })
     }
 
     /// Fetches a JSON object or list from the daemon.
@@ -98,25 +102,26 @@ impl Docker {
     }
 
     async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
-        let silent = |error: &(dyn std::error::Error + 'static)| {
+        let connection_error = |error: &(dyn std::error::Error + 'static)| {
             let (address, reason) = (&self.address, chain_of(error));
             let message =
                 format!("Cannot connect to the Docker daemon at {address}. Is the docker daemon running? ({reason})");
             Error::new(ErrorKind::Unavailable, message)
         };
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| silent(&error))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| silent(&error))?;
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| connection_error(&error))?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| connection_error(&error))?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
         let request = Request::get(format!("{}{path}", self.version))
             .header(header::HOST, "docker")
             .body(Empty::<Bytes>::new())
             .map_err(|error| Error::bad_argument(format!("invalid Docker request path {path}: {error}")))?;
-        let response = sender.send_request(request).await.map_err(|error| silent(&error))?;
+        let response = sender.send_request(request).await.map_err(|error| connection_error(&error))?;
         let daemon_response = DaemonResponse { response, _connection: (sender, driver) };
         match daemon_response.response.status() {
             StatusCode::OK => Ok(daemon_response),
-            refused => Err(daemon_response.into_error(refused).await),
+            error_status => Err(daemon_response.into_error(error_status).await),
         }
     }
 }
@@ -124,10 +129,10 @@ impl Docker {
 impl DaemonResponse {
     async fn read_body(self) -> Result<Bytes> {
         let body = Limited::new(self.response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        let broken = |error: Box<dyn std::error::Error + Send + Sync>| {
+        let read_error = |error: Box<dyn std::error::Error + Send + Sync>| {
             Error::new(ErrorKind::Unavailable, format!("cannot read Docker's response: {error}"))
         };
-        Ok(body.map_err(broken)?.to_bytes())
+        Ok(body.map_err(read_error)?.to_bytes())
     }
 
     async fn into_error(self, status: StatusCode) -> Error {
@@ -150,9 +155,9 @@ fn parse_socket_path(address: &str) -> Result<PathBuf> {
 }
 
 /// The path prefix of the newest API version that both sides support.
-fn negotiate_api_version(theirs: &str) -> Option<String> {
-    let minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
-    Some(format!("/v1.{}", minor(theirs)?.min(minor(API_VERSION)?)))
+fn negotiate_api_version(daemon_version: &str) -> Option<String> {
+    let parse_minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
+    Some(format!("/v1.{}", parse_minor(daemon_version)?.min(parse_minor(API_VERSION)?)))
 }
 
 async fn with_timeout<T>(response: impl Future<Output = Result<T>>) -> Result<T> {

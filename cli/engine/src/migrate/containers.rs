@@ -58,18 +58,18 @@ pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = 
 
 /// Sorts the containers so that each follows its dependencies.
 pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> {
-    let mut waiting: Vec<&Container> = docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
+    let mut pending: Vec<&Container> = docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
     let mut ordered = Vec::new();
-    while !waiting.is_empty() {
-        let names: BTreeSet<&str> = waiting.iter().map(|container| container_name(container)).collect();
-        let waits = |container: &&Container| {
+    while !pending.is_empty() {
+        let names: BTreeSet<&str> = pending.iter().map(|container| container_name(container)).collect();
+        let has_pending_dependency = |container: &&Container| {
             container_dependency_names(container, docker).iter().any(|other| names.contains(other.as_str()))
         };
-        let (later, ready): (Vec<_>, Vec<_>) = waiting.iter().copied().partition(waits);
+        let (blocked, ready): (Vec<_>, Vec<_>) = pending.iter().copied().partition(has_pending_dependency);
         // Containers in a dependency cycle may be created in any order.
         let is_stuck = ready.is_empty();
-        ordered.extend(if is_stuck { later.clone() } else { ready });
-        waiting = if is_stuck { Vec::new() } else { later };
+        ordered.extend(if is_stuck { blocked.clone() } else { ready });
+        pending = if is_stuck { Vec::new() } else { blocked };
     }
     ordered
 }
@@ -78,18 +78,18 @@ pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> 
 fn container_dependency_names(container: &Container, docker: &DockerInventory) -> Vec<String> {
     let host = &container.host_config;
     let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, docker));
-    let joined = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
+    let namespace_owners = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
     let links = host.links.iter().flatten().flatten();
-    let linked = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
-    joined.chain(linked).filter(|other| other != container_name(container)).collect()
+    let linked_names = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
+    namespace_owners.chain(linked_names).filter(|other| other != container_name(container)).collect()
 }
 
 /// The request that creates an equivalent of Docker's container.
 pub(super) fn to_create_request(container: &Container, docker: &DockerInventory) -> CreateContainer {
     let host = to_migrated_host_config(container, docker);
-    let is_alone =
+    let has_no_endpoints =
         matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(CONTAINER_MODE_PREFIX);
-    let endpoints = container.network_settings.networks.iter().filter(|_| !is_alone);
+    let endpoints = container.network_settings.networks.iter().filter(|_| !has_no_endpoints);
     let endpoints: Named<EndpointSettings> = endpoints
         .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings)))
         .collect();
@@ -132,12 +132,12 @@ fn to_migrated_host_config(container: &Container, docker: &DockerInventory) -> H
     }
     host.runtime = host.runtime.filter(|runtime| !runtime.starts_with("io.containerd.runc."));
     name_anonymous_volumes(&mut host, &container.mounts);
-    let missing = container
+    let implicit_binds = container
         .mounts
         .iter()
         .filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host, mount))
         .map(format_bind_spec);
-    let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(missing).collect();
+    let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(implicit_binds).collect();
     host.binds = Some(Some(binds));
     // The mounts already include the volumes of `--volumes-from`.
     host.volumes_from = None;
@@ -149,17 +149,18 @@ fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
     for requested in
         host.mounts.iter_mut().flatten().filter(|requested| requested.kind == "volume" && requested.source.is_empty())
     {
-        let found = mounts.iter().find(|mount| same_place(&mount.destination, &requested.target));
-        requested.source = found.map(|mount| mount.name.clone()).unwrap_or_default();
+        let mount_point = mounts.iter().find(|mount| same_place(&mount.destination, &requested.target));
+        requested.source = mount_point.map(|mount| mount.name.clone()).unwrap_or_default();
     }
 }
 
 /// Whether a mount was requested when the container was created. The others are anonymous volumes and volumes of other
 /// containers.
 fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
-    let binds = host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
-    let others = host.mounts.iter().flatten().map(|requested| requested.target.clone());
-    binds.chain(others).any(|target| same_place(&target, &mount.destination))
+    let bind_targets =
+        host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
+    let mount_targets = host.mounts.iter().flatten().map(|requested| requested.target.clone());
+    bind_targets.chain(mount_targets).any(|target| same_place(&target, &mount.destination))
 }
 
 fn format_bind_spec(mount: &MountPoint) -> String {
@@ -171,11 +172,14 @@ fn format_bind_spec(mount: &MountPoint) -> String {
 /// Replaces the container or network id in a mode by its name, because ids differ after the migration.
 fn replace_id_with_name(mode: &str, docker: &DockerInventory) -> String {
     if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
-        let found = docker.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
-        return format!("{CONTAINER_MODE_PREFIX}{}", found.map_or(id.trim_start_matches('/'), container_name));
+        let referenced_object = docker.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
+        return format!(
+            "{CONTAINER_MODE_PREFIX}{}",
+            referenced_object.map_or(id.trim_start_matches('/'), container_name)
+        );
     }
-    let found = docker.networks.iter().find(|network| network.id == mode);
-    found.map_or_else(|| mode.to_owned(), |network| network.name.clone())
+    let referenced_object = docker.networks.iter().find(|network| network.id == mode);
+    referenced_object.map_or_else(|| mode.to_owned(), |network| network.name.clone())
 }
 
 /// The endpoint settings that the user requested. The rest was assigned by Docker: the old addresses, and the

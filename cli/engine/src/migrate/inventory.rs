@@ -148,7 +148,7 @@ impl Docker {
             match self.get_json(&format!("/containers/{id}/json")).await {
                 // The container was removed after it was listed.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                found => containers.push(found?),
+                result => containers.push(result?),
             }
         }
         Ok(DockerInventory {
@@ -180,7 +180,7 @@ pub(super) fn bridge_name(network: &Network) -> String {
 impl Engine {
     /// Lists the local objects that are relevant to Docker's inventory.
     pub(super) async fn collect_inventory(&self, docker: &DockerInventory) -> Result<LocalInventory> {
-        let listed = self.list_networks(&ListNetworks::default()).await?;
+        let network_list = self.list_networks(&ListNetworks::default()).await?;
         let swarm =
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
         let bridges: Vec<String> = docker.networks.iter().map(bridge_name).collect();
@@ -188,7 +188,7 @@ impl Engine {
         let engine = self.clone();
         let local = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
-            let state = |container: Summary| {
+            let name_and_state = |container: Summary| {
                 let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
                 (name.unwrap_or_default(), container.state)
             };
@@ -198,13 +198,13 @@ impl Engine {
                 volumes: volumes
                     .map(|volume| (volume.name, volume.options.is_empty().then_some(volume.created)))
                     .collect(),
-                containers: containers.into_iter().map(state).collect(),
+                containers: containers.into_iter().map(name_and_state).collect(),
                 directories: directories.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
                 bridges: bridges.into_iter().filter(|name| network_interface_exists(name)).collect(),
                 ..LocalInventory::default()
             })
         });
-        Ok(LocalInventory { networks: listed.networks, swarm, ..local.await? })
+        Ok(LocalInventory { networks: network_list.networks, swarm, ..local.await? })
     }
 
     /// The local images.
@@ -218,11 +218,11 @@ impl Engine {
 
     async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
         let swarm = self.swarm().await?;
-        let names = |objects: Vec<Blob>| objects.iter().map(|object| object.name().to_owned()).collect();
+        let collect_names = |objects: Vec<Blob>| objects.iter().map(|object| object.name().to_owned()).collect();
         let services = swarm.list_services(&ListServices::default()).await?;
         Ok(LocalSwarmInventory {
-            configs: names(swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?),
-            secrets: names(swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?),
+            configs: collect_names(swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?),
+            secrets: collect_names(swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?),
             services: services.iter().map(|service| service.name().to_owned()).collect(),
             nodes: swarm.list_nodes(&ListNodes::default()).await?,
         })

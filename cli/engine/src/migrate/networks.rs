@@ -31,19 +31,19 @@ pub(super) fn is_driver_supported(network: &Network) -> bool {
 }
 
 /// The Docker bridge that holds the same addresses on this host while Docker's network exists.
-pub(super) fn find_conflicting_bridge(network: &Network, here: &LocalInventory) -> Option<String> {
-    Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && here.bridges.contains(bridge))
+pub(super) fn find_conflicting_bridge(network: &Network, local: &LocalInventory) -> Option<String> {
+    Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && local.bridges.contains(bridge))
 }
 
 /// A local network that overlaps this one, and the overlapping subnet.
-pub(super) fn find_overlapping_subnet<'a>(network: &Network, here: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
-    let others = here.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
+pub(super) fn find_overlapping_subnet<'a>(network: &Network, local: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
+    let others = local.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
     let mut others =
         others.flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
-    let is_shared = |other: &IpNet| {
+    let overlaps = |other: &IpNet| {
         parse_network_subnets(network).any(|candidate| candidate.contains(other) || other.contains(&candidate))
     };
-    others.find(|(_, subnet)| !network.config_only && is_shared(subnet))
+    others.find(|(_, subnet)| !network.config_only && overlaps(subnet))
 }
 
 fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
@@ -52,7 +52,7 @@ fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
 }
 
 /// The request that creates the network in skep.
-pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> CreateRequest {
+pub(super) fn to_create_request(network: &Network, local: &LocalInventory) -> CreateRequest {
     let base = CreateRequest {
         name: network.name.clone(),
         driver: if network.config_only { String::new() } else { network.driver.clone() },
@@ -67,8 +67,9 @@ pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> Cre
         return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base };
     }
     let mut options = network.options.clone().unwrap_or_default();
-    let is_taken = find_conflicting_bridge(network, here).is_some();
-    options.retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || is_taken && name == BRIDGE_OPTION));
+    let has_bridge_conflict = find_conflicting_bridge(network, local).is_some();
+    options
+        .retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || has_bridge_conflict && name == BRIDGE_OPTION));
     let pools = network.ipam.config.iter().flatten().map(|pool| to_ipam_config(network, pool));
     CreateRequest {
         enable_ipv4: network.enable_ipv4,

@@ -293,9 +293,14 @@ pub(super) fn build_migration_plan(
             .iter()
             .filter(|network| !networks::is_builtin(network) && !networks::is_swarm_scoped(network));
         // Config-only networks come first, because other networks may take their settings from them.
-        let (settings, others): (Vec<&Network>, Vec<&Network>) = user_networks.partition(|network| network.config_only);
+        let (config_networks, regular_networks): (Vec<&Network>, Vec<&Network>) =
+            user_networks.partition(|network| network.config_only);
         planner.items.extend(
-            settings.into_iter().chain(others).map(|network| planner.plan_network(network)).collect::<Vec<_>>(),
+            config_networks
+                .into_iter()
+                .chain(regular_networks)
+                .map(|network| planner.plan_network(network))
+                .collect::<Vec<_>>(),
         );
     }
     if is_selected(Part::Swarm) {
@@ -322,17 +327,17 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Whether an object exists locally or will be migrated; `is_here` if it is not part of the plan.
-    fn will_exist_after_migration(&self, kind: Kind, name: &str, is_here: bool) -> bool {
+    /// Whether an object exists locally or will be migrated. Returns `exists_locally` if the object is not part of the plan.
+    fn will_exist_after_migration(&self, kind: Kind, name: &str, exists_locally: bool) -> bool {
         let planned = self.items.iter().find(|item| item.kind == kind && item.name == name);
-        planned.map_or(is_here, |item| item.fate != MigrationAction::Stays)
+        planned.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
     }
 
     /// The first of these volumes that exists in Docker but would be missing after the migration.
     pub(super) fn find_missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
-        let is_theirs = |name: &str| self.docker.volumes.iter().any(|volume| volume.name == name);
+        let exists_in_docker = |name: &str| self.docker.volumes.iter().any(|volume| volume.name == name);
         names.find(|name| {
-            is_theirs(name)
+            exists_in_docker(name)
                 && !self.will_exist_after_migration(Kind::Volume, name, self.local.volumes.contains_key(*name))
         })
     }
@@ -350,16 +355,18 @@ impl Planner<'_> {
         let is_taken = |name: &Reference| {
             local_images.iter().any(|other| other.names.contains(name) && !other.is_same_image(image))
         };
-        let (conflicting, free): (Vec<Reference>, Vec<Reference>) = image.names.iter().cloned().partition(is_taken);
+        let (conflicting, free_names): (Vec<Reference>, Vec<Reference>) =
+            image.names.iter().cloned().partition(is_taken);
         let is_used = self.docker.containers.iter().any(|container| image.ids.contains(&container.image));
         let item = match local_images.iter().find(|other| other.is_same_image(image)) {
-            Some(found) => {
-                let new: Vec<Reference> = free.into_iter().filter(|name| !found.names.contains(name)).collect();
-                match new.is_empty() {
+            Some(local_image) => {
+                let new_names: Vec<Reference> =
+                    free_names.into_iter().filter(|name| !local_image.names.contains(name)).collect();
+                match new_names.is_empty() {
                     true => Item::already_present(Kind::Image, &display_name),
                     false => {
-                        let id = found.ids.first().cloned().unwrap_or_default();
-                        Item::to_create(Kind::Image, &display_name, MigrationWork::Names(id, new))
+                        let id = local_image.ids.first().cloned().unwrap_or_default();
+                        Item::to_create(Kind::Image, &display_name, MigrationWork::Names(id, new_names))
                     }
                 }
             }
@@ -369,7 +376,7 @@ impl Planner<'_> {
             None => {
                 let tags: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
                 let export_names = if tags.is_empty() { vec![display_name.clone()] } else { tags };
-                Item::to_create(Kind::Image, &display_name, MigrationWork::Image(export_names, free))
+                Item::to_create(Kind::Image, &display_name, MigrationWork::Image(export_names, free_names))
             }
         };
         match conflicting.as_slice() {
@@ -407,7 +414,7 @@ impl Planner<'_> {
         if anonymous && users.clone().next().is_none() {
             return Item::not_migrated(kind, name, "it has no name, and no container uses it");
         }
-        let request = |options| {
+        let build_request = |options| {
             let name = Some(name.to_owned());
             MigrationWork::Volume(Box::new(volume::CreateRequest {
                 name,
@@ -417,7 +424,7 @@ impl Planner<'_> {
             }))
         };
         if !options.is_empty() {
-            return Item::to_create(kind, name, request(options));
+            return Item::to_create(kind, name, build_request(options));
         }
         let path = &volume.mountpoint;
         if !self.local.directories.contains(path) {
@@ -430,12 +437,13 @@ impl Planner<'_> {
         if self.options.volumes == VolumeMode::Reference {
             let options = [("type", "none"), ("o", "bind"), ("device", path.as_str())];
             let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            return Item::to_create(kind, name, request(options)).with_note(format!("its files stay at {path}"));
+            return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
         }
         match users.find(|container| container.state.running) {
             Some(user) if !self.options.live => {
-                let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
-                let reason = format!("container {user} writes into it: {stop}, or copy it as it is with --live");
+                let (user, stop_command) = (containers::container_name(user), containers::docker_stop_command(user));
+                let reason =
+                    format!("container {user} writes into it: {stop_command}, or copy it as it is with --live");
                 Item::not_migrated(kind, name, reason)
             }
             _ => Item::to_create(
@@ -562,27 +570,28 @@ impl Planner<'_> {
     /// Whether a volume has, or will get, a local copy of its files.
     fn is_volume_copied(&self, volume: &str) -> bool {
         let has_options = |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| !options.is_empty());
-        let is_elsewhere =
+        let is_stored_elsewhere =
             self.docker.volumes.iter().any(|candidate| candidate.name == volume && has_options(candidate));
-        let is_to_be = self.options.volumes == VolumeMode::Copy && !is_elsewhere;
-        self.local.volumes.get(volume).map_or(is_to_be, Option::is_some)
+        let will_be_copied = self.options.volumes == VolumeMode::Copy && !is_stored_elsewhere;
+        self.local.volumes.get(volume).map_or(will_be_copied, Option::is_some)
     }
 
     /// The reason not to start anything on a volume's copy, if a running Docker container still uses the original.
     pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
-        let is_user = |other: &&Container| {
+        let uses_volume = |other: &&Container| {
             other.state.running && containers::mounted_volume_names(other).any(|used| used == volume)
         };
-        let user = self.docker.containers.iter().find(is_user).filter(|_| self.is_volume_copied(volume))?;
-        let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
-        Some(format!("docker runs {user}, which uses volume {volume}: {stop}, then run this again"))
+        let user = self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
+        let (user, stop_command) = (containers::container_name(user), containers::docker_stop_command(user));
+        Some(format!("docker runs {user}, which uses volume {volume}: {stop_command}, then run this again"))
     }
 
     /// Whether a Docker container may have written to a volume after it was copied.
     pub(super) fn is_volume_copy_stale(&self, volume: &str) -> bool {
-        let Some(copied) = self.local.volumes.get(volume).copied().flatten() else { return false };
-        let is_user = |container: &&Container| containers::mounted_volume_names(container).any(|used| used == volume);
-        let mut users = self.docker.containers.iter().filter(is_user);
-        users.any(|container| containers::finished_at(container).is_some_and(|ended| ended > copied))
+        let Some(copied_at) = self.local.volumes.get(volume).copied().flatten() else { return false };
+        let uses_volume =
+            |container: &&Container| containers::mounted_volume_names(container).any(|used| used == volume);
+        let mut users = self.docker.containers.iter().filter(uses_volume);
+        users.any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
     }
 }

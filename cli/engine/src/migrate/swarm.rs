@@ -18,8 +18,8 @@ impl Planner<'_> {
     /// Plans what services depend on: networks, configs, secrets and node labels.
     pub(super) fn plan_swarm_resources(&mut self) {
         let (docker, local) = (self.docker, self.local);
-        let of_swarm = docker.networks.iter().filter(|network| networks::is_swarm_scoped(network));
-        for network in of_swarm.filter(|network| !networks::is_builtin(network)) {
+        let swarm_networks = docker.networks.iter().filter(|network| networks::is_swarm_scoped(network));
+        for network in swarm_networks.filter(|network| !networks::is_builtin(network)) {
             let item = match &docker.swarm {
                 Some(_) => self.plan_network(network),
                 None => Item::not_migrated(
@@ -30,10 +30,10 @@ impl Planner<'_> {
             };
             self.push_swarm_item(item);
         }
-        let (empty, none) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
-        let local_swarm = local.swarm.as_ref().unwrap_or(&empty);
-        let theirs = docker.swarm.as_ref().unwrap_or(&none);
-        for config in &theirs.configs {
+        let (empty_local, empty_docker) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
+        let local_swarm = local.swarm.as_ref().unwrap_or(&empty_local);
+        let docker_swarm = docker.swarm.as_ref().unwrap_or(&empty_docker);
+        for config in &docker_swarm.configs {
             self.push_swarm_item(match local_swarm.configs.contains(config.name()) {
                 true => Item::already_present(Kind::Config, config.name()),
                 false => Item::to_create(
@@ -43,13 +43,13 @@ impl Planner<'_> {
                 ),
             });
         }
-        for secret in &theirs.secrets {
+        for secret in &docker_swarm.secrets {
             self.push_swarm_item(match local_swarm.secrets.contains(secret.name()) {
                 true => Item::already_present(Kind::Secret, secret.name()),
                 false => Item::not_migrated(Kind::Secret, secret.name(), secret_create_hint(secret)),
             });
         }
-        for node in &theirs.nodes {
+        for node in &docker_swarm.nodes {
             if let Some(item) = plan_node_labels(node, local_swarm) {
                 self.push_swarm_item(item);
             }
@@ -77,7 +77,7 @@ impl Planner<'_> {
 
     fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
-        if self.local.swarm.as_ref().is_some_and(|ours| ours.services.contains(name)) {
+        if self.local.swarm.as_ref().is_some_and(|local_swarm| local_swarm.services.contains(name)) {
             return Item::already_present(kind, name);
         }
         let mut spec = service.spec.clone();
@@ -102,8 +102,8 @@ impl Planner<'_> {
             Ok(note) => note,
             Err(reason) => return Item::not_migrated(kind, name, reason),
         };
-        let mut used = volumes.iter().filter(|_| self.options.start);
-        if let Some(reason) = used.find_map(|volume| self.volume_in_use_reason(volume)) {
+        let mut used_volumes = volumes.iter().filter(|_| self.options.start);
+        if let Some(reason) = used_volumes.find_map(|volume| self.volume_in_use_reason(volume)) {
             return Item::not_migrated(kind, name, reason);
         }
         match services::check(&spec) {
@@ -117,8 +117,8 @@ impl Planner<'_> {
         let attachments = spec.task_template.networks.iter_mut().flatten();
         let attachments = attachments.chain(spec.networks.iter_mut().flatten());
         for NetworkAttachmentConfig { target, .. } in attachments {
-            let found = self.docker.networks.iter().find(|network| target.as_ref() == Some(&network.id));
-            if let Some(network) = found {
+            let docker_network = self.docker.networks.iter().find(|network| target.as_ref() == Some(&network.id));
+            if let Some(network) = docker_network {
                 *target = Some(network.name.clone());
             }
         }
@@ -126,21 +126,22 @@ impl Planner<'_> {
 
     /// A dependency of the service that would be missing after the migration.
     fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
-        let missing = |noun: &str, name: &str| format!("its {noun} {name} is missing and will not be migrated");
+        let missing_message = |noun: &str, name: &str| format!("its {noun} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
         if let Some(network) =
             networks.find(|name| !matches!(*name, "host" | "bridge" | "none") && !self.will_have_network(name))
         {
-            return Some(missing("network", network));
+            return Some(missing_message("network", network));
         }
         if let Some(volume) = self.find_missing_volume(volumes.iter().map(String::as_str)) {
-            return Some(missing("volume", volume));
+            return Some(missing_message("volume", volume));
         }
         let secrets = spec.task_template.container_spec.iter().flat_map(|container| container.secrets.iter().flatten());
         let mut secrets = secrets.filter_map(|secret| secret.secret_name.as_deref());
-        let is_here = |name: &str| self.local.swarm.as_ref().is_some_and(|ours| ours.secrets.contains(name));
-        secrets.find(|name| !is_here(name)).map(|secret| missing("secret", secret))
+        let exists_locally =
+            |name: &str| self.local.swarm.as_ref().is_some_and(|local_swarm| local_swarm.secrets.contains(name));
+        secrets.find(|name| !exists_locally(name)).map(|secret| missing_message("secret", secret))
     }
 
     /// Scales a service to zero, unless it is to be started and Docker is not running it; returns a note for the user.
@@ -150,27 +151,28 @@ impl Planner<'_> {
     /// The service cannot be scaled to zero.
     fn plan_replica_count(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
         let name = service.name();
-        let runs = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
+        let runs_in_docker = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
         if spec.mode.is_job() {
             return Err(job_rerun_hint(name, spec));
         }
         let Some(mode) = &mut spec.mode.replicated else {
             return match self.options.start {
-                true if runs => Err(global_service_hint(name)),
+                true if runs_in_docker => Err(global_service_hint(name)),
                 true => Ok(String::new()),
                 false => Err("its tasks would start at once: add --start".to_owned()),
             };
         };
         // If the user scaled it down for the migration, use the previous replica count.
-        let before = service.previous_spec.as_ref().and_then(|before| before.mode.replicated.as_ref()?.replicas);
-        let desired = mode.replicas.filter(|replicas| *replicas > 0).or(before).or(mode.replicas).unwrap_or(1);
-        if desired == 0 || self.options.start && !runs {
+        let previous = service.previous_spec.as_ref().and_then(|previous| previous.mode.replicated.as_ref()?.replicas);
+        let desired = mode.replicas.filter(|replicas| *replicas > 0).or(previous).or(mode.replicas).unwrap_or(1);
+        if desired == 0 || self.options.start && !runs_in_docker {
             mode.replicas = Some(desired);
             return Ok(String::new());
         }
         mode.replicas = Some(0);
-        let first = if runs { format!("docker service scale {name}=0, then ") } else { String::new() };
-        Ok(format!("without tasks: {first}skep service scale {name}={desired}"))
+        let scale_down_hint =
+            if runs_in_docker { format!("docker service scale {name}=0, then ") } else { String::new() };
+        Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired}"))
     }
 }
 
@@ -216,15 +218,16 @@ fn global_service_hint(name: &str) -> String {
 fn plan_node_labels(node: &Node, local_swarm: &LocalSwarmInventory) -> Option<Item> {
     let docker_labels: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
     let name = node.hostname();
-    let Some(found) = local_swarm.nodes.iter().find(|other| other.hostname() == name) else {
+    let Some(local_node) = local_swarm.nodes.iter().find(|other| other.hostname() == name) else {
         return Some(Item::not_migrated(
             Kind::Node,
             name,
             "it has labels, and is not in this swarm: skep swarm join, then run this again",
         ));
     };
-    let has_label =
-        |(key, value): (&String, &String)| found.spec.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
+    let has_label = |(key, value): (&String, &String)| {
+        local_node.spec.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value)
+    };
     Some(match docker_labels.iter().all(has_label) {
         true => Item::already_present(Kind::Node, name),
         false => {

@@ -43,13 +43,13 @@ impl Engine {
         Ok(Examined { node: hostname(), findings })
     }
 
-    /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which are.
-    pub async fn ignore_findings_for_down_nodes(&self, examined: &mut Examined) {
+    /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which nodes are down.
+    pub async fn ignore_findings_for_down_nodes(&self, diagnosis: &mut Examined) {
         let query = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
-        if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, query).await {
-            let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
-            drop_findings_for_down_nodes(std::slice::from_mut(examined), &nodes);
-            explain_address_mismatches(std::slice::from_mut(examined), &nodes);
+        if let Ok(Some(response)) = tokio::time::timeout(NODE_LIST_TIMEOUT, query).await {
+            let nodes: Vec<Node> = response.nodes.into_iter().map(Node::from).collect();
+            drop_findings_for_down_nodes(std::slice::from_mut(diagnosis), &nodes);
+            explain_address_mismatches(std::slice::from_mut(diagnosis), &nodes);
         }
     }
 
@@ -72,7 +72,7 @@ impl Swarm {
     pub async fn examine_networks(&self, repair: bool) -> Result<Vec<Examined>> {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
-        let mut all = join_all(nodes.iter().map(async |node| {
+        let mut diagnoses = join_all(nodes.iter().map(async |node| {
             let response =
                 tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.diagnose_node_network(&node.id, repair)).await;
             let timeout_error = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
@@ -85,46 +85,48 @@ impl Swarm {
             Examined { node: node.hostname().to_owned(), findings }
         }))
         .await;
-        drop_findings_for_down_nodes(&mut all, &nodes);
-        explain_address_mismatches(&mut all, &nodes);
-        all.sort_by(|a, b| a.node.cmp(&b.node));
-        Ok(all)
+        drop_findings_for_down_nodes(&mut diagnoses, &nodes);
+        explain_address_mismatches(&mut diagnoses, &nodes);
+        diagnoses.sort_by(|a, b| a.node.cmp(&b.node));
+        Ok(diagnoses)
     }
 
     async fn diagnose_node_network(&self, node: &str, repair: bool) -> Result<Vec<Finding>> {
         let tunnel = self.client().open_tunnel(node, TunnelEnd::Examination { repair }).await?;
         let (mut local_end, tunnel_end) = tokio::io::duplex(1 << 16);
-        let reading = async {
+        let read_response = async {
             let mut text = Vec::new();
             local_end.shutdown().await?;
             local_end.read_to_end(&mut text).await.map(|_| text)
         };
-        let (carried, text) = tokio::join!(tunnel.relay_bytes(tunnel_end), reading);
-        carried?;
+        let (relay_result, text) = tokio::join!(tunnel.relay_bytes(tunnel_end), read_response);
+        relay_result?;
         let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
         serde_json::from_slice(&text)
             .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot parse the node's diagnostics: {error}")))
     }
 }
 
-/// Reports a down node once, not once per peer. If its host has rejoined as a new node, it must respond.
-fn drop_findings_for_down_nodes(all: &mut [Examined], nodes: &[Node]) {
-    let addresses = |is_down: bool| -> BTreeSet<Ipv4Addr> {
+/// Reports a down node once, not once per peer. If its host has rejoined as a new node, that address is expected to respond, so findings
+/// about it remain.
+fn drop_findings_for_down_nodes(diagnoses: &mut [Examined], nodes: &[Node]) {
+    let addresses_by_state = |is_down: bool| -> BTreeSet<Ipv4Addr> {
         let nodes = nodes.iter().filter(|node| node.is_down() == is_down);
         nodes.filter_map(|node| node.data_path()?.parse().ok()).collect()
     };
-    let down = &addresses(true) - &addresses(false);
-    for examined in all {
-        examined.findings.retain(|finding| finding.silent_node.is_none_or(|node| !down.contains(&node)));
+    let down_addresses = &addresses_by_state(true) - &addresses_by_state(false);
+    for diagnosis in diagnoses {
+        diagnosis.findings.retain(|finding| finding.silent_node.is_none_or(|node| !down_addresses.contains(&node)));
     }
 }
 
-/// Names NAT as a likely cause where a silent node connects from another address than it advertises.
-fn explain_address_mismatches(all: &mut [Examined], nodes: &[Node]) {
-    for finding in all.iter_mut().flat_map(|examined| &mut examined.findings) {
-        let Some(silent) = finding.silent_node.map(|address| address.to_string()) else { continue };
-        let node = nodes.iter().find(|node| !node.is_down() && node.data_path() == Some(silent.as_str()));
-        if let Some(node) = node.filter(|node| !node.status.addr.is_empty() && node.status.addr != silent) {
+/// Reports NAT as a likely cause when an unresponsive node connects from a different address than it advertises.
+fn explain_address_mismatches(diagnoses: &mut [Examined], nodes: &[Node]) {
+    for finding in diagnoses.iter_mut().flat_map(|diagnosis| &mut diagnosis.findings) {
+        let Some(unresponsive_address) = finding.silent_node.map(|address| address.to_string()) else { continue };
+        let node = nodes.iter().find(|node| !node.is_down() && node.data_path() == Some(unresponsive_address.as_str()));
+        if let Some(node) = node.filter(|node| !node.status.addr.is_empty() && node.status.addr != unresponsive_address)
+        {
             finding.problem +=
                 &format!(": {} connects from {}, so it may be behind NAT", node.hostname(), node.status.addr);
         }

@@ -46,11 +46,11 @@ impl ListNetworks {
         self.filters.names("name")
     }
 
-    fn apply_filters(&self, names: &Names, entries: Vec<Entry>, missing: Option<Error>) -> ListedNetworks {
-        let all = entries.into_iter().map(|entry| entry.network);
+    fn apply_filters(&self, names: &Names, entries: Vec<Entry>, swarm_error: Option<Error>) -> ListedNetworks {
+        let all_networks = entries.into_iter().map(|entry| entry.network);
         ListedNetworks {
-            networks: all.filter(|network| matches_filters(network, &self.filters, names)).collect(),
-            missing,
+            networks: all_networks.filter(|network| matches_filters(network, &self.filters, names)).collect(),
+            missing: swarm_error,
         }
     }
 }
@@ -60,12 +60,12 @@ impl Engine {
     /// returned.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.
+    /// [`ErrorKind::BadArgument`] for an invalid filter, or this host's networks cannot be read.
     pub async fn list_networks(&self, request: &ListNetworks) -> Result<ListedNetworks> {
         let names = request.validate_filters()?;
-        let (entries, missing) = self.list_local_and_swarm_networks().await?;
+        let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
         let (engine, list_request, listed) =
-            (self.clone(), request.clone(), request.apply_filters(&names, entries, missing));
+            (self.clone(), request.clone(), request.apply_filters(&names, entries, swarm_error));
         run_blocking(move || engine.apply_dangling_filter(&list_request, listed)).await
     }
 
@@ -85,11 +85,12 @@ impl Engine {
 
     /// Applies the `dangling` filter. Whether swarm networks are in use is unknown here.
     fn apply_dangling_filter(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
-        if let Some(unused) = request.filters.flag("dangling")? {
+        if let Some(want_dangling) = request.filters.flag("dangling")? {
             let runtime = self.runtime()?;
             listed.networks.retain(|network| {
-                let is_free = || runtime.net().inspect_network(&network.id).is_ok_and(|view| view.endpoints.is_empty());
-                unused == (network.scope == "local" && !is_builtin(network) && is_free())
+                let has_no_endpoints =
+                    || runtime.net().inspect_network(&network.id).is_ok_and(|view| view.endpoints.is_empty());
+                want_dangling == (network.scope == "local" && !is_builtin(network) && has_no_endpoints())
             });
         }
         Ok(listed)
@@ -97,11 +98,11 @@ impl Engine {
 
     /// This host's networks, by name.
     pub(super) fn list_local_networks(&self) -> Result<Vec<Entry>> {
-        let entry = |definition: &NetworkDefinition| Entry {
+        let to_entry = |definition: &NetworkDefinition| Entry {
             network: network::network_definition_to_docker(definition),
             created: network::local_network_creation_time(definition),
         };
-        let mut entries: Vec<Entry> = self.runtime()?.net().networks().list()?.iter().map(entry).collect();
+        let mut entries: Vec<Entry> = self.runtime()?.net().networks().list()?.iter().map(to_entry).collect();
         sort_networks_by_name(&mut entries);
         Ok(entries)
     }
@@ -110,7 +111,7 @@ impl Engine {
     pub(super) async fn list_local_and_swarm_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
         let mut entries = run_blocking(move || engine.list_local_networks()).await?;
-        let (swarm_networks, missing) = match self.list_swarm_networks().await {
+        let (swarm_networks, swarm_error) = match self.list_swarm_networks().await {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
         };
@@ -121,7 +122,7 @@ impl Engine {
             created: network::swarm_network_creation_time(network),
         }));
         sort_networks_by_name(&mut entries);
-        Ok((entries, missing))
+        Ok((entries, swarm_error))
     }
 
     /// The swarm's networks; empty outside a swarm. A worker knows only those set up on it.
@@ -133,8 +134,8 @@ impl Engine {
             Ok(response) => Ok(response.networks),
             Err(error) if error.kind() == ErrorKind::NotAManager => {
                 let engine = self.clone();
-                let carried = run_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;
-                Ok(carried.into_iter().map(self::overlay_to_swarm_network).collect())
+                let local_overlays = run_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;
+                Ok(local_overlays.into_iter().map(self::overlay_to_swarm_network).collect())
             }
             Err(error) => Err(error.into()),
         }

@@ -49,13 +49,13 @@ impl PruneNetworks {
     }
 
     fn matches(&self, entry: &Entry, until: Option<Timestamp>) -> bool {
-        let (network, none) = (&entry.network, BTreeMap::new());
+        let (network, no_labels) = (&entry.network, BTreeMap::new());
         !is_builtin(network)
             && !network.config_only
             && !network.ingress
             && !matches!(network.name.as_str(), "ingress" | skep_net::GATEWAY_BRIDGE)
             && until.is_none_or(|until| entry.created.is_some_and(|created| created < until))
-            && self.filters.matches_label_filters(network.labels.as_ref().unwrap_or(&none))
+            && self.filters.matches_label_filters(network.labels.as_ref().unwrap_or(&no_labels))
     }
 }
 
@@ -72,8 +72,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::remove_network`] without an async runtime: blocks and removes a local network. Returns false if there is
-    /// none; it may be a swarm network.
+    /// [`Self::remove_network`] without an async runtime: blocks and removes a local network. Returns false if there is no such local
+    /// network, in which case the name may be a swarm network's.
     ///
     /// # Errors
     /// As [`Self::remove_network`].
@@ -116,11 +116,11 @@ impl Engine {
     /// Removes unused networks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter, or this host's networks cannot be read.
     pub async fn prune_networks(&self, request: &PruneNetworks) -> Result<PrunedNetworks> {
         let until = request.parse_until_filter()?;
-        let (entries, missing) = self.list_local_and_swarm_networks().await?;
-        let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing };
+        let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
+        let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing: swarm_error };
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
             // Removal fails for a network that is in use, which is then skipped.
             if self.remove_network(&network.id).await.is_ok() {

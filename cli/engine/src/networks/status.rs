@@ -29,7 +29,7 @@ pub struct Addresses {
 /// Address counts of a subnet, saturating at the type's maximum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Subnet {
-    /// How many are in use or reserved.
+    /// The number of addresses in use or reserved.
     #[serde(rename = "IPsInUse")]
     pub taken: u64,
     /// The number of addresses still available to containers.
@@ -49,20 +49,23 @@ pub fn status(network: &Network) -> Status {
 fn subnet_usage(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
     let range = config.ip_range.as_deref().and_then(|range| range.parse().ok()).unwrap_or(subnet);
     let used = used_addresses(subnet, config, network);
-    let in_range = used.iter().filter(|address| range.contains(*address)).count() as u128;
-    let all = 1_u128.checked_shl(u32::from(range.max_prefix_len() - range.prefix_len())).unwrap_or(u128::MAX);
-    Subnet { taken: used.len() as u64, free: u64::try_from(all.saturating_sub(in_range)).unwrap_or(u64::MAX) }
+    let used_in_range = used.iter().filter(|address| range.contains(*address)).count() as u128;
+    let range_size = 1_u128.checked_shl(u32::from(range.max_prefix_len() - range.prefix_len())).unwrap_or(u128::MAX);
+    Subnet {
+        taken: used.len() as u64,
+        free: u64::try_from(range_size.saturating_sub(used_in_range)).unwrap_or(u64::MAX),
+    }
 }
 
 fn used_addresses(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
     // IPv6 has no broadcast address.
-    let everybody = subnet.addr().is_ipv4().then(|| subnet.broadcast());
-    let others = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
+    let broadcast = subnet.addr().is_ipv4().then(|| subnet.broadcast());
+    let auxiliary = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
     let containers = network.containers.iter().flat_map(Named::iter);
     let containers = containers.flat_map(|(_, container)| [&container.ipv4_address, &container.ipv6_address]);
-    let assigned = config.gateway.iter().chain(others).chain(containers);
+    let assigned = config.gateway.iter().chain(auxiliary).chain(containers);
     let addresses = assigned.filter_map(|text| text.split('/').next()?.parse().ok());
-    addresses.chain([subnet.network()]).chain(everybody).filter(|address| subnet.contains(address)).collect()
+    addresses.chain([subnet.network()]).chain(broadcast).filter(|address| subnet.contains(address)).collect()
 }
 
 #[cfg(test)]

@@ -31,16 +31,16 @@ impl Engine {
             match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
                 Ok(()) if follow => std::thread::sleep(POLL_INTERVAL),
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-                written => return written.map_err(Error::file("print", &path)),
+                result => return result.map_err(Error::file("print", &path)),
             }
         }
     }
 }
 
-/// The last lines without control characters, with which a compromised proxy could command root's terminal.
+/// Returns the last lines with control characters removed, so that a compromised proxy cannot send escape sequences to root's terminal.
 fn printable_tail(lines: &[u8], tail: Option<usize>) -> String {
-    let last = lines.split_inclusive(|byte| *byte == b'\n').rev().take(tail.unwrap_or(usize::MAX));
-    let start = lines.len() - last.map(<[u8]>::len).sum::<usize>();
+    let last_lines = lines.split_inclusive(|byte| *byte == b'\n').rev().take(tail.unwrap_or(usize::MAX));
+    let start = lines.len() - last_lines.map(<[u8]>::len).sum::<usize>();
     String::from_utf8_lossy(&lines[start..]).replace(|it: char| it.is_control() && it != '\n', "\u{fffd}")
 }
 

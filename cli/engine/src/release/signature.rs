@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 
 /// Where a host keeps its release key.
 pub const RELEASE_KEY_PATH: &str = "/etc/skep/release-key.asc";
-/// The limit for a key, a signature and a list of checksums.
+/// The maximum size of a key, signature or checksum file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 // Packet tags and a signature type (RFC 4880, 4.3 and 5.2.1).
@@ -24,7 +24,7 @@ const PUBLIC_KEY: u8 = 6;
 const TRUST: u8 = 12;
 const KEY_REVOCATION: u8 = 0x20;
 
-/// gpgv's status keywords that refuse a signature. Its exit code is 0 for some of them. install.sh has the same list.
+/// The gpgv status keywords for which a signature is rejected. gpgv exits with 0 for some of them. `install.sh` has the same list.
 const REFUSALS: [(&str, &str); 5] = [
     ("BADSIG", "the checksums were changed after they were signed"),
     ("REVKEYSIG", "the key is revoked"),
@@ -38,7 +38,7 @@ const REFUSALS: [(&str, &str); 5] = [
 pub struct ReleaseKey {
     path: PathBuf,
     content: Vec<u8>,
-    /// Without armour, which gpgv does not read.
+    /// The keys in binary form, because gpgv does not read ASCII-armoured keyrings.
     keyring: Vec<u8>,
 }
 
@@ -48,18 +48,19 @@ impl ReleaseKey {
     /// # Errors
     /// The file cannot be read, holds something other than public keys, or has an update appended to a key.
     pub fn load(path: Option<&Path>) -> Result<Option<Self>> {
-        let is_missing =
-            || fs::symlink_metadata(RELEASE_KEY_PATH).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
+        let is_missing = || {
+            fs::symlink_metadata(RELEASE_KEY_PATH).is_err_and(|stat_error| stat_error.kind() == io::ErrorKind::NotFound)
+        };
         if path.is_none() && is_missing() {
             return Ok(None);
         }
         let path = path.unwrap_or(Path::new(RELEASE_KEY_PATH));
         let content = read_small_file(path).map_err(Error::file("read the release key", path))?;
-        let refusal = |reason: &str| Error::bad_argument(format!("{} {reason}", path.display()));
-        let invalid = || refusal("is not an OpenPGP public key: use the output of `gpg --armor --export`");
-        let keyring = decode_public_keys(&content).ok_or_else(invalid)?;
-        if has_appended_update(&keyring).ok_or_else(invalid)? {
-            return Err(refusal(
+        let key_error = |reason: &str| Error::bad_argument(format!("{} {reason}", path.display()));
+        let not_a_key_error = || key_error("is not an OpenPGP public key: use the output of `gpg --armor --export`");
+        let keyring = decode_public_keys(&content).ok_or_else(not_a_key_error)?;
+        if has_appended_update(&keyring).ok_or_else(not_a_key_error)? {
+            return Err(key_error(
                 "has a second copy of a key or a separate revocation, which gpgv would ignore: keep only the newest \
                  export of each key",
             ));
@@ -74,7 +75,7 @@ impl ReleaseKey {
 
     /// Verifies that the file `signature` is a valid signature of `data` by one of the keys.
     pub(super) fn verify(&self, data: &[u8], signature: &Path) -> Result<()> {
-        let refusal = |reason: &str| {
+        let signature_error = |reason: &str| {
             Error::bad_argument(format!(
                 "cannot verify the signature {} with the key {}: {reason}; nothing was changed",
                 signature.display(),
@@ -82,10 +83,10 @@ impl ReleaseKey {
             ))
         };
         let content = read_small_file(signature)
-            .map_err(|error| refusal(&format!("{error}. Download the signature with the release")))?;
+            .map_err(|error| signature_error(&format!("{error}. Download the signature with the release")))?;
         // Private copies, so that gpgv sees the bytes that the caller parses, and no other keyring.
         let home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let home = home.map_err(|error| refusal(&error.to_string()))?;
+        let home = home.map_err(|error| signature_error(&error.to_string()))?;
         for (name, content) in [("keyring.gpg", &self.keyring[..]), ("signature", &content), ("data", data)] {
             let path = home.path().join(name);
             files::replace(&path, content, 0o600, Durability::Volatile)?;
@@ -96,13 +97,17 @@ impl ReleaseKey {
             .current_dir(home.path())
             .stdin(Stdio::null())
             .output()
-            .map_err(|error| refusal(&format!("cannot run gpgv: {error}. Install the package gpgv or gnupg2")))?;
+            .map_err(|error| {
+                signature_error(&format!("cannot run gpgv: {error}. Install the package gpgv or gnupg2"))
+            })?;
         let status = String::from_utf8_lossy(&output.stdout);
-        let has = |keyword: &str| status.lines().any(|line| line.starts_with(&format!("[GNUPG:] {keyword} ")));
-        match REFUSALS.iter().find(|(keyword, _)| has(keyword)) {
-            Some((_, reason)) => Err(refusal(&format!("{reason}. Get the release and the key from the publisher"))),
-            None if output.status.success() && has("GOODSIG") && has("VALIDSIG") => Ok(()),
-            None => Err(refusal(String::from_utf8_lossy(&output.stderr).trim())),
+        let has_status = |keyword: &str| status.lines().any(|line| line.starts_with(&format!("[GNUPG:] {keyword} ")));
+        match REFUSALS.iter().find(|(keyword, _)| has_status(keyword)) {
+            Some((_, reason)) => {
+                Err(signature_error(&format!("{reason}. Get the release and the key from the publisher")))
+            }
+            None if output.status.success() && has_status("GOODSIG") && has_status("VALIDSIG") => Ok(()),
+            None => Err(signature_error(String::from_utf8_lossy(&output.stderr).trim())),
         }
     }
 }
@@ -133,7 +138,8 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     is_public_key_packet(&keyring).then_some(keyring)
 }
 
-/// gpgv reads only the first copy of a key, and only a revocation that directly follows it. `None` if a packet is malformed.
+/// Whether an update was appended to a key. gpgv would miss it: it reads only the first copy of a key, and only a revocation that directly
+/// follows it. `None` if a packet is malformed.
 fn has_appended_update(mut keyring: &[u8]) -> Option<bool> {
     let (mut keys, mut follows_key) = (BTreeSet::new(), false);
     while !keyring.is_empty() {
@@ -150,15 +156,15 @@ fn has_appended_update(mut keyring: &[u8]) -> Option<bool> {
 /// Removes the first packet (RFC 4880, 4.2), and returns its tag and body. Keys have no partial or indeterminate lengths.
 fn take_packet<'a>(input: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let header = *input.split_off_first()?;
-    let mut number = |bytes: usize| {
+    let mut read_be_number = |bytes: usize| {
         Some(input.split_off(..bytes)?.iter().fold(0, |sum: usize, byte| sum * 256 + usize::from(*byte)))
     };
     let (tag, length) = match header {
-        0x80..0xc0 if header & 3 != 3 => ((header >> 2) & 0x0f, number(1 << (header & 3))?),
-        0xc0.. => match number(1)? {
-            first @ ..192 => (header & 0x3f, first),
-            first @ 192..224 => (header & 0x3f, (first - 192) * 256 + number(1)? + 192),
-            255 => (header & 0x3f, number(4)?),
+        0x80..0xc0 if header & 3 != 3 => ((header >> 2) & 0x0f, read_be_number(1 << (header & 3))?),
+        0xc0.. => match read_be_number(1)? {
+            first_octet @ ..192 => (header & 0x3f, first_octet),
+            first_octet @ 192..224 => (header & 0x3f, (first_octet - 192) * 256 + read_be_number(1)? + 192),
+            255 => (header & 0x3f, read_be_number(4)?),
             _ => return None,
         },
         _ => return None,

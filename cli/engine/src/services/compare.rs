@@ -67,13 +67,13 @@ pub(crate) fn to_service_change(id: Option<&str>, desired: &docker::ServiceSpec)
 pub(crate) struct PinnedImage {
     pub(crate) name: String,
     pub(crate) platforms: Vec<docker::Platform>,
-    /// A warning if no registry resolved it.
+    /// A warning if no registry resolved the image.
     pub(crate) warning: Option<String>,
 }
 
 impl PinnedImage {
-    /// Whether it may replace a service's current image: a registry or this node resolved it. A bare tag could be
-    /// anything.
+    /// Whether a registry or this node resolved the image, so that it may replace a service's current image. An unresolved tag could refer
+    /// to any image.
     pub(crate) fn is_resolved(&self) -> bool {
         self.warning.is_none() || self.name.contains('@')
     }
@@ -148,24 +148,24 @@ impl Swarm {
             by_service.entry(&task.service_id).or_default().push(task);
         }
         let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
-        let labelled =
+        let label_preview =
             if proxy.enabled { self.preview_labels(&Vec::from_iter(desired.values()), &[]).await? } else { None };
-        let mut labelled = labelled.unwrap_or_default();
+        let mut label_preview = label_preview.unwrap_or_default();
         for (id, spec) in desired {
-            // A first route replaces the tasks that are not on the ingress network.
-            let served = spec.name.as_ref().filter(|name| labelled.served_targets.contains(*name));
+            // Adding a service's first route replaces its tasks that are not on the ingress network.
+            let served = spec.name.as_ref().filter(|name| label_preview.served_targets.contains(*name));
             let route_ports = resolve_own_routes(spec, false)
                 .ports
                 .into_values()
-                .chain(served.and_then(|name| labelled.ports.remove(name)))
+                .chain(served.and_then(|name| label_preview.ports.remove(name)))
                 .flatten()
                 .map(api::RoutePort::from)
                 .collect();
             let endpoint = Some(api::Endpoint { route_ports, ..api::Endpoint::default() });
             // Use a spec version newer than that of every task.
-            let (spec_version, changed) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
+            let (spec_version, new_spec) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
             let service: model::Service =
-                api::Service { id: id.clone(), spec: changed, spec_version, endpoint, ..api::Service::default() }
+                api::Service { id: id.clone(), spec: new_spec, spec_version, endpoint, ..api::Service::default() }
                     .into();
             let service_tasks = by_service.remove(id.as_str()).unwrap_or_default();
             let models =
@@ -173,9 +173,11 @@ impl Swarm {
             let retained =
                 model::within_new_limit(&service, &Vec::from_iter(&models), |task| nodes.get(task.node_id.as_str()));
             let name = spec.name.as_deref().unwrap_or_default();
-            let others =
-                service_tasks.into_iter().zip(&models).filter(|(_, task)| retained.iter().all(|it| it.id != task.id));
-            let dirty = others.filter_map(|(proto_task, task)| {
+            let unretained_tasks = service_tasks
+                .into_iter()
+                .zip(&models)
+                .filter(|(_, task)| retained.iter().all(|retained_task| retained_task.id != task.id));
+            let dirty = unretained_tasks.filter_map(|(proto_task, task)| {
                 let sort_key = (task.state() == TaskState::Running, task.task_slot());
                 is_dirty(&service, task, nodes.get(&proto_task.node_id))
                     .then(|| (sort_key, service_to_docker::to_docker_task(proto_task).name_in(name)))

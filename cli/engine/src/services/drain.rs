@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long everything that remains must be blocked before the wait fails.
+/// How long all remaining work of a drain must be blocked before the wait fails.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Without a timeout, the wait fails if no task arrives and no volume moves for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -41,11 +41,11 @@ struct Snapshot {
     operations: Vec<VolumeOperation>,
 }
 
-/// What a drain still waits for.
+/// The outstanding work of a drain.
 #[derive(Debug, Default)]
 struct Remaining {
     lines: Vec<String>,
-    /// Some of it can end without the operator.
+    /// Whether some of the outstanding work can finish without operator action.
     can_progress: bool,
     is_moving_volumes: bool,
 }
@@ -105,9 +105,9 @@ impl Swarm {
     }
 
     async fn poll_drain(&self, watch: &mut DrainWatch) -> Result<Remaining> {
-        let read = || self.read_drain_snapshot(&watch.node_id);
-        let snapshot = match read().await {
-            Err(error) if error.is_retryable() => retry_request(error, read).await?,
+        let read_snapshot = || self.read_drain_snapshot(&watch.node_id);
+        let snapshot = match read_snapshot().await {
+            Err(error) if error.is_retryable() => retry_request(error, read_snapshot).await?,
             snapshot => snapshot?,
         };
         if snapshot.node.spec.availability != NodeAvailability::Drain {
@@ -151,7 +151,10 @@ impl DrainWatch {
                 remaining.can_progress = true;
             }
         }
-        let moves = snapshot.operations.iter().filter(|it| it.kind() == VolumeOperationKind::Move && !it.has_ended());
+        let moves = snapshot
+            .operations
+            .iter()
+            .filter(|volume_op| volume_op.kind() == VolumeOperationKind::Move && !volume_op.has_ended());
         for operation in moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
             remaining.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
             (remaining.can_progress, remaining.is_moving_volumes) = (true, true);
@@ -169,27 +172,28 @@ impl DrainWatch {
         self.running_since.entry(task.id.to_string()).or_insert_with(Instant::now).elapsed() >= period
     }
 
-    /// Adds the service's slots that were on the node and run nowhere else yet. `tasks` are the oldest first.
+    /// Adds to `remaining` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
     fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining: &mut Remaining) {
         let Mode::Replicated(replicas) = service.spec.mode else { return };
         let mut slots: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
         tasks.iter().for_each(|task| slots.entry(task.slot).or_default().push(task));
         let is_filled = |tasks: &[&Task]| tasks.iter().any(|task| task.is_desired_to_run());
-        let mut tracked = self.slots.remove(service.id.as_str()).unwrap_or_default();
+        let mut tracked_slots = self.slots.remove(service.id.as_str()).unwrap_or_default();
         for (slot, tasks) in slots.iter().filter(|(_, tasks)| is_filled(tasks)) {
             // After an earlier drain, only the history and the volumes show where the slot was.
             let is_failing = |task: &Task| task.failures > 0 || task.state() == TaskState::Failed;
-            let mut started = tasks.iter().filter(|task| task.status.running_at_ns != 0);
-            let ran_here = started.rfind(|it| self.is_here(it) || !is_failing(it)).is_some_and(|it| self.is_here(it));
+            let mut started_tasks = tasks.iter().filter(|task| task.status.running_at_ns != 0);
+            let ran_here =
+                started_tasks.rfind(|it| self.is_here(it) || !is_failing(it)).is_some_and(|it| self.is_here(it));
             let is_pinned = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
             if ran_here || is_pinned || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run()) {
-                tracked.insert(*slot);
+                tracked_slots.insert(*slot);
             }
         }
         let has_vacancy = (slots.values().filter(|tasks| is_filled(tasks)).count() as u64) < replicas;
-        // One blocked slot holds the others back, because only so many may be unavailable.
+        // One blocked slot blocks the others, because only a limited number of slots may be unavailable at once.
         let is_service_blocked = tasks.iter().any(|task| is_blocked(task));
-        for slot in &tracked {
+        for slot in &tracked_slots {
             let tasks = slots.get(slot).map_or(&[][..], Vec::as_slice);
             let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
                 Some(task) if task.state() == TaskState::Running && !self.is_here(task) => {
@@ -208,7 +212,7 @@ impl DrainWatch {
             remaining.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
             remaining.can_progress |= is_filled(tasks) && !is_service_blocked;
         }
-        self.slots.insert(service.id.to_string(), tracked);
+        self.slots.insert(service.id.to_string(), tracked_slots);
     }
 }
 
@@ -229,8 +233,9 @@ fn is_blocked(task: &Task) -> bool {
 fn describe_wait<'a>(task: &'a Task, slot: &[&'a Task]) -> &'a str {
     let last_error = slot.iter().map(|it| &it.status.err).rfind(|error| task.failures > 0 && !error.is_empty());
     let mut reasons = [&task.status.err, &task.waits_for, &task.waits_out].into_iter().chain(last_error);
-    let default = if task.state() == TaskState::Running { "waits for its turn" } else { "its replacement is starting" };
-    reasons.find(|reason| !reason.is_empty()).map_or(default, String::as_str)
+    let default_reason =
+        if task.state() == TaskState::Running { "waits for its turn" } else { "its replacement is starting" };
+    reasons.find(|reason| !reason.is_empty()).map_or(default_reason, String::as_str)
 }
 
 #[cfg(test)]

@@ -137,14 +137,14 @@ impl Swarm {
             edit.resolve_removed_ports(&mut requested.ports, &allocated.ports)?;
         }
         let mut edit = edit.clone();
-        let mut missing = Vec::new();
+        let mut unmatched_removals = Vec::new();
         for name in edit.networks.removed.clone() {
             // The specification refers to networks by ID, except for the predefined networks of every node.
             let id = if PREDEFINED_NETWORKS.contains(&name.as_str()) {
                 name.clone()
             } else {
-                let found = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
-                found.network.unwrap_or_default().id
+                let response = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
+                response.network.unwrap_or_default().id
             };
             if !spec
                 .task
@@ -152,12 +152,12 @@ impl Swarm {
                 .flat_map(|task| &task.networks)
                 .any(|attachment| attachment.target == id || attachment.target == name)
             {
-                missing.push(format!("network {name}"));
+                unmatched_removals.push(format!("network {name}"));
             }
             edit.networks.removed.push(id);
         }
-        missing.extend(edit.apply_edit(spec)?);
-        Ok(missing.iter().map(|item| format!("not removed: the service has no {item}")).collect())
+        unmatched_removals.extend(edit.apply_edit(spec)?);
+        Ok(unmatched_removals.iter().map(|item| format!("not removed: the service has no {item}")).collect())
     }
 }
 
@@ -191,10 +191,10 @@ impl Edit {
         editor.edit_map("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
         editor.edit_ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
         self.apply_to_task(spec.task.get_or_insert_default(), &mut editor)?;
-        let after =
+        let dependencies =
             self.after.added.iter().map(service_from_docker::to_proto_dependency).collect::<Result<Vec<_>>>()?;
         editor.remove_by_key("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
-        upsert_in_place(&mut spec.after, after, |old, new| old.service == new.service);
+        upsert_in_place(&mut spec.after, dependencies, |old, new| old.service == new.service);
         let backups =
             self.volume_backups.added.iter().map(service_from_docker::to_proto_backup).collect::<Result<_>>()?;
         editor.remove_by_key("backup of", &mut spec.backups, &self.volume_backups.removed, |key, old| {
@@ -337,20 +337,21 @@ impl Edit {
         editor.remove_by_key("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
         upsert_in_place(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
-            // Reordering them would count as a change and replace the tasks.
+            // Reordering the security options would count as a change and replace the tasks.
             return Ok(());
         }
         let options = self.security_opt.added.iter().map(|option| parse_security_option(option));
         let options = options.collect::<Result<Vec<_>>>()?;
         // Each part of an SELinux label is a separate option, and they coexist.
-        let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
+        let is_selinux_field = |option: &str| option.starts_with("label=") && option.contains(':');
         editor.remove_by_key("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
             matches_security_option(key, old)
         });
         container.security_opt.retain(|old| {
-            !options
-                .iter()
-                .any(|new| security_option_key(new) == security_option_key(old) && !(is_part(new) && is_part(old)))
+            !options.iter().any(|new| {
+                security_option_key(new) == security_option_key(old)
+                    && !(is_selinux_field(new) && is_selinux_field(old))
+            })
         });
         container.security_opt.extend(options);
         container.security_opt = privileges::normalize_security_options(mem::take(&mut container.security_opt));
@@ -358,7 +359,7 @@ impl Edit {
     }
 }
 
-/// Edits lists and records removals that match nothing. `what` names a list's items for the user.
+/// Edits lists and records removals that match nothing. The `noun` parameter names a list's items in messages for the user.
 #[derive(Default)]
 struct Editor {
     missing: Vec<String>,
@@ -407,10 +408,10 @@ impl Editor {
         noun: &str,
         files: &mut Vec<BlobReference>,
         change: &Change<String, docker::FileReference>,
-        read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
+        to_proto: impl Fn(&docker::FileReference) -> Result<BlobReference>,
     ) -> Result<()> {
         self.remove_by_key(noun, files, &change.removed, |key, old| old.name == key);
-        let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let added = change.added.iter().map(to_proto).collect::<Result<Vec<_>>>()?;
         // Adding the same reference again updates its owner and permissions. Two different references with one target are rejected.
         upsert_in_place(files, added, |old, new| old.name == new.name && old.target == new.target);
         Ok(())
@@ -428,18 +429,18 @@ impl Editor {
         ports: &mut Vec<PortConfig>,
         change: &Change<docker::PortConfig, docker::PortConfig>,
     ) -> Result<()> {
-        let read = |ports: &[docker::PortConfig]| {
+        let to_proto_ports = |ports: &[docker::PortConfig]| {
             ports.iter().map(service_from_docker::to_proto_port).collect::<Result<Vec<_>>>()
         };
-        let removed = read(&change.removed)?;
+        let removed = to_proto_ports(&change.removed)?;
         self.remove_matching_items(ports, &removed, matches_port, describe_port);
         let port_key = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
-        upsert_in_place(ports, read(&change.added)?, |old, new| port_key(old) == port_key(new));
+        upsert_in_place(ports, to_proto_ports(&change.added)?, |old, new| port_key(old) == port_key(new));
         Ok(())
     }
 }
 
-/// Moves a capability one step, as Docker does: between dropped and added lies unspecified.
+/// Moves a capability one step in the sequence dropped, unspecified, added (or the reverse), as Docker does.
 fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
     let was_listed = from.iter().any(|it| it == name);
     from.retain(|it| it != name);
@@ -481,7 +482,7 @@ fn matches_security_option(removed: &str, option: &str) -> bool {
 
 /// A security option's key: the part before `=`.
 fn security_option_key(option: &str) -> &str {
-    option.split_once(['=', ':']).map_or(option, |(subject, _)| subject)
+    option.split_once(['=', ':']).map_or(option, |(key, _)| key)
 }
 
 /// Appends missing items and keeps the existing order: reordering would replace the tasks.
@@ -493,7 +494,7 @@ fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = Stri
     }
 }
 
-/// Inserts items at the position of those they replace, for the same reason.
+/// Inserts items at the position of those they replace, because reordering would replace the tasks.
 pub(super) fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
         let index = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());

@@ -69,8 +69,8 @@ impl Swarm {
                 let name = reference.familiar_reference();
                 tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
                 mark_credentials_refused(container, &error);
-                let (shared, warning) = self.find_image_on_nodes(&reference, error.is_retryable()).await;
-                if let Some((pinned, platforms)) = shared {
+                let (peer_image, warning) = self.find_image_on_nodes(&reference, error.is_retryable()).await;
+                if let Some((pinned, platforms)) = peer_image {
                     container.image = pinned.familiar_reference();
                     task.placement.get_or_insert_default().platforms = platforms;
                 }
@@ -134,8 +134,8 @@ impl Swarm {
         if is_unreachable && reference.digest().is_none() && from_registry.await.unwrap_or_default() {
             return (None, unpinned_image_warning(&reference.familiar_reference()));
         }
-        if let Some(shared) = self.offer_local_image(reference).await {
-            return (Some(shared), shared_image_warning(&reference.familiar_reference(), "this node"));
+        if let Some(peer_image) = self.offer_local_image(reference).await {
+            return (Some(peer_image), shared_image_warning(&reference.familiar_reference(), "this node"));
         }
         let found = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
         let found = found
@@ -164,7 +164,7 @@ impl Swarm {
     /// Advertises a local image to the other nodes. `None` if it is not local, or the leader runs an earlier release.
     async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
-        let found = run_blocking(move || {
+        let lookup = run_blocking(move || {
             let runtime = engine.runtime()?;
             let images = runtime.images();
             let pinned = match name.digest() {
@@ -176,11 +176,11 @@ impl Swarm {
             let platforms = pinned.digest().map(|digest| image_platforms(images, &image, digest)).transpose()?;
             Ok(Some((pinned, platforms.into_iter().flatten().map(to_proto_platform).collect())))
         });
-        let unknown =
+        let log_failure =
             |error: &Error| tracing::debug!(error = chain_of(error), "the image is not offered to other nodes");
-        let (pinned, platforms) = found.await.inspect_err(unknown).ok().flatten()?;
-        let offered = self.client().offer_image(pinned.digest()?.to_string()).await.map_err(Error::from);
-        offered.inspect_err(unknown).ok()?;
+        let (pinned, platforms) = lookup.await.inspect_err(log_failure).ok().flatten()?;
+        let offer_result = self.client().offer_image(pinned.digest()?.to_string()).await.map_err(Error::from);
+        offer_result.inspect_err(log_failure).ok()?;
         Some((pinned, platforms))
     }
 }
@@ -189,14 +189,14 @@ impl Swarm {
 ///
 /// **Only managers are trusted to resolve a tag**, as they can change every service anyway: a compromised worker could
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
-fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
+fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
     let pinned = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
-    let mut found: Vec<(Reference, ImagePlaces)> = found.into_iter().filter_map(pinned).collect();
-    found.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
+    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pinned).collect();
+    candidates.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
     let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();
-    let trusted_count = found.iter().filter(|(_, locations)| is_trusted(locations)).count();
-    let warning = match found.as_slice() {
+    let trusted_count = candidates.iter().filter(|(_, locations)| is_trusted(locations)).count();
+    let warning = match candidates.as_slice() {
         [] => return (None, unpinned_image_warning(&name)),
         [(pinned, locations), others @ ..] if trusted_count == 1 => {
             let mut warning = shared_image_warning(&name, &holder_node_name(locations));
@@ -228,10 +228,10 @@ fn holder_node_name(locations: &ImagePlaces) -> String {
 
 /// Formats the first few images, one per line.
 fn format_image_choices(images: &[(Reference, ImagePlaces)]) -> String {
-    let line = |(pinned, locations): &(Reference, ImagePlaces)| {
+    let format_line = |(pinned, locations): &(Reference, ImagePlaces)| {
         format!("{} on {}\n", pinned.familiar_reference(), holder_node_name(locations))
     };
-    images.iter().take(CHOICES_MAX).map(line).collect()
+    images.iter().take(CHOICES_MAX).map(format_line).collect()
 }
 
 fn shared_image_warning(name: &str, node: &str) -> String {
@@ -258,8 +258,8 @@ fn parse_image_reference(container: &ContainerSpec) -> Result<Option<Reference>>
     container.image.parse().map(Some).map_err(|error| Error::bad_argument(chain_of(&error)))
 }
 
-/// If the registry rejected the credentials, marks them for the managers, so that other services of the account keep
-/// theirs. Returns whether it did.
+/// If the registry rejected the credentials, marks them as rejected, so that the managers leave the credentials of the account's other
+/// services unchanged. Returns whether they were rejected.
 fn mark_credentials_refused(container: &mut ContainerSpec, failure: &PullError) -> bool {
     let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
     if let PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }) = failure
@@ -278,28 +278,33 @@ async fn attach_credentials(
     reference: &Reference,
     registries: &PullOptions,
 ) -> Result<()> {
-    let explicit = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
-    let sent = match explicit {
-        Some(explicit) => Some(explicit.clone()),
+    let explicit_credentials = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
+    let credentials_to_send = match explicit_credentials {
+        Some(explicit_credentials) => Some(explicit_credentials.clone()),
         None => registries.stored_credentials(reference).await?,
     };
     container.registry_login.clear();
-    container.registry_auth = sent.map(|credentials| credentials.to_registry_auth_header()).unwrap_or_default();
+    container.registry_auth =
+        credentials_to_send.map(|credentials| credentials.to_registry_auth_header()).unwrap_or_default();
     Ok(())
 }
 
-/// An unresolved tag keeps its digest from `present`; otherwise all tasks would be replaced, using whatever image each
-/// node has under that tag. Returns the warning to show instead of `warning`.
-pub(super) fn keep_previous_image_digest(task: &mut TaskSpec, present: Option<&TaskSpec>, warning: String) -> String {
-    let Some((before, container)) = present.zip(task.container.as_mut()) else { return warning };
-    let pinned = before.container.as_ref().map_or("", |before| &before.image);
-    if pinned.split_once('@').is_none_or(|(name, _)| name != container.image) {
+/// An unresolved tag keeps its digest from `current_spec`; otherwise all tasks would be replaced, using whatever image each node has under
+/// that tag. Returns the warning to show instead of `warning`.
+pub(super) fn keep_previous_image_digest(
+    task: &mut TaskSpec,
+    current_spec: Option<&TaskSpec>,
+    warning: String,
+) -> String {
+    let Some((previous, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
+    let pinned_image = previous.container.as_ref().map_or("", |previous| &previous.image);
+    if pinned_image.split_once('@').is_none_or(|(name, _)| name != container.image) {
         return warning;
     }
-    pinned.clone_into(&mut container.image);
-    let platforms = before.placement.as_ref().map(|placement| placement.platforms.clone());
+    pinned_image.clone_into(&mut container.image);
+    let platforms = previous.placement.as_ref().map(|placement| placement.platforms.clone());
     task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
-    format!("the image could not be accessed on a registry: the service keeps {pinned}\n")
+    format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n")
 }
 
 #[cfg(test)]

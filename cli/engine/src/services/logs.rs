@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
 use crate::time::timestamp;
 
-/// A shorter message without a newline is complete. The log splits lines at 16 KiB, on a character boundary.
+/// A message shorter than this is a complete line even without a newline. The log splits long lines at 16 KiB, on a character boundary.
 const PART_BYTES_MIN: usize = (16 << 10) - 4;
 /// Longer lines are split.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -35,7 +35,7 @@ pub struct ReadServiceLogs {
     pub stream: Option<LogStream>,
 }
 
-/// Whose logs to search. It may have been removed.
+/// The service, task or stack whose logs are searched. It may have been removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogTarget<'a> {
@@ -65,7 +65,7 @@ pub struct SearchLogs {
     pub fixed_strings: bool,
 }
 
-/// An item of a search.
+/// One result of a log search.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FoundLog {
@@ -143,7 +143,7 @@ impl Swarm {
         }
         let (name, stack) = match target {
             LogTarget::Service(name) => (name, None),
-            // A leader that knows no stack logs finds no such service.
+            // An older leader that does not support stack logs treats `/` as a service name and finds no such service.
             LogTarget::Stack(stack) => ("/", Some(stack.to_owned())),
         };
         let mut request = to_request(name, &ReadServiceLogs { follow, tail, since, stream: None });
@@ -166,7 +166,7 @@ impl Swarm {
         let responses = self.client().service_logs(request.clone()).await;
         let not_found = || format!("no such task or service: {}", request.r#ref);
         let responses = responses.map_err(|error| replace_not_found_message(error, not_found))?;
-        let reading = ServiceLogReader {
+        let reader = ServiceLogReader {
             client: self.client().clone(),
             request,
             responses: Some(responses),
@@ -174,7 +174,7 @@ impl Swarm {
             queued: VecDeque::new(),
             partial_lines: BTreeMap::new(),
         };
-        Ok(stream::unfold(reading, async |mut reading| Some((reading.next_log_item().await?, reading))).boxed())
+        Ok(stream::unfold(reader, async |mut reader| Some((reader.next_log_item().await?, reader))).boxed())
     }
 }
 
@@ -253,14 +253,14 @@ impl ServiceLogReader {
     }
 
     fn queue_response_lines(&mut self, response: ServiceLogsResponse) {
-        // An old leader ignores it.
+        // Apply `until` here as well, because a leader of an older release ignores it.
         let until = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
         for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
             if self.request.last_ns.is_empty() {
                 self.report_short_id_match(&message);
             }
-            let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
-            *last = message.timestamp_ns.max(*last);
+            let last_timestamp = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
+            *last_timestamp = message.timestamp_ns.max(*last_timestamp);
             self.queued.extend(reassemble_line(&mut self.partial_lines, message).map(to_found_line));
         }
         if !response.notice.is_empty() {

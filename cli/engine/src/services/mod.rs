@@ -54,7 +54,7 @@ pub use crate::compat::drop_unheeded;
 /// How many generated names are tried if they are taken.
 const NAME_ATTEMPTS_MAX: usize = 10;
 
-/// How often an update is attempted if it conflicts with concurrent updates.
+/// How many times an update is attempted if it conflicts with concurrent updates.
 pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 6;
 
 /// Selects the services to list.
@@ -164,13 +164,13 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let mut effective = request.clone();
-        let ignored = drop_ignored_settings(&mut effective);
-        let mut spec = ValidatedSpec::new(&effective)?;
+        let mut effective_spec = request.clone();
+        let ignored_warnings = drop_ignored_settings(&mut effective_spec);
+        let mut spec = ValidatedSpec::new(&effective_spec)?;
         self.record_request_form(&mut spec.0, request).await?;
         let mut created = self.create_validated_service(spec, registries, pinning).await?;
-        if !ignored.is_empty() {
-            created.warnings.get_or_insert_default().extend(ignored);
+        if !ignored_warnings.is_empty() {
+            created.warnings.get_or_insert_default().extend(ignored_warnings);
         }
         Ok(created)
     }
@@ -214,24 +214,24 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<(ServiceSpec, Vec<String>)> {
         let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
-        let unbalanced = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
-        let unserved = self.route_warning(&ServiceSpec::default(), &spec).await?;
+        let balancing_warning = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
+        let routing_warning = self.route_warning(&ServiceSpec::default(), &spec).await?;
         let warnings: Vec<String> = check::start_first_warning(&spec)
             .into_iter()
             .chain(check::cpu_limit_warning(&spec))
-            .chain(unbalanced)
-            .chain(unserved)
+            .chain(balancing_warning)
+            .chain(routing_warning)
             .chain(warning)
             .collect();
         Ok((spec, warnings))
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
-    async fn load_balancing_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
-        let is_counted = |spec: &ServiceSpec| {
+    async fn load_balancing_warning(&self, previous: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
+        let uses_least_connections = |spec: &ServiceSpec| {
             spec.endpoint.as_ref().is_some_and(|endpoint| endpoint.balance() == Balance::LeastConnections)
         };
-        if is_counted(before) || !is_counted(spec) {
+        if uses_least_connections(previous) || !uses_least_connections(spec) {
             return Ok(None);
         }
         Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
@@ -239,17 +239,17 @@ impl Swarm {
 
     /// Creates a service as specified, generating a name if it has none.
     async fn create_service_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
-        let nameless = spec.annotations.get_or_insert_default().name.is_empty();
+        let is_unnamed = spec.annotations.get_or_insert_default().name.is_empty();
         let mut attempt = 0;
         loop {
-            if nameless {
+            if is_unnamed {
                 spec.annotations.get_or_insert_default().name = generate_name(attempt);
             }
             let request = CreateServiceRequest { spec: Some(spec.clone()) };
             attempt += 1;
             match self.client().create_service(request).await {
-                Err(error) if nameless && attempt < NAME_ATTEMPTS_MAX && error.kind() == ErrorKind::Conflict => {}
-                created => return Ok(created?.service.unwrap_or_default()),
+                Err(error) if is_unnamed && attempt < NAME_ATTEMPTS_MAX && error.kind() == ErrorKind::Conflict => {}
+                result => return Ok(result?.service.unwrap_or_default()),
             }
         }
     }
@@ -259,13 +259,13 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`].
     pub async fn service(&self, name: &str) -> Result<docker::Service> {
-        let found = self.get_service(name).await?;
-        let mut service = service_to_docker::to_docker_service(&found.service.unwrap_or_default(), None);
+        let response = self.get_service(name).await?;
+        let mut service = service_to_docker::to_docker_service(&response.service.unwrap_or_default(), None);
         if let Some(status) = &mut service.job_status {
-            status.runs = Some(found.runs.iter().map(service_to_docker::to_docker_job_run).collect())
+            status.runs = Some(response.runs.iter().map(service_to_docker::to_docker_job_run).collect())
                 .filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let conflicts: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
+        let conflicts: Vec<_> = response.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
         service.endpoint.kept_ports = Some(conflicts).filter(|conflicts| !conflicts.is_empty());
         Ok(service)
     }
@@ -276,20 +276,20 @@ impl Swarm {
 
     async fn get_service(&self, name: &str) -> Result<GetServiceResponse> {
         let request = GetServiceRequest { r#ref: name.to_owned() };
-        let found = self.client().get_service(request).await;
-        found.map_err(|error| replace_not_found_message(error, || not_found_message(name)))
+        let result = self.client().get_service(request).await;
+        result.map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 
     /// Lists the matching services with their task counts, sorted by name.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for a filter that cannot be read, [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::BadArgument`] for an invalid filter, [`ErrorKind::NotAManager`].
     pub async fn list_services(&self, request: &ListServices) -> Result<Vec<docker::Service>> {
         request.check()?;
-        let listed = self.client().list_services(ListServicesRequest {}).await?;
-        let counts = listed.counts.into_iter().map(Some).chain(std::iter::repeat(None));
-        let all = listed.services.iter().zip(counts);
-        let mut services: Vec<docker::Service> = all
+        let response = self.client().list_services(ListServicesRequest {}).await?;
+        let counts = response.counts.into_iter().map(Some).chain(std::iter::repeat(None));
+        let services_with_counts = response.services.iter().zip(counts);
+        let mut services: Vec<docker::Service> = services_with_counts
             .map(|(service, counts)| service_to_docker::to_docker_service(service, Some(counts.unwrap_or_default())))
             .collect();
         services.retain(|service| request.matches(service));
@@ -301,8 +301,8 @@ impl Swarm {
     /// options if a lookup is needed.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], also for a network to be removed, [`ErrorKind::BadArgument`],
-    /// [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] if every attempt conflicts with a concurrent update.
+    /// [`ErrorKind::NotFound`] if the service or a network to remove does not exist, [`ErrorKind::BadArgument`],
+    /// [`ErrorKind::NotSupported`], or [`ErrorKind::OutOfSequence`] if every attempt conflicts with a concurrent update.
     pub async fn edit_service(
         &self,
         name: &str,
@@ -312,20 +312,20 @@ impl Swarm {
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
         let purpose = if edit.sets_replica_count() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
-        let changed = self.update_service_with_retry(name, purpose, async |service, spec| {
+        let update = self.update_service_with_retry(name, purpose, async |service, spec| {
             warnings = self.edit_spec_and_pin_image(service, spec, edit, &registries, pinning).await?;
             Ok(())
         });
-        let id = changed.await?.id;
+        let id = update.await?.id;
         Ok(Changed { id, warnings })
     }
 
     /// Replaces a service's registry credentials with the caller's, and changes nothing else.
     pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
-        let renewed = self.update_service_with_retry(name, UpdatePurpose::LogIn, async |_, spec| {
+        let update = self.update_service_with_retry(name, UpdatePurpose::LogIn, async |_, spec| {
             self.attach_and_verify_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
         });
-        renewed.await.map(drop)
+        update.await.map(drop)
     }
 
     /// Edits a service's specification and returns warnings.
@@ -337,8 +337,8 @@ impl Swarm {
         registries: &impl Fn() -> Result<PullOptions, PullError>,
         pinning: Pinning,
     ) -> Result<Vec<String>> {
-        let present = spec.clone();
-        let missing = self.apply_edit(edit, service, spec).await?;
+        let current_spec = spec.clone();
+        let removal_warnings = self.apply_edit(edit, service, spec).await?;
         if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
             && spec.autoscale.is_none()
             && !edit.sets_replica_count()
@@ -346,30 +346,32 @@ impl Swarm {
             // A service that stops autoscaling keeps its current number of tasks.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).effective_replicas(mode.replicas);
         }
-        let turned_round = check::start_first_warning(spec).filter(|_| check::start_first_warning(&present).is_none());
-        let unbalanced = self.load_balancing_warning(&present, spec).await?;
-        let unserved = self.route_warning(&present, spec).await?;
+        let turned_round =
+            check::start_first_warning(spec).filter(|_| check::start_first_warning(&current_spec).is_none());
+        let balancing_warning = self.load_balancing_warning(&current_spec, spec).await?;
+        let routing_warning = self.route_warning(&current_spec, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
-            let name = present.annotations.clone().unwrap_or_default().name;
+            let name = current_spec.annotations.clone().unwrap_or_default().name;
             copy_registry_auth(spec, require_previous_spec(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
         if edit.image().is_some() {
-            let unresolved = self.pin_service_image(task, &registries()?, pinning).await?;
-            warning = unresolved.map(|warning| image::keep_previous_image_digest(task, present.task.as_ref(), warning));
+            let image_warning = self.pin_service_image(task, &registries()?, pinning).await?;
+            warning = image_warning
+                .map(|warning| image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
         } else if pinning.with_auth {
             warning = self.attach_and_verify_credentials(task, &registries()?).await?;
         }
         let volumes = self.volume_warnings_for_change(Some(service), spec).await?;
-        let differences = self.changed_label_warnings(Some(&present), spec).await?;
-        Ok(missing
+        let label_warnings = self.changed_label_warnings(Some(&current_spec), spec).await?;
+        Ok(removal_warnings
             .into_iter()
             .chain(volumes)
-            .chain(differences)
+            .chain(label_warnings)
             .chain(turned_round)
             .chain(check::cpu_limit_warning(spec))
-            .chain(unbalanced)
-            .chain(unserved)
+            .chain(balancing_warning)
+            .chain(routing_warning)
             .chain(warning)
             .collect())
     }
@@ -392,7 +394,7 @@ impl Swarm {
                 UpdateServiceRequest { spec: Some(spec), scales, only_logs_in, ..versioned_update_request(&service) };
             match self.client().update_service(request).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                changed => return Ok(changed?.service.unwrap_or_default()),
+                result => return Ok(result?.service.unwrap_or_default()),
             }
         }
     }
@@ -442,8 +444,8 @@ impl Swarm {
             abort: step == Step::Abort,
             ..versioned_update_request(&service)
         };
-        let changed = self.client().update_service(request).await?.service.unwrap_or_default();
-        Ok(Changed { id: changed.id, warnings })
+        let updated_service = self.client().update_service(request).await?.service.unwrap_or_default();
+        Ok(Changed { id: updated_service.id, warnings })
     }
 
     /// Requests a rebalance: moves as few tasks as needed to where new ones would be scheduled, a given number at a
@@ -465,15 +467,18 @@ impl Swarm {
     /// [`ErrorKind::NotFound`] if the service is removed, [`ErrorKind::Unavailable`] if the managers become
     /// unreachable, [`ErrorKind::Conflict`] if the rebalance was abandoned.
     pub async fn wait_for_rebalance(&self, service: &str) -> Result<u64> {
-        let mut watched = self.watch_service_changes(service).await?;
-        while let Some(message) = watched.next().await {
+        let mut service_watch = self.watch_service_changes(service).await?;
+        while let Some(message) = service_watch.next().await {
             let snapshot = message?;
             let Some(service) = snapshot.service.filter(|_| !snapshot.removed) else {
                 return Err(Error::not_found("the service was removed"));
             };
-            let last = service.rebalance.unwrap_or_default();
-            if last.completed_at_ns >= last.requested_at_ns {
-                return self.check_rebalance_outcome(service.into(), last.requested_at_ns).await.map(|()| last.moved);
+            let last_rebalance = service.rebalance.unwrap_or_default();
+            if last_rebalance.completed_at_ns >= last_rebalance.requested_at_ns {
+                return self
+                    .check_rebalance_outcome(service.into(), last_rebalance.requested_at_ns)
+                    .await
+                    .map(|()| last_rebalance.moved);
             }
         }
         Err(Error::new(
@@ -482,20 +487,20 @@ impl Swarm {
         ))
     }
 
-    /// Returns an error if the rebalance requested at that time was abandoned.
+    /// Returns an error if the rebalance requested at `requested_at_ns` was abandoned.
     async fn check_rebalance_outcome(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
         let name = &service.spec.annotations.name;
-        let aborted =
+        let aborted_error =
             |reason: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {reason}")));
         let state = service.update_status.as_ref().map(|status| status.state);
         if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary)) {
-            return aborted("its update is paused: promote it, update it again or roll it back first".to_owned());
+            return aborted_error("its update is paused: promote it, update it again or roll it back first".to_owned());
         }
         let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
         let tasks = self.client().list_tasks(request).await?.tasks;
         let tasks: Vec<model::Task> = tasks.into_iter().map(Into::into).collect();
         match model::Task::should_stop_rebalance(&tasks, requested_at_ns) {
-            true => aborted(format!("one of them fails: see `skep service ps {name}`")),
+            true => aborted_error(format!("one of them fails: see `skep service ps {name}`")),
             false => Ok(()),
         }
     }
@@ -506,8 +511,8 @@ impl Swarm {
     /// [`ErrorKind::NotFound`].
     pub async fn remove_service(&self, name: &str) -> Result<()> {
         let request = RemoveServiceRequest { r#ref: name.to_owned() };
-        let removed = self.client().remove_service(request).await;
-        removed.map(|_| ()).map_err(|error| replace_not_found_message(error, || not_found_message(name)))
+        let result = self.client().remove_service(request).await;
+        result.map(|_| ()).map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 }
 
@@ -519,8 +524,8 @@ fn versioned_update_request(service: &Service) -> UpdateServiceRequest {
 
 /// A service's previous specification.
 fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
-    let missing = || Error::bad_argument(format!("service {name} does not have a previous spec"));
-    service.previous_spec.as_ref().ok_or_else(missing)
+    let no_previous_error = || Error::bad_argument(format!("service {name} does not have a previous spec"));
+    service.previous_spec.as_ref().ok_or_else(no_previous_error)
 }
 
 /// Copies the registry credentials from another specification.

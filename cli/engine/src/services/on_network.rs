@@ -31,39 +31,39 @@ impl Engine {
     async fn list_services_on_network(&self, network: &str) -> Result<Map<String, Value>> {
         let swarm = self.swarm().await?;
         let services = swarm.list_services(&ListServices::default()).await?;
-        let mut running = ListTasks::default();
-        running.filters.add("desired-state", "running");
-        let tasks = swarm.list_tasks(&running).await?;
+        let mut task_request = ListTasks::default();
+        task_request.filters.add("desired-state", "running");
+        let tasks = swarm.list_tasks(&task_request).await?;
         let nodes = swarm.list_nodes(&ListNodes::default()).await?.into_iter();
         let nodes = nodes.map(|node| (node.id, node.status.addr.unwrap_or_default())).collect();
         Ok(network_services_to_json(network, &services, &tasks, &nodes))
     }
 }
 
-/// Services by name; `nodes` has the nodes' addresses by their ids.
+/// Returns the network's services as JSON, keyed by name. `nodes` maps node IDs to their addresses.
 fn network_services_to_json(
     network: &str,
     services: &[Service],
     tasks: &[ListedTask],
     nodes: &BTreeMap<String, String>,
 ) -> Map<String, Value> {
-    let mut all = Map::new();
+    let mut services_by_name = Map::new();
     for service in services {
         let service_tasks =
             tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
         let service_tasks = service_tasks.filter_map(|task| Some((task, task_address_on_network(network, task)?)));
-        let running: Vec<Value> =
+        let task_entries: Vec<Value> =
             service_tasks.map(|(task, address)| network_task_to_json(service.name(), task, address, nodes)).collect();
         let mut addresses = service.endpoint.virtual_ips.iter().flatten();
         let address = addresses.find(|address| address.network_id.as_deref() == Some(network));
-        if address.is_some() || !running.is_empty() {
+        if address.is_some() || !task_entries.is_empty() {
             let ports: Vec<String> = service.endpoint.ports.iter().flatten().map(format_port).collect();
             let address = strip_prefix_len(address.and_then(|address| address.addr.as_deref()).unwrap_or_default());
-            let entry = json!({ "VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": running });
-            all.insert(service.name().to_owned(), entry);
+            let entry = json!({ "VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": task_entries });
+            services_by_name.insert(service.name().to_owned(), entry);
         }
     }
-    all
+    services_by_name
 }
 
 fn network_task_to_json(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, String>) -> Value {
@@ -77,9 +77,10 @@ fn network_task_to_json(service: &str, task: &Task, address: &str, nodes: &BTree
 }
 
 fn task_address_on_network<'a>(network: &str, task: &'a Task) -> Option<&'a str> {
-    let mut attached = task.networks_attachments.iter().flatten();
-    let found = attached.find(|attachment| attachment.network.get("ID").and_then(Value::as_str) == Some(network))?;
-    found.addresses.iter().flatten().next().map(|address| strip_prefix_len(address))
+    let mut attachments = task.networks_attachments.iter().flatten();
+    let matching_attachment =
+        attachments.find(|attachment| attachment.network.get("ID").and_then(Value::as_str) == Some(network))?;
+    matching_attachment.addresses.iter().flatten().next().map(|address| strip_prefix_len(address))
 }
 
 /// An address without its prefix length.
@@ -88,8 +89,8 @@ fn strip_prefix_len(address: &str) -> &str {
 }
 
 fn format_port(port: &PortConfig) -> String {
-    let number = |port: Option<u32>| port.unwrap_or_default();
-    format!("Target: {}, Publish: {}", number(port.target_port), number(port.published_port))
+    let port_or_zero = |port: Option<u32>| port.unwrap_or_default();
+    format!("Target: {}, Publish: {}", port_or_zero(port.target_port), port_or_zero(port.published_port))
 }
 
 #[cfg(test)]

@@ -80,8 +80,8 @@ impl Swarm {
         let nodes: Vec<Node> =
             client.list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from).collect();
         nodes.iter().filter(|node| node.spec.desired_role == NodeRole::Manager).try_for_each(require_support)?;
-        let found = client.get_service(GetServiceRequest { r#ref: options.service.clone() }).await?;
-        let service = Service::from(found.service.unwrap_or_default());
+        let service_response = client.get_service(GetServiceRequest { r#ref: options.service.clone() }).await?;
+        let service = Service::from(service_response.service.unwrap_or_default());
         let tasks = self.tasks_of_service_id(service.id.as_str()).await?;
         let volumes = client.list_volumes(ListVolumesRequest {}).await?.volumes;
         let is_spec_withheld = self.try_check_service(&service.id).await?.is_some_and(|check| check.is_spec_withheld);
@@ -95,28 +95,31 @@ impl Swarm {
     /// `report` receives each reason for which the task cannot start yet.
     ///
     /// # Errors
-    /// [`Error::InTask`] if the command cannot be run; the task failed before, or did not start in time.
+    /// [`Error::InTask`] if the command cannot be run. It also fails if the task failed before its command started, or did not start in
+    /// time.
     pub async fn start_one_off_task(
         &self,
         job: &OneOffJob,
         options: &OneOffOptions,
         report: &mut (dyn FnMut(&str) + Send),
     ) -> Result<TaskSession> {
-        let waiting = self.wait_for_one_off_container(&job.id, report);
-        let task = tokio::time::timeout(options.start_timeout.unwrap_or(Duration::MAX), waiting).await;
+        let container_wait = self.wait_for_one_off_container(&job.id, report);
+        let task = tokio::time::timeout(options.start_timeout.unwrap_or(Duration::MAX), container_wait).await;
         let task = task.map_err(|_| Error::new(ErrorKind::Timeout, "the task did not start within --timeout"))??;
         self.attach_to_task(task.id.as_str(), options.stdin).await
     }
 
     async fn wait_for_one_off_container(&self, job_id: &str, report: &mut (dyn FnMut(&str) + Send)) -> Result<Task> {
-        let failure = |reason: &str| Error::conflict(format!("the task did not start: {reason}"));
+        let start_error = |reason: &str| Error::conflict(format!("the task did not start: {reason}"));
         let (mut reason, mut last_progress) = (String::new(), Instant::now());
         loop {
             match self.tasks_of_service_id(job_id).await?.pop() {
                 Some(task) if task.state() > TaskState::Running && !task.status.err.is_empty() => {
-                    return Err(failure(&task.status.err));
+                    return Err(start_error(&task.status.err));
                 }
-                Some(task) if !task.is_desired_to_run() => return Err(failure("it was removed, or has lost its node")),
+                Some(task) if !task.is_desired_to_run() => {
+                    return Err(start_error("it was removed, or has lost its node"));
+                }
                 Some(task) if awaits_client(&task) => return Ok(task),
                 Some(task) if task.state() >= TaskState::Running => {
                     return Err(Error::conflict("the task was started without this client"));
@@ -129,7 +132,7 @@ impl Swarm {
                 _ => {}
             }
             if last_progress.elapsed() > BLOCKED_TIMEOUT {
-                return Err(failure(if reason.is_empty() { "it was removed, or not scheduled" } else { &reason }));
+                return Err(start_error(if reason.is_empty() { "it was removed, or not scheduled" } else { &reason }));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -164,7 +167,8 @@ impl Swarm {
     }
 }
 
-/// An older node would start the command without its client, and an older leader would leave the job behind.
+/// Rejects a node that is too old for one-off tasks. Such a node would start the command before the client attaches, and such a leader
+/// would not remove the job.
 fn require_support(node: &Node) -> Result<()> {
     if node.description.as_ref().is_some_and(|description| description.level >= SINCE_LEVEL) {
         return Ok(());

@@ -150,10 +150,10 @@ impl Swarm {
     ) -> Result<BoxStream<'static, Result<WatchServiceResponse>>> {
         let request =
             WatchServiceRequest { r#ref: service.to_owned(), changes: true, ..WatchServiceRequest::default() };
-        let first = self.client().watch_service(request.clone()).await?;
-        let watching = Some((self.client().clone(), request, first));
-        let watched = stream::unfold(watching, async |watching| {
-            let (client, request, mut responses) = watching?;
+        let initial_stream = self.client().watch_service(request.clone()).await?;
+        let state = Some((self.client().clone(), request, initial_stream));
+        let messages = stream::unfold(state, async |state| {
+            let (client, request, mut responses) = state?;
             loop {
                 let reconnected = match responses.next().await? {
                     Ok(message) => return Some((Ok(message), Some((client, request, responses)))),
@@ -163,12 +163,12 @@ impl Swarm {
                     Err(error) => Err(error),
                 };
                 match reconnected {
-                    Ok(next) => responses = next,
+                    Ok(new_stream) => responses = new_stream,
                     Err(error) => return Some((Err(error.into()), None)),
                 }
             }
         });
-        Ok(watched.boxed())
+        Ok(messages.boxed())
     }
 
     /// The services that still need waiting for or reporting on. The tasks of the others have completed, or have
@@ -224,27 +224,27 @@ impl ServiceSnapshot {
         let Ok(has_ended) = convergence.evaluate_snapshot(self, Instant::now(), &mut VecDeque::new()) else {
             return false;
         };
-        let monitor = monitor_period(service, convergence.rolling_back);
-        // A task in a crash loop is also running now and then.
-        let has_lasted = |task: &&Task| {
+        let monitor_duration = monitor_period(service, convergence.rolling_back);
+        // Require a minimum uptime, because a task in a crash loop is also running at times.
+        let has_run_long_enough = |task: &&Task| {
             timestamp(task.status.applied_at_ns)
-                .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor)
+                .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor_duration)
         };
         let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
-        let is_well = |task: &&Task| match task.state() {
-            TaskState::Running => task.is_desired_to_run() && has_lasted(task),
+        let is_stable = |task: &&Task| match task.state() {
+            TaskState::Running => task.is_desired_to_run() && has_run_long_enough(task),
             state => state == TaskState::Complete && may_end,
         };
-        let newest = self.tasks_of(service).newest_per_slot();
+        let newest_tasks = self.tasks_of(service).newest_per_slot();
         let has_all_replicas = match service.spec.mode {
-            Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.effective_replicas(replicas)),
-            _ => !newest.is_empty(),
+            Mode::Replicated(replicas) => u64::try_from(newest_tasks.len()) == Ok(service.effective_replicas(replicas)),
+            _ => !newest_tasks.is_empty(),
         };
-        let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
+        let is_idle_service = !service.spec.mode.is_job() && !service.phase().is_active();
         has_ended
-            || is_at_rest
+            || is_idle_service
                 && has_all_replicas
-                && newest.values().all(is_well)
+                && newest_tasks.values().all(is_stable)
                 && !self.tasks_of(service).are_all_outdated()
     }
 }
@@ -354,18 +354,19 @@ impl Convergence {
         }
         self.report_update_status(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
-            let growth = snapshot.tasks_of(service).canary_scale_progress();
-            let growth = growth.map(|(running, expected)| Event::Overall { running, expected, rolling_back: false });
-            let canary_ready = growth.is_none();
+            let scale_progress = snapshot.tasks_of(service).canary_scale_progress();
+            let scale_progress =
+                scale_progress.map(|(running, expected)| Event::Overall { running, expected, rolling_back: false });
+            let canary_ready = scale_progress.is_none();
             if !canary_ready {
                 events.extend(pending_task_reason(snapshot).map(Event::Updating));
             }
-            events.push_back(growth.unwrap_or_else(|| Event::Canary(status.message.clone())));
+            events.push_back(scale_progress.unwrap_or_else(|| Event::Canary(status.message.clone())));
             return Ok(canary_ready);
         }
-        let monitor = monitor_period(service, self.rolling_back);
+        let monitor_duration = monitor_period(service, self.rolling_back);
         if let Some(since) = self.converged_at
-            && now.duration_since(since) >= monitor
+            && now.duration_since(since) >= monitor_duration
         {
             if let Some((cause, _)) = snapshot.tasks_of(service).final_failure() {
                 return Err(Error::conflict(cause));
@@ -377,7 +378,9 @@ impl Convergence {
         match (self.push_task_events(service, snapshot, events), self.converged_at) {
             (true, since) => {
                 let since = *self.converged_at.insert(since.unwrap_or(now));
-                events.push_back(Event::Verifying(ceil_seconds(monitor.saturating_sub(now.duration_since(since)))));
+                events.push_back(Event::Verifying(ceil_seconds(
+                    monitor_duration.saturating_sub(now.duration_since(since)),
+                )));
             }
             (false, Some(_)) => {
                 events.push_back(Event::Unstable);
@@ -391,7 +394,8 @@ impl Convergence {
     /// Reports the update's status; fails if it is paused.
     fn report_update_status(&mut self, service: &Service, events: &mut VecDeque<Event>) -> Result<()> {
         let Some(status) = &service.update_status else { return Ok(()) };
-        let paused = |operation: &str| Err(Error::conflict(format!("service {operation} paused: {}", status.message)));
+        let paused_error =
+            |operation: &str| Err(Error::conflict(format!("service {operation} paused: {}", status.message)));
         match status.state {
             UpdateState::Updating => {
                 self.rolling_back = false;
@@ -399,7 +403,7 @@ impl Convergence {
                     events.push_back(Event::Updating(status.message.clone()));
                 }
             }
-            UpdateState::Paused => return paused("update"),
+            UpdateState::Paused => return paused_error("update"),
             UpdateState::RollbackStarted => {
                 if !self.rolling_back && !status.message.is_empty() {
                     events.push_back(Event::RollingBack(status.message.clone()));
@@ -408,7 +412,7 @@ impl Convergence {
                 }
                 self.rolling_back = true;
             }
-            UpdateState::RollbackPaused => return paused("rollback"),
+            UpdateState::RollbackPaused => return paused_error("rollback"),
             UpdateState::RollbackCompleted => {
                 if self.converged_at.is_none() {
                     self.last_word = Some(status.message.clone());
@@ -422,26 +426,27 @@ impl Convergence {
 
     /// Emits task events; returns true when all desired tasks are running.
     fn push_task_events(&self, service: &Service, snapshot: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
-        let all = snapshot.tasks_of(service);
-        let newest = all.newest_per_slot();
+        let service_tasks = snapshot.tasks_of(service);
+        let newest_tasks = service_tasks.newest_per_slot();
         let replicas = match service.spec.mode {
             Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
             _ => None,
         };
         // Only the orchestrator knows which nodes should have a task; it creates all of them at once.
-        let expected = replicas.map_or(newest.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
+        let expected = replicas.map_or(newest_tasks.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
         let running =
-            newest.values().filter(|task| task.is_desired_to_run() && task.state() == TaskState::Running).count();
+            newest_tasks.values().filter(|task| task.is_desired_to_run() && task.state() == TaskState::Running).count();
         let on_nodes = replicas.is_none();
-        if on_nodes && newest.is_empty() {
+        if on_nodes && newest_tasks.is_empty() {
             events.push_back(Event::NoTasks);
-            return all.are_all_outdated() && !service.phase().is_active();
+            return service_tasks.are_all_outdated() && !service.phase().is_active();
         }
-        let tasks = newest.iter().map(|(slot, task)| task_progress(slot, task, &snapshot.nodes)).collect();
+        let tasks = newest_tasks.iter().map(|(slot, task)| task_progress(slot, task, &snapshot.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
         events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
-        let ended = newest.values().filter(|task| all.is_finished_without_restart(task)).count();
-        running + ended == expected && !service.phase().is_active()
+        let finished_count =
+            newest_tasks.values().filter(|task| service_tasks.is_finished_without_restart(task)).count();
+        running + finished_count == expected && !service.phase().is_active()
     }
 }
 
@@ -457,19 +462,23 @@ fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &m
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
     let completed = by_slot.values().filter(|task| task.has_completed()).count();
     let active = by_slot.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
-    let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
+    let to_usize = |number| usize::try_from(number).unwrap_or(usize::MAX);
     // A stack's rollback restores a job's spec without running it.
     let is_skipped = by_slot.is_empty()
         && service.job_iteration().is_some()
         && service.job_status.is_some_and(|it| it.completions == 0);
     let (expected, active_max) = match service.spec.mode {
         Mode::ReplicatedJob(_) if is_skipped => (0, Some(0)),
-        Mode::ReplicatedJob(job) => (count(job.total_completions), Some(count(job.max_concurrent))),
+        Mode::ReplicatedJob(job) => (to_usize(job.total_completions), Some(to_usize(job.max_concurrent))),
         _ => (by_slot.len(), None),
     };
-    let possible = active_max.map(|limit| limit.min(expected.saturating_sub(completed)));
-    events.push_back(Event::Job(JobProgress { completed, expected, active: possible.map(|limit| (active, limit)) }));
-    if by_slot.is_empty() && possible.is_none() {
+    let concurrency_limit = active_max.map(|limit| limit.min(expected.saturating_sub(completed)));
+    events.push_back(Event::Job(JobProgress {
+        completed,
+        expected,
+        active: concurrency_limit.map(|limit| (active, limit)),
+    }));
+    if by_slot.is_empty() && concurrency_limit.is_none() {
         return Ok(false);
     }
     let tasks = by_slot.iter().map(|(slot, task)| Progress {
@@ -479,7 +488,7 @@ fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &m
     });
     events.push_back(Event::Tasks(Tasks {
         expected,
-        on_nodes: possible.is_none(),
+        on_nodes: concurrency_limit.is_none(),
         steps: JOB_STEPS,
         tasks: tasks.collect(),
     }));

@@ -47,30 +47,31 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<(ServiceSpec, Vec<String>)> {
-        let present = service.spec.clone().unwrap_or_default();
-        let name = present.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
-        let mut effective = requested.clone();
-        let mut warnings = super::drop_ignored_settings(&mut effective);
-        let mut spec = merge_replacement_spec(&present, &effective)?;
+        let current_spec = service.spec.clone().unwrap_or_default();
+        let name = current_spec.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
+        let mut effective_spec = requested.clone();
+        let mut warnings = super::drop_ignored_settings(&mut effective_spec);
+        let mut spec = merge_replacement_spec(&current_spec, &effective_spec)?;
         self.record_request_form(&mut spec, requested).await?;
         check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
-            if pinning.with_previous_auth { require_previous_spec(service, name)? } else { &present },
+            if pinning.with_previous_auth { require_previous_spec(service, name)? } else { &current_spec },
         );
         let task = spec.task.get_or_insert_default();
-        let unresolved = self.pin_service_image(task, registries, pinning).await?;
-        let warning =
-            unresolved.map(|warning| super::image::keep_previous_image_digest(task, present.task.as_ref(), warning));
-        let turned_round = check::start_first_warning(&spec).filter(|_| check::start_first_warning(&present).is_none());
-        let unbalanced = self.load_balancing_warning(&present, &spec).await?;
-        let unserved = self.route_warning(&present, &spec).await?;
+        let image_warning = self.pin_service_image(task, registries, pinning).await?;
+        let warning = image_warning
+            .map(|warning| super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
+        let turned_round =
+            check::start_first_warning(&spec).filter(|_| check::start_first_warning(&current_spec).is_none());
+        let balancing_warning = self.load_balancing_warning(&current_spec, &spec).await?;
+        let unserved_route_warning = self.route_warning(&current_spec, &spec).await?;
         warnings.extend(
             turned_round
                 .into_iter()
                 .chain(check::cpu_limit_warning(&spec))
-                .chain(unbalanced)
-                .chain(unserved)
+                .chain(balancing_warning)
+                .chain(unserved_route_warning)
                 .chain(warning),
         );
         Ok((spec, warnings))
@@ -177,7 +178,7 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
         keep_secret_and_config_versions(&mut requested.secrets, &current.secrets);
         keep_secret_and_config_versions(&mut requested.configs, &current.configs);
     }
-    // A client that sends swappiness also knows the swap field.
+    // A client that sends the swappiness field also supports the swap field.
     if let (Some(requested), Some(current)) = (&mut requested.resources, &current.resources)
         && requested.memory_swappiness.is_none()
     {
@@ -211,9 +212,9 @@ fn keep_secret_and_config_versions(
             keep!(file, current, content_version on_change);
         }
         // A secret that is rotated by name remains an environment variable.
-        let target = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
+        let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
         if let Some(current) =
-            current.iter().flatten().find(|current| current.kind.is_some() && target(current) == target(file))
+            current.iter().flatten().find(|current| current.kind.is_some() && target_name(current) == target_name(file))
         {
             keep!(file, current, kind);
         }
@@ -229,13 +230,13 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored: &ServiceSpec, current: &
     if now.rollback_config == current.rollback_config {
         spec.rollback = stored.rollback;
     }
-    let (task, before) = (spec.task.get_or_insert_default(), stored.task.clone().unwrap_or_default());
+    let (task, stored_task) = (spec.task.get_or_insert_default(), stored.task.clone().unwrap_or_default());
     if now.task_template.container_spec == current.task_template.container_spec {
-        task.container = before.container;
+        task.container = stored_task.container;
     }
     if now.task_template.restart_policy == current.task_template.restart_policy {
-        task.restart = before.restart;
-    } else if let Some(limit) = before.restart.and_then(|policy| policy.delay_max_ns) {
+        task.restart = stored_task.restart;
+    } else if let Some(limit) = stored_task.restart.and_then(|policy| policy.delay_max_ns) {
         task.restart.get_or_insert_default().delay_max_ns.get_or_insert(limit);
     }
 }

@@ -26,8 +26,9 @@ impl Swarm {
     pub(super) async fn route_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
         let has_new_route = spec.routes.iter().any(|route| !before.routes.contains(route));
         let [before, spec] = [before, spec].map(|spec| to_docker_spec(Some(spec)));
-        let count = |spec| resolve_own_routes(spec, true).services.iter().map(|it| it.routes.len()).sum::<usize>();
-        if !has_new_route && (before.labels == spec.labels || count(&spec) <= count(&before)) {
+        let count_routes =
+            |spec| resolve_own_routes(spec, true).services.iter().map(|it| it.routes.len()).sum::<usize>();
+        if !has_new_route && (before.labels == spec.labels || count_routes(&spec) <= count_routes(&before)) {
             return Ok(None);
         }
         let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
@@ -38,8 +39,9 @@ impl Swarm {
             return Ok(Some("the proxy is off, so no route is served: run `skep swarm update --proxy on`".to_owned()));
         }
         let certificates = resolve_own_routes(&spec, proxy.traefik_labels).certificates;
-        let public = certificates.into_iter().find(|(_, tls)| *tls == Tls::Acme && proxy.acme_email.is_empty());
-        Ok(public.map(|(host, _)| {
+        let acme_without_email =
+            certificates.into_iter().find(|(_, tls)| *tls == Tls::Acme && proxy.acme_email.is_empty());
+        Ok(acme_without_email.map(|(host, _)| {
             format!(
                 "ACME is off, so no certificate is ordered for {host}: run `skep swarm update --acme-email ADDRESS`"
             )
@@ -82,17 +84,20 @@ impl Swarm {
     }
 }
 
-/// Unlike other removals, one that matches nothing is an error: a mistyped name would leave the route public.
+/// Adds and removes routes. Unlike with other settings, a removal that matches nothing is an error, because a mistyped name would leave the
+/// route public.
 pub(super) fn edit_routes(routes: &mut Vec<String>, change: &Change<String, String>) -> Result<()> {
-    let names = |routes: &[String]| routes.iter().map(|route| route_name(route)).collect::<Vec<_>>();
-    let (existing, removed) = (names(routes), names(&change.removed));
+    let route_names = |routes: &[String]| routes.iter().map(|route| route_name(route)).collect::<Vec<_>>();
+    let (existing, removed) = (route_names(routes), route_names(&change.removed));
     if let Some(unknown) = removed.iter().find(|name| !existing.contains(name)) {
-        let has = if existing.is_empty() {
+        let existing_description = if existing.is_empty() {
             "no routes; those from Traefik's labels go with --label-rm".to_owned()
         } else {
             format!("only {}", existing.join(", "))
         };
-        return Err(Error::bad_argument(format!("cannot remove route {unknown:?}: the service's spec has {has}")));
+        return Err(Error::bad_argument(format!(
+            "cannot remove route {unknown:?}: the service's spec has {existing_description}"
+        )));
     }
     routes.retain(|route| !removed.contains(&route_name(route)));
     upsert_in_place(routes, to_canonical_routes(&change.added)?, |old, new| route_name(old) == route_name(new));

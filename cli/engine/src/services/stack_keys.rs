@@ -1,7 +1,7 @@
 //! Tracks which of skep's own settings a stack file has made, so that removing a key from the file resets its setting.
 //!
-//! A request that omits such a setting keeps it: Docker's clients do not know it, and `service update` may have made
-//! it. So a deploy lists the file's `x-skep` keys in a label, and only the keys that leave this list are reset.
+//! If a request omits such a setting, it keeps its value, because Docker's clients do not know it and `service update` may have set it. A
+//! deploy therefore lists the file's `x-skep` keys in a label, and only the keys that disappear from this list are reset.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use skep_cluster::model::RESTART_DELAY_MAX_DEFAULT_NS;
 
 use crate::docker::service as docker;
 
-/// The service label with the comma-separated keys. A request without it keeps it; an empty one removes it.
+/// The service label that lists the keys, separated by commas. If a request omits the label, it is preserved. An empty value removes it.
 pub(crate) const LABEL: &str = "skep.stack.keys";
 
 /// The keys that these labels list.
@@ -21,13 +21,13 @@ pub(crate) fn listed_keys(labels: Option<&BTreeMap<String, String>>) -> impl Ite
 /// The current spec without the settings whose keys `request` no longer lists. Normalizes the request's label.
 pub(super) fn reset_removed_keys(current: &ServiceSpec, request: &mut docker::ServiceSpec) -> ServiceSpec {
     let mut spec = current.clone();
-    let Some(before) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
+    let Some(old_keys) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
     let labels = request.labels.get_or_insert_default();
-    let after = labels.entry(LABEL.to_owned()).or_insert_with(|| before.clone());
-    for key in before.split(',').filter(|key| !after.split(',').any(|remaining| remaining == *key)) {
+    let new_keys = labels.entry(LABEL.to_owned()).or_insert_with(|| old_keys.clone());
+    for key in old_keys.split(',').filter(|key| !new_keys.split(',').any(|remaining| remaining == *key)) {
         reset_setting(&mut spec, key);
     }
-    if after.is_empty() {
+    if new_keys.is_empty() {
         labels.remove(LABEL);
     }
     spec
@@ -57,7 +57,7 @@ fn reset_setting(spec: &mut ServiceSpec, key: &str) {
         "volume_affinity" => (spec.volume_affinity, spec.no_volume_affinity) = (false, false),
         "volume_backup" => spec.backups.clear(),
         "volume_on_drain" => spec.move_volumes_on_drain = false,
-        // A deploy sends dependencies and affinities as whole lists.
+        // Dependencies and affinities need no reset, because a deploy sends them as whole lists.
         _ => {}
     }
 }

@@ -67,16 +67,17 @@ impl ListTasks {
             state if state > TaskState::Running => "shutdown",
             _ => "accepted",
         };
-        let waits = task.desired_state() == TaskState::Ready;
-        let is_desired =
-            |value: &str| value.eq_ignore_ascii_case(desired) || waits && value.eq_ignore_ascii_case("ready");
+        let is_desired_ready = task.desired_state() == TaskState::Ready;
+        let matches_desired_state = |value: &str| {
+            value.eq_ignore_ascii_case(desired) || is_desired_ready && value.eq_ignore_ascii_case("ready")
+        };
         let name = format!("{}.{}", listed.task.name_in(&listed.service), task.id);
         let filters = &self.filters;
         filters.any_value_matches("id", |id| task.id.starts_with(id))
             && filters.any_value_matches("name", |prefix| name.starts_with(prefix))
             && filters.any_value_matches("node", |node| task.node_id == node || listed.node == node)
             && filters.any_value_matches("service", |service| task.service_id == service || listed.service == service)
-            && filters.any_value_matches("desired-state", is_desired)
+            && filters.any_value_matches("desired-state", matches_desired_state)
             && filters.any_value_matches("runtime", |runtime| runtime == RUNTIME)
             && filters.all_labels_match("label", labels)
     }
@@ -88,9 +89,10 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
     pub async fn task(&self, name: &str) -> Result<Task> {
-        let found = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
-        let found = found.map_err(|error| replace_not_found_message(error, || format!("no such task: {name}")))?;
-        let mut task = service_to_docker::to_docker_task(&found.task.unwrap_or_default());
+        let response = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
+        let response =
+            response.map_err(|error| replace_not_found_message(error, || format!("no such task: {name}")))?;
+        let mut task = service_to_docker::to_docker_task(&response.task.unwrap_or_default());
         self.expand_task_networks(std::slice::from_mut(&mut task)).await?;
         Ok(task)
     }
@@ -108,8 +110,8 @@ impl Swarm {
             services.push(self.find_service(&name).await?);
         }
         for name in filters.take("node") {
-            let found = self.client().get_node(GetNodeRequest { r#ref: name }).await?;
-            node_ids.push(found.node.unwrap_or_default().id);
+            let result = self.client().get_node(GetNodeRequest { r#ref: name }).await?;
+            node_ids.push(result.node.unwrap_or_default().id);
         }
         let service_ids = services.iter().map(|service| service.id.clone()).collect();
         let request = ListTasks { service_ids, node_ids: node_ids.clone(), filters };
@@ -126,9 +128,9 @@ impl Swarm {
         }
         // No name lookup is needed: the tasks carry their service's name.
         let listed = request.build_task_listing(&tasks, &NamesById::default());
-        let mut found: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
-        self.expand_task_networks(&mut found).await?;
-        Ok(found)
+        let mut result: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
+        self.expand_task_networks(&mut result).await?;
+        Ok(result)
     }
 
     /// The tasks that match their service's current specification. `services` are the tasks' services; if empty, all
@@ -149,9 +151,11 @@ impl Swarm {
         let is_current = |task: &api::Task| {
             let Some(service) = services.get(&task.service_id) else { return false };
             let node = nodes.get(&task.node_id);
-            // Docker's client would wait for a node that is drained or down, after a change that replaces no task.
-            let is_away = service.spec.mode == model::Mode::Global && node.is_some_and(|node| !node.may_keep_tasks());
-            !is_away && !is_dirty(service, &task.clone().into(), node)
+            // Exclude global tasks on drained or down nodes. Otherwise Docker's client would wait for them after a change that replaces no
+            // task.
+            let is_on_unavailable_node =
+                service.spec.mode == model::Mode::Global && node.is_some_and(|node| !node.may_keep_tasks());
+            !is_on_unavailable_node && !is_dirty(service, &task.clone().into(), node)
         };
         Ok(tasks.into_iter().filter(is_current).collect())
     }
@@ -206,8 +210,8 @@ struct NamesById {
 impl NamesById {
     fn build_task_listing(&self, task: &api::Task) -> ListedTask {
         // A service that was removed is still named in its tasks.
-        let remembered = task.service_annotations.as_ref().map(|annotations| &annotations.name);
-        let service = self.services.get(&task.service_id).or(remembered).unwrap_or(&task.service_id);
+        let recorded_name = task.service_annotations.as_ref().map(|annotations| &annotations.name);
+        let service = self.services.get(&task.service_id).or(recorded_name).unwrap_or(&task.service_id);
         let node = self.nodes.get(&task.node_id).unwrap_or(&task.node_id);
         ListedTask { task: service_to_docker::to_docker_task(task), service: service.clone(), node: node.clone() }
     }

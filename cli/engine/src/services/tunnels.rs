@@ -70,7 +70,7 @@ impl Swarm {
     /// `follow_link`, a symbolic link at `path` is followed.
     ///
     /// # Errors
-    /// As [`Swarm::exec_in_task`]; those of `unpack`.
+    /// The errors of [`Swarm::exec_in_task`] and of `unpack`.
     pub async fn copy_from_task<T: Send + 'static>(
         &self,
         task: &str,
@@ -78,15 +78,15 @@ impl Swarm {
         follow_link: bool,
         unpack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let end = TunnelEnd::CopyOut { path: path.to_owned(), follow_link };
-        copy_over_tunnel(self.client().open_tunnel(task, end).await?, unpack).await
+        let remote_end = TunnelEnd::CopyOut { path: path.to_owned(), follow_link };
+        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, unpack).await
     }
 
     /// Copies files into a task's container: `pack` writes a tar archive. Its first entry is extracted as `path`; with
     /// `within`, everything is extracted into that directory.
     ///
     /// # Errors
-    /// As [`Swarm::exec_in_task`]; those of `pack`.
+    /// The errors of [`Swarm::exec_in_task`] and of `pack`.
     pub async fn copy_to_task<T: Send + 'static>(
         &self,
         task: &str,
@@ -94,8 +94,8 @@ impl Swarm {
         within: bool,
         pack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let end = TunnelEnd::CopyIn { path: path.to_owned(), within };
-        copy_over_tunnel(self.client().open_tunnel(task, end).await?, pack).await
+        let remote_end = TunnelEnd::CopyIn { path: path.to_owned(), within };
+        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, pack).await
     }
 }
 
@@ -105,9 +105,9 @@ async fn copy_over_tunnel<T: Send + 'static>(
     work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
-    let mut working = pin!(run_blocking(move || {
-        let worked = work(blocking_socket);
-        worked.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
+    let mut archive_task = pin!(run_blocking(move || {
+        let archive_result = work(blocking_socket);
+        archive_result.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));
     let mut relay = pin!(tunnel.relay_bytes(async_socket));
     // Cancel safe: the other future is still polled afterwards, unless it has no work left.
@@ -115,22 +115,22 @@ async fn copy_over_tunnel<T: Send + 'static>(
         carried = &mut relay => {
             // A remote error is the cause of any local one, so report it first.
             carried?;
-            working.await
+            archive_task.await
         }
-        worked = &mut working => {
-            let worked = worked?;
+        archive_result = &mut archive_task => {
+            let archive_result = archive_result?;
             relay.await?;
-            Ok(worked)
+            Ok(archive_result)
         }
     }
 }
 
 /// A socket pair with one blocking and one async end.
 fn blocking_and_async_socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
-    let failed = |source| skep_runtime::Error::System { call: "socketpair", source };
-    let (blocking_socket, async_socket) = UnixStream::pair().map_err(failed)?;
-    async_socket.set_nonblocking(true).map_err(failed)?;
-    Ok((blocking_socket, tokio::net::UnixStream::from_std(async_socket).map_err(failed)?))
+    let to_error = |source| skep_runtime::Error::System { call: "socketpair", source };
+    let (blocking_socket, async_socket) = UnixStream::pair().map_err(to_error)?;
+    async_socket.set_nonblocking(true).map_err(to_error)?;
+    Ok((blocking_socket, tokio::net::UnixStream::from_std(async_socket).map_err(to_error)?))
 }
 
 fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
@@ -150,17 +150,17 @@ fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
 /// Creates a session over a tunnel that carries the session protocol.
 fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
     let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
-    let (reasons, broken) = channel();
-    let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(broken) };
+    let (error_sender, error_receiver) = channel();
+    let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(error_receiver) };
     let opened = tunnel.opened.clone();
     let session = Session::remote(blocking_socket, Arc::new(remote), opened.terminal, opened.takes_input)?;
-    let carrying = async move {
+    let relay = async move {
         if let Err(error) = tunnel.relay_bytes(async_socket).await {
             // The session may already have ended.
-            let _ = reasons.send(error.to_string());
+            let _ = error_sender.send(error.to_string());
         }
     };
-    Ok(TaskSession { session, warnings: opened.warnings, carrying: carrying.boxed() })
+    Ok(TaskSession { session, warnings: opened.warnings, carrying: relay.boxed() })
 }
 
 /// The session's remote end, on the task's node.
@@ -178,9 +178,10 @@ impl FarEnd for RemoteTaskEnd {
     }
 
     fn after_hang_up(&self) -> skep_runtime::Result<i32> {
-        let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner);
-        let reason =
-            broken.recv().unwrap_or_else(|_| "the process that supervised it on its node was killed".to_owned());
+        let error_receiver = self.broken.lock().unwrap_or_else(PoisonError::into_inner);
+        let reason = error_receiver
+            .recv()
+            .unwrap_or_else(|_| "the process that supervised it on its node was killed".to_owned());
         Err(skep_runtime::Error::Refused(format!("lost the connection to the process: {reason}")))
     }
 }

@@ -43,7 +43,7 @@ impl Swarm {
 
     /// The warnings for services that will have these specs, whether or not they change. It makes no request per service.
     pub(crate) async fn volume_warnings_for_specs(&self, specs: &[&docker::ServiceSpec]) -> Result<Vec<String>> {
-        // The plan reports invalid specs.
+        // Skip invalid specs, which the stack plan reports.
         let specs = specs.iter().filter_map(|spec| to_proto_spec(spec).ok());
         let mut services: Vec<Service> = specs.map(|spec| with_spec(api::Service::default(), spec)).collect();
         services.retain(|service| service.spec.task.data_mounts().next().is_some() || !service.spec.backups.is_empty());
@@ -87,22 +87,23 @@ impl Swarm {
 }
 
 fn new_backup_targets(before: Option<&Service>, after: &Service) -> BTreeSet<String> {
-    let targets = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
-    &targets(after) - &before.map(targets).unwrap_or_default()
+    let targets_of = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
+    &targets_of(after) - &before.map(targets_of).unwrap_or_default()
 }
 
-/// One warning for each volume that stays mounted and loses its last policy, as a rollback or an older stack file can cause.
+/// One warning for each volume that stays mounted but loses its last backup policy. A rollback or an older stack file can cause this.
 fn removed_policy_warnings(before: &Service, after: &Service) -> Vec<String> {
-    let volumes = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.volume.clone()));
+    let backed_up_volumes =
+        |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.volume.clone()));
     let is_mounted = |volume: &&String| after.spec.task.data_mounts().any(|mount| mount.source == **volume);
-    let warning = |volume: &String| {
+    let format_warning = |volume: &String| {
         format!(
             "{}: this removes the backup schedule of volume {volume}. To keep it, use --volume-backup-add, or \
              `x-skep: {{backup: ...}}` on the volume in a stack file",
             after.spec.annotations.name
         )
     };
-    volumes(before).difference(&volumes(after)).filter(is_mounted).map(warning).collect()
+    backed_up_volumes(before).difference(&backed_up_volumes(after)).filter(is_mounted).map(format_warning).collect()
 }
 
 fn with_spec(service: api::Service, spec: api::ServiceSpec) -> Service {
@@ -116,7 +117,7 @@ fn writable_volumes(service: &Service) -> BTreeSet<&str> {
     mounts.map(|mount| mount.source.as_str()).collect()
 }
 
-/// The warning for `start-first` with writable volumes. A `--single` service has another one.
+/// Warns about `start-first` with writable volumes. A `--single` service gets a different warning elsewhere.
 fn overlap_warning(service: &Service) -> Option<String> {
     let spec = &service.spec;
     let volumes: BTreeSet<&str> =
@@ -160,8 +161,8 @@ impl DataLocations {
         for copy in copies {
             for (service, slot) in copy.slots.iter().filter_map(|slot| slot.rsplit_once('.')) {
                 let Ok(slot @ 1..) = slot.parse::<u64>() else { continue };
-                let used = SlotVolume { slot, volume: copy.name.clone(), node_id: copy.node_id.clone() };
-                slots.entry(service.to_owned()).or_default().push(used);
+                let slot_volume = SlotVolume { slot, volume: copy.name.clone(), node_id: copy.node_id.clone() };
+                slots.entry(service.to_owned()).or_default().push(slot_volume);
             }
         }
         Self { default_affinity, nodes: nodes.into_iter().map(|node| (node.id.clone(), node.into())).collect(), slots }
@@ -177,15 +178,15 @@ impl DataLocations {
         let mut warnings = Vec::from_iter(overlap_warning(service).filter(is_new));
         let Mode::Replicated(replicas) = service.spec.mode else { return warnings };
         warnings.extend(self.excluded_node_warnings(before, service));
-        let known = before.map(|before| self.unprotected_volumes(before)).unwrap_or_default();
-        let volumes = &self.unprotected_volumes(service) - &known;
+        let previously_unprotected = before.map(|before| self.unprotected_volumes(before)).unwrap_or_default();
+        let volumes = &self.unprotected_volumes(service) - &previously_unprotected;
         if !volumes.is_empty() {
             let slots = format_slot_range(service, 1, service.effective_replicas(replicas).max(1));
-            let default =
+            let default_hint =
                 if service.spec.no_volume_affinity { "" } else { ", or `skep swarm update --default-volume-affinity`" };
             warnings.push(format!(
                 "{slots}: the data in {} is left behind if a task moves to another node, where it starts with an \
-                 empty volume. {ENABLE_AFFINITY}{default}",
+                 empty volume. {ENABLE_AFFINITY}{default_hint}",
                 format_volumes(&volumes)
             ));
         }
@@ -194,39 +195,42 @@ impl DataLocations {
 
     /// The volumes that neither affinity nor constraints keep with their tasks.
     fn unprotected_volumes<'a>(&self, service: &'a Service) -> BTreeSet<&'a str> {
-        let admits = service.spec.task.constraint_filter();
+        let allows_node = service.spec.task.constraint_filter();
         let can_move =
-            !service.has_volume_affinity() && self.nodes.values().filter(|node| admits(node)).nth(1).is_some();
+            !service.has_volume_affinity() && self.nodes.values().filter(|node| allows_node(node)).nth(1).is_some();
         if can_move { writable_volumes(service) } else { BTreeSet::new() }
     }
 
     /// One warning for each node that has data of the service and that its constraints exclude.
     fn excluded_node_warnings(&self, before: Option<&Service>, service: &Service) -> Vec<String> {
-        let admits = service.spec.task.constraint_filter();
+        let allows_node = service.spec.task.constraint_filter();
         // A task that was waiting for an excluded node leaves its data when affinity is turned off.
         let before = before.filter(|before| before.has_volume_affinity() == service.has_volume_affinity());
-        let admitted = before.map(|before| before.spec.task.constraint_filter());
+        let previous_filter = before.map(|before| before.spec.task.constraint_filter());
         let sources = writable_volumes(service);
-        let mut excluded = BTreeMap::<&str, (BTreeSet<u64>, BTreeSet<&str>)>::new();
-        for used in self.slots.get(&service.spec.annotations.name).into_iter().flatten() {
-            let Some(node) = self.nodes.get(&used.node_id) else { continue };
-            let is_mounted = sources.iter().any(|source| may_expand_to(source, &used.volume));
-            if is_mounted && !admits(node) && admitted.as_ref().is_none_or(|admitted| admitted(node)) {
-                let (slots, volumes) = excluded.entry(node.hostname()).or_default();
-                slots.insert(used.slot);
-                volumes.insert(&used.volume);
+        let mut data_by_excluded_node = BTreeMap::<&str, (BTreeSet<u64>, BTreeSet<&str>)>::new();
+        for slot_volume in self.slots.get(&service.spec.annotations.name).into_iter().flatten() {
+            let Some(node) = self.nodes.get(&slot_volume.node_id) else { continue };
+            let is_mounted = sources.iter().any(|source| may_expand_to(source, &slot_volume.volume));
+            if is_mounted
+                && !allows_node(node)
+                && previous_filter.as_ref().is_none_or(|previous_filter| previous_filter(node))
+            {
+                let (slots, volumes) = data_by_excluded_node.entry(node.hostname()).or_default();
+                slots.insert(slot_volume.slot);
+                volumes.insert(&slot_volume.volume);
             }
         }
         // A new service has no slots that are pinned yet.
-        let (outcome, replace) = match service.has_volume_affinity() && !service.id.is_empty() {
+        let (outcome, replace_flag) = match service.has_volume_affinity() && !service.id.is_empty() {
             true => ("would be left behind, so the tasks wait", ""),
             false => ("is left behind", " --replace"),
         };
         let mut warnings = Vec::new();
-        for (node, (slots, volumes)) in excluded {
+        for (node, (slots, volumes)) in data_by_excluded_node {
             warnings.push(format!(
                 "{}: the constraints exclude {node}, where the data in {} {outcome}. Allow that node, or run `skep \
-                 volume move {} --from {node} --to NODE{replace}`",
+                 volume move {} --from {node} --to NODE{replace_flag}`",
                 format_slots(service, &slots),
                 format_volumes(&volumes),
                 volumes.first().copied().unwrap_or_default()
@@ -249,7 +253,7 @@ fn format_volumes(volumes: &BTreeSet<&str>) -> String {
     format!("{noun} {}", Vec::from_iter(volumes.iter().copied()).join(", "))
 }
 
-/// `db.1 to db.3, db.7`
+/// Formats slots as ranges, such as `db.1 to db.3, db.7`.
 fn format_slots(service: &Service, slots: &BTreeSet<u64>) -> String {
     let slots = Vec::from_iter(slots.iter().copied());
     let runs = slots.chunk_by(|slot, next| next - slot == 1);
@@ -258,7 +262,7 @@ fn format_slots(service: &Service, slots: &BTreeSet<u64>) -> String {
 
 fn format_slot_range(service: &Service, first: u64, last: u64) -> String {
     let name = &service.spec.annotations.name;
-    // A generated name is not known yet.
+    // The name is empty if it has yet to be generated.
     let prefix = if name.is_empty() { "replica ".to_owned() } else { format!("{name}.") };
     match last - first {
         0 => format!("{prefix}{first}"),

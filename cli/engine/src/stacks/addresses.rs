@@ -25,10 +25,10 @@ pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
         for (name, attachment) in &service.networks {
             let address = attachment.as_ref().and_then(|settings| settings.ipv4_address.as_ref());
             let (Some(address), Some(network)) = (address, project.networks.get(name)) else { continue };
-            let has_it = network.ipam.config.iter().any(|pool| subnet_contains(pool.subnet.as_deref(), address));
+            let is_in_subnet = network.ipam.config.iter().any(|pool| subnet_contains(pool.subnet.as_deref(), address));
             let message = match owners.insert((name, address), key) {
                 Some(other) => format!("service {other} has {address} already"),
-                None if has_it || network.external => continue,
+                None if is_in_subnet || network.external => continue,
                 None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
             };
             return Err(invalid_project_error(

@@ -32,17 +32,17 @@ pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec
     for (key, volume) in &project.volumes {
         let (users, mut targets) = (users.remove(key.as_str()).unwrap_or_default(), BTreeSet::new());
         for (index, backup) in volume.extensions.backup.iter().enumerate() {
-            let invalid = |reason: String| {
+            let backup_error = |reason: String| {
                 invalid_project_error(project.key_error(&["volumes", key, KEY, "backup", &index.to_string()], reason))
             };
             if let Some(reason) =
                 Schedule::find_error(&backup.schedule, backup.time_zone.as_deref().unwrap_or_default())
             {
-                return Err(invalid(reason));
+                return Err(backup_error(reason));
             }
-            let service = choose_service(project, backup, &users).map_err(invalid)?;
+            let service = choose_service(project, backup, &users).map_err(backup_error)?;
             if !targets.insert((service, &backup.target)) {
-                return Err(invalid(format!("the volume already has a backup to {}: remove one", backup.target)));
+                return Err(backup_error(format!("the volume already has a backup to {}: remove one", backup.target)));
             }
             policies.entry(service).or_default().push(to_policy(&volume.name, backup));
         }
@@ -50,38 +50,40 @@ pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec
     Ok(policies)
 }
 
-/// The result is a service of an inactive profile if it is named, or if only such services write to the volume.
+/// Chooses the service that owns a backup policy. It may be in an inactive profile if the policy names it, or if only inactive services
+/// write to the volume.
 fn choose_service<'a>(project: &Project, backup: &'a Backup, users: &Users<'a>) -> Result<&'a str, String> {
     if users.is_empty() {
         return Err("no service other than a job mounts this volume: mount it, or remove its backup".to_owned());
     }
-    let choose = |reason: &str| {
+    let ambiguity_error = |reason: &str| {
         Err(format!("{reason}: set `service` to one of {}", Vec::from_iter(users.keys().copied()).join(", ")))
     };
     if let Some(service) = backup.service.as_deref() {
         return if users.contains_key(service) {
             Ok(service)
         } else {
-            choose(&format!("service {service:?} is a job or does not mount this volume"))
+            ambiguity_error(&format!("service {service:?} is a job or does not mount this volume"))
         };
     }
     let writers = users.iter().filter(|(_, writes)| **writes).map(|(key, _)| *key);
     let (active, inactive): (Vec<&str>, Vec<&str>) = writers.partition(|key| project.services.contains_key(*key));
     if active.len() > 1 && (backup.pre_hook.is_some() || backup.post_hook.is_some()) {
-        return choose("several services write to this volume, and the hooks run in one");
+        return ambiguity_error("several services write to this volume, and the hooks run in one");
     }
-    active.into_iter().chain(inactive).next().map_or_else(|| choose("no service writes to this volume"), Ok)
+    active.into_iter().chain(inactive).next().map_or_else(|| ambiguity_error("no service writes to this volume"), Ok)
 }
 
 /// One warning for each volume that stays in use, and whose backup policies all end with the `removed` services.
-pub(super) fn ended_backup_warnings(removed: &[&ServiceSpec], after: &[&ServiceSpec]) -> Vec<String> {
-    let backed_up = |services: &[&ServiceSpec]| -> BTreeSet<String> {
+pub(super) fn ended_backup_warnings(removed: &[&ServiceSpec], remaining: &[&ServiceSpec]) -> Vec<String> {
+    let backed_up_volumes = |services: &[&ServiceSpec]| -> BTreeSet<String> {
         services.iter().flat_map(|spec| &spec.volume_backups).flatten().map(|policy| policy.volume.clone()).collect()
     };
-    let containers = after.iter().flat_map(|spec| &spec.task_template.container_spec);
+    let containers = remaining.iter().flat_map(|spec| &spec.task_template.container_spec);
     let mounted: BTreeSet<_> = containers.flat_map(|it| &it.mounts).flatten().map(|mount| &mount.source).collect();
-    let ended = (&backed_up(removed) - &backed_up(after)).into_iter().filter(|name| mounted.contains(name));
-    ended
+    let unprotected_volumes =
+        (&backed_up_volumes(removed) - &backed_up_volumes(remaining)).into_iter().filter(|name| mounted.contains(name));
+    unprotected_volumes
         .map(|name| format!("volume {name} loses its backup policy: to keep it, declare it in the stack file"))
         .collect()
 }

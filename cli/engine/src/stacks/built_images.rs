@@ -18,7 +18,7 @@ const BUILT: &str = "skep.stack.built";
 ///
 /// All stacks from one directory share the default name, so its tag may by now refer to the build of another stack.
 pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<String, BuiltImage> {
-    let find = |key: &String| {
+    let find_built_image = |key: &String| {
         let name = format!("{}_{key}", project.name);
         let spec = &state.services.get(&name)?.spec;
         spec.labels.as_ref()?.get(BUILT)?;
@@ -29,7 +29,12 @@ pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<Strin
         };
         Some((key.clone(), BuiltImage(image)))
     };
-    project.services.iter().filter(|(_, service)| service.image.is_none()).filter_map(|(key, _)| find(key)).collect()
+    project
+        .services
+        .iter()
+        .filter(|(_, service)| service.image.is_none())
+        .filter_map(|(key, _)| find_built_image(key))
+        .collect()
 }
 
 /// Marks the built services, and returns their images under each spelling that the file uses, such as `app` and `app:latest`.
@@ -44,8 +49,8 @@ pub(super) fn assign(
         let name = spec::image_name(project, key, service);
         by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
         pinned.insert(name, image.clone());
-        let unbuilt = spec::unbuilt_image_warning(project, key).to_string();
-        desired.warnings.retain(|warning| *warning != unbuilt);
+        let unbuilt_warning = spec::unbuilt_image_warning(project, key).to_string();
+        desired.warnings.retain(|warning| *warning != unbuilt_warning);
         let service_name = Some(format!("{}_{key}", project.name));
         if service.image.is_none()
             && let Some(spec) = desired.services.iter_mut().find(|spec| spec.name == service_name)
@@ -71,7 +76,7 @@ pub(super) fn warn_of_moved_tags(
     fn tag_and_digest(spec: &ServiceSpec) -> Option<(&str, &str)> {
         spec.task_template.container_spec.as_ref()?.image.as_ref()?.split_once('@')
     }
-    let warning = |key: &String| {
+    let warning_for = |key: &String| {
         let name = format!("{}_{key}", project.name);
         let (old_tag, old_digest) = tag_and_digest(&state.services.get(&name)?.spec)?;
         let (tag, digest) = tag_and_digest(desired.services.iter().find(|spec| spec.name.as_ref() == Some(&name))?)?;
@@ -82,7 +87,7 @@ pub(super) fn warn_of_moved_tags(
             )
         })
     };
-    let unbuilt =
+    let unbuilt_services =
         project.services.iter().filter(|(key, service)| service.build.is_some() && !images.contains_key(*key));
-    desired.warnings.extend(unbuilt.filter_map(|(key, _)| warning(key)));
+    desired.warnings.extend(unbuilt_services.filter_map(|(key, _)| warning_for(key)));
 }

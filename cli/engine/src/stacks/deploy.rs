@@ -99,12 +99,12 @@ impl Swarm {
         if let Some((step, reason)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
             return Err(add_step_context_to_error(Error::bad_argument(reason), step));
         }
-        let obstacle = match self.try_release(&plan, deploy_options, options, registries).await? {
+        let unsupported_reason = match self.try_release(&plan, deploy_options, options, registries).await? {
             Ok(started) => {
                 plan.steps.iter().filter_map(notice_of).for_each(report);
                 return Ok(started);
             }
-            Err(obstacle) => obstacle,
+            Err(unsupported_reason) => unsupported_reason,
         };
         let features = [
             ("a rollback", plan.rollback.is_some()),
@@ -112,10 +112,13 @@ impl Swarm {
             ("--message", !options.message.is_empty()),
         ];
         if let Some((feature, _)) = features.iter().find(|(_, is_used)| *is_used) {
-            return Err(Error::new(ErrorKind::NotSupported, format!("{feature} is not possible, because {obstacle}")));
+            return Err(Error::new(
+                ErrorKind::NotSupported,
+                format!("{feature} is not possible, because {unsupported_reason}"),
+            ));
         }
         let mut deployed = self.deploy_stepwise(plan, deploy_options, registries, report).await?;
-        deployed.warnings.push(format!("this deploy is not in the stack's history, because {obstacle}"));
+        deployed.warnings.push(format!("this deploy is not in the stack's history, because {unsupported_reason}"));
         Ok(StartedRelease { release: None, deployed })
     }
 
@@ -149,9 +152,9 @@ impl Swarm {
             return Ok(Err(TOO_LARGE));
         }
         let release = self.submit_release(request, plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
-        let changed =
+        let changed_services =
             release.services.iter().filter(|it| matches!(it.action(), ReleaseAction::Create | ReleaseAction::Update));
-        let services = changed.map(|service| service.service_id.clone()).collect();
+        let services = changed_services.map(|service| service.service_id.clone()).collect();
         let deployed = Deployed { services, unchanged: plan.unchanged.clone(), warnings };
         Ok(Ok(StartedRelease { release: Some(release), deployed }))
     }
@@ -164,19 +167,19 @@ impl Swarm {
                 Err(error) if creates_networks && error.kind() == ErrorKind::InUse && Instant::now() < deadline => {
                     tokio::time::sleep(NETWORK_RETRY_INTERVAL).await;
                 }
-                started => return Ok(started?),
+                result => return Ok(result?),
             }
         }
     }
 }
 
-/// `None` for a service outside the file, which only follows a secret or config.
+/// The progress message for a step. `None` for a service outside the file, which is only updated because a secret or config changed.
 fn notice_of(step: &Step) -> Option<StepNotice> {
     let verb = match step.action {
         Action::Create => "Creating",
         Action::Remove => "Removing",
         Action::Update | Action::Replace | Action::Compare => "Updating",
     };
-    let is_follower = step.kind == Kind::Service && matches!(step.request, StepRequest::Nothing);
-    (!is_follower).then(|| StepNotice::new(verb, step.kind, &step.name))
+    let is_indirect_update = step.kind == Kind::Service && matches!(step.request, StepRequest::Nothing);
+    (!is_indirect_update).then(|| StepNotice::new(verb, step.kind, &step.name))
 }

@@ -59,11 +59,11 @@ fn add_networks(project: &Project, desired: &mut DesiredStack) {
             // Without swarm scope, a bridge would be created on this host only.
             let scope = Some("swarm".to_owned());
             let mut request = CreateRequest { scope, ..to_network_request(definition, labels, "overlay") };
-            // Files written for a single host name `bridge`, the default there.
+            // Compose files written for a single host specify the `bridge` driver, which is the default there.
             if request.driver == "bridge" {
                 "overlay".clone_into(&mut request.driver);
-                let is_of_bridges = |option: &String| option.starts_with("com.docker.network.bridge.");
-                request.options.get_or_insert_default().retain(|option, _| !is_of_bridges(option));
+                let is_bridge_option = |option: &String| option.starts_with("com.docker.network.bridge.");
+                request.options.get_or_insert_default().retain(|option, _| !is_bridge_option(option));
                 let message = "not in a swarm: it is an overlay, which spans nodes, without a bridge's options";
                 desired.warnings.push(project.warning(&["networks", key, "driver"], message).to_string());
             }
@@ -79,14 +79,14 @@ fn add_networks(project: &Project, desired: &mut DesiredStack) {
 }
 
 fn add_secrets_and_configs(project: &Project, route_secrets: &[String], desired: &mut DesiredStack) -> Result<()> {
-    for (kind, section, all) in
+    for (kind, section, definitions) in
         [(BlobKind::Secret, "secrets", &project.secrets), (BlobKind::Config, "configs", &project.configs)]
     {
         let mut contents = read_secret_or_config_contents(project, section)?;
-        for (key, definition) in all {
-            let of_drivers =
+        for (key, definition) in definitions {
+            let driver_fields =
                 [("driver", definition.driver.is_some()), ("driver_opts", !definition.driver_opts.is_empty())];
-            if let Some((field, _)) = of_drivers.iter().find(|(_, is_set)| *is_set) {
+            if let Some((field, _)) = driver_fields.iter().find(|(_, is_set)| *is_set) {
                 let message = "there are no drivers for it here: name a file";
                 return Err(invalid_project_error(project.key_error(&[section, key, field], message)));
             }

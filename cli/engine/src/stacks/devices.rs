@@ -42,8 +42,8 @@ pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service
         for request in requests {
             let names = to_cdi_device_names(request)
                 .map_err(|message| invalid_project_error(project.key_error(&path, message)))?;
-            let device = |name| DeviceMapping { path_on_host: name, ..DeviceMapping::default() };
-            devices.extend(names.into_iter().map(device));
+            let to_mapping = |name| DeviceMapping { path_on_host: name, ..DeviceMapping::default() };
+            devices.extend(names.into_iter().map(to_mapping));
         }
     }
     Ok(devices)
@@ -70,25 +70,25 @@ fn unknown_capabilities(request: &DeviceRequest) -> impl Iterator<Item = &String
 
 /// The CDI device names for a request.
 fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
-    let maker = match (requested_driver_name(request), unknown_capabilities(request).next()) {
+    let vendor = match (requested_driver_name(request), unknown_capabilities(request).next()) {
         ("", Some(capability)) => {
             return Err(format!("no driver is known for {capability:?}: name the devices, with the driver cdi"));
         }
         ("", None) => "nvidia",
-        (maker @ ("amd" | "cdi" | "nvidia"), _) => maker,
+        (vendor @ ("amd" | "cdi" | "nvidia"), _) => vendor,
         (other, _) => return Err(format!("unknown driver {other:?}: use amd, cdi or nvidia")),
     };
     let ids = match (request.device_ids.as_slice(), request.count) {
-        ([], _) if maker == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),
+        ([], _) if vendor == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),
         ([], None | Some(..0)) => vec!["all".to_owned()],
         ([], Some(count)) => (0..count.min(GPU_COUNT_MAX)).map(|number| number.to_string()).collect(),
         (ids, _) => ids.to_vec(),
     };
-    let is_whole = |id: &str| maker == "cdi" || id.contains('=');
-    let name = |id: String| if is_whole(&id) { id } else { format!("{maker}.com/gpu={id}") };
-    let names: Vec<String> = ids.into_iter().map(name).collect();
-    match names.iter().find(|name| !is_cdi_device(name)) {
-        Some(name) => Err(format!("invalid CDI device name {name:?}: use vendor.com/class=name")),
+    let is_qualified = |id: &str| vendor == "cdi" || id.contains('=');
+    let qualify = |id: String| if is_qualified(&id) { id } else { format!("{vendor}.com/gpu={id}") };
+    let names: Vec<String> = ids.into_iter().map(qualify).collect();
+    match names.iter().find(|qualify| !is_cdi_device(qualify)) {
+        Some(qualify) => Err(format!("invalid CDI device name {qualify:?}: use vendor.com/class=name")),
         None => Ok(names),
     }
 }

@@ -63,7 +63,7 @@ fn replaces_tasks(old: &ServiceSpec, new: &ServiceSpec) -> Result<bool> {
     Ok(is_dirty(&service.into(), &task.into(), None))
 }
 
-/// What a release knows of a secret or config.
+/// The information that a release stores about a secret or config.
 #[derive(Default)]
 struct Content<'a> {
     spec: Option<&'a BlobSpec>,
@@ -71,27 +71,28 @@ struct Content<'a> {
     version: Option<(&'a str, u64)>,
 }
 
-/// Keyed by whether it is a secret, and by name.
+/// Returns a release's secrets and configs, keyed by `(is_secret, name)`.
 fn contents((release, desired): &Described) -> BTreeMap<(bool, &str), Content<'_>> {
-    let mut all = BTreeMap::<_, Content<'_>>::new();
+    let mut by_key = BTreeMap::<_, Content<'_>>::new();
     for (kind, spec) in &desired.secrets_and_configs {
-        all.entry((*kind == BlobKind::Secret, spec.name.as_deref().unwrap_or_default())).or_default().spec = Some(spec);
+        by_key.entry((*kind == BlobKind::Secret, spec.name.as_deref().unwrap_or_default())).or_default().spec =
+            Some(spec);
     }
     for blob in &release.blobs {
-        all.entry((blob.is_secret, blob.name.as_str())).or_default().version = Some((&blob.id, blob.version));
+        by_key.entry((blob.is_secret, blob.name.as_str())).or_default().version = Some((&blob.id, blob.version));
     }
-    all
+    by_key
 }
 
 fn diff_secrets_and_configs(from: &Described, to: &Described) -> Vec<Step> {
-    let (before, mut steps) = (contents(from), Vec::new());
+    let (old_contents, mut steps) = (contents(from), Vec::new());
     for (key @ (is_secret, name), new) in contents(to) {
         let kind = if is_secret { Kind::Secret } else { Kind::Config };
-        let step = |action| new_step(kind, name.to_owned(), action, StepRequest::Nothing);
-        match before.get(&key).map(|old| diff_content(old, &new)) {
-            None => steps.push(step(Action::Create)),
+        let step_for = |action| new_step(kind, name.to_owned(), action, StepRequest::Nothing);
+        match old_contents.get(&key).map(|old| diff_content(old, &new)) {
+            None => steps.push(step_for(Action::Create)),
             Some(changes) if changes.is_empty() => {}
-            Some(changes) => steps.push(Step { changes, ..step(Action::Update) }),
+            Some(changes) => steps.push(Step { changes, ..step_for(Action::Update) }),
         }
     }
     steps
@@ -107,9 +108,9 @@ fn diff_content(old: &Content<'_>, new: &Content<'_>) -> Vec<Change> {
             return changes;
         }
     }
-    let version = |it: &Content<'_>| -> Value {
+    let version_json = |it: &Content<'_>| -> Value {
         json!({ "ID": it.version.map(|(id, _)| id), "Version": it.version.map(|(_, number)| number) })
     };
-    diff_json("", &version(old), &version(new), &mut changes);
+    diff_json("", &version_json(old), &version_json(new), &mut changes);
     changes
 }

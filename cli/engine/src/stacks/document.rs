@@ -20,7 +20,7 @@ use crate::services::drop_ignored_settings;
 /// Documents outlive upgrades, so every later version of skep must read this format.
 const FORMAT: u32 = 1;
 
-/// The total size of the config contents in a document. Other configs are restored from their stored versions.
+/// The limit on the total size of config contents in a document. Configs that do not fit are restored from their stored versions.
 const CONTENT_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -53,14 +53,15 @@ impl Document {
         let mut capacity = CONTENT_BYTES_MAX;
         for config in &mut document.configs {
             match capacity.checked_sub(config.data.as_ref().map_or(0, |data| data.0.len())) {
-                Some(rest) => capacity = rest,
+                Some(remaining_capacity) => capacity = remaining_capacity,
                 None => config.data = None,
             }
         }
-        let listed: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).chain(removed).collect();
+        let listed_names: BTreeSet<&String> =
+            desired.services.iter().flat_map(|spec| &spec.name).chain(removed).collect();
         let networks = state.networks.values().map(|network| (network.id.as_str(), network.name.as_str())).collect();
-        let others = state.services.iter().filter(|(name, _)| !listed.contains(name));
-        document.services.extend(others.map(|(_, service)| to_file_form(service.spec.clone(), &networks)));
+        let unlisted_services = state.services.iter().filter(|(name, _)| !listed_names.contains(name));
+        document.services.extend(unlisted_services.map(|(_, service)| to_file_form(service.spec.clone(), &networks)));
         document
     }
 
@@ -71,11 +72,11 @@ impl Document {
 
     /// The desired state, in which secrets and large configs have no content.
     pub(super) fn decode(bytes: &[u8]) -> Result<DesiredStack> {
-        let damaged = |error| Error::new(ErrorKind::Internal, format!("its description is damaged: {error}"));
-        if serde_json::from_slice::<FormatHeader>(bytes).map_err(damaged)?.format != FORMAT {
+        let decode_error = |error| Error::new(ErrorKind::Internal, format!("its description is damaged: {error}"));
+        if serde_json::from_slice::<FormatHeader>(bytes).map_err(decode_error)?.format != FORMAT {
             return Err(Error::new(ErrorKind::NotSupported, "a newer version of skep wrote it: upgrade this node"));
         }
-        let document: Self = serde_json::from_slice(bytes).map_err(damaged)?;
+        let document: Self = serde_json::from_slice(bytes).map_err(decode_error)?;
         Ok(DesiredStack {
             networks: document.networks,
             secrets_and_configs: tag_by_kind(document.secrets, document.configs),

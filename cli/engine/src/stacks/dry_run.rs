@@ -27,7 +27,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub(super) async fn dry_run_plan(&self, plan: &mut Plan) -> Result<()> {
-        let changed = plan
+        let changed_specs = plan
             .changed
             .iter()
             .map(|(id, spec)| (spec.name.as_deref().unwrap_or_default(), (id.as_str(), spec)))
@@ -41,12 +41,13 @@ impl Swarm {
             })
             .collect();
         let changes: Vec<Result<Option<Change>>> =
-            plan.steps.iter().map(|step| step_to_change(&changed, &route_secrets, step)).collect();
-        let releases = early_releases(plan);
-        // Only a service's step has several trials. Secrets and configs come earlier, so their results keep their positions.
+            plan.steps.iter().map(|step| step_to_change(&changed_specs, &route_secrets, step)).collect();
+        let route_releases = early_releases(plan);
+        // Only a service step can produce several trials. Secret and config steps come earlier, so their trial indexes equal their step
+        // indexes.
         let (mut trials, mut step_of_trial) = (Vec::new(), Vec::new());
         for (index, (step, change)) in plan.steps.iter_mut().zip(changes).enumerate() {
-            for release in releases.get(&step.name).filter(|_| step.kind == Kind::Service).into_iter().flatten() {
+            for release in route_releases.get(&step.name).filter(|_| step.kind == Kind::Service).into_iter().flatten() {
                 let change = compare::to_service_change(Some(&release.service.id), &release.service.spec)?;
                 trials.push(Trial { change: Some(change) });
             }
@@ -54,12 +55,12 @@ impl Swarm {
                 step.record_rejection(error.to_string());
                 None
             });
-            let free = match &step.request {
+            let name_check = match &step.request {
                 // The managers do not know this host's local networks.
                 StepRequest::Network(request) => self.engine().reject_duplicate_network_name(request).await,
                 _ => Ok(()),
             };
-            if let Err(error) = free {
+            if let Err(error) = name_check {
                 step.record_rejection(error.to_string());
             }
             trials.push(Trial { change });
@@ -75,33 +76,37 @@ impl Swarm {
             plan.warnings.push(message.to_owned());
             return Ok(());
         }
-        let tried = match self.client().try_changes(request).await {
-            Ok(tried) => tried,
+        let response = match self.client().try_changes(request).await {
+            Ok(response) => response,
             // An older leader has no dry run; it reports rejections when the plan is applied.
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        for (index, refusal) in step_of_trial.into_iter().zip(tried.refusals).filter(|(_, refusal)| !refusal.is_empty())
+        for (index, rejection) in
+            step_of_trial.into_iter().zip(response.refusals).filter(|(_, rejection)| !rejection.is_empty())
         {
-            plan.steps[index].record_rejection(refusal);
+            plan.steps[index].record_rejection(rejection);
         }
-        let replaced = plan.record_secret_and_config_changes(tried.blobs.into_iter().map(NewVersion::from).collect());
+        let affected_service_ids =
+            plan.record_secret_and_config_changes(response.blobs.into_iter().map(NewVersion::from).collect());
         self.fill_old_config_contents(plan).await?;
-        let mut followers = plan.unchanged_services_to_update();
-        if !replaced.is_empty() {
+        let mut dependent_services = plan.unchanged_services_to_update();
+        if !affected_service_ids.is_empty() {
             let services = self.list_services(&ListServices::default()).await?;
-            followers.extend(services.into_iter().filter(|service| replaced.contains(&service.id)));
+            dependent_services
+                .extend(services.into_iter().filter(|service| affected_service_ids.contains(&service.id)));
         }
-        plan.add_dependent_services(followers);
+        plan.add_dependent_services(dependent_services);
         Ok(())
     }
 
     /// Adds the old content of changed configs to the plan. Secret contents are never returned.
     async fn fill_old_config_contents(&self, plan: &mut Plan) -> Result<()> {
         for step in &mut plan.steps {
-            let StepRequest::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.request else { continue };
+            let StepRequest::Blob(kind @ BlobKind::Config, _, Some(existing_config)) = &step.request else { continue };
             if let Some(change) = step.changes.iter_mut().find(|change| change.field == DATA_FIELD) {
-                change.before = config_content_as_json(&self.get_secret_or_config(*kind, &present.id).await?.spec);
+                change.before =
+                    config_content_as_json(&self.get_secret_or_config(*kind, &existing_config.id).await?.spec);
             }
         }
         Ok(())
@@ -123,32 +128,34 @@ pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpe
 
 /// The change that a step requests from the managers, if it is one that they can reject.
 fn step_to_change(
-    changed: &BTreeMap<&str, (&str, &ServiceSpec)>,
+    changed_specs: &BTreeMap<&str, (&str, &ServiceSpec)>,
     route_secrets: &BTreeSet<String>,
     step: &Step,
 ) -> Result<Option<Change>> {
     Ok(match &step.request {
         StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),
-        // The managers read the content of a route's secret.
+        // Send the real content of a route's secret, because the managers read it.
         StepRequest::Blob(kind @ BlobKind::Secret, spec, None) if route_secrets.contains(&step.name) => {
             Some(Change::CreateBlob(blobs::to_create_request(*kind, spec)?))
         }
         StepRequest::Blob(kind, spec, None) => {
             let mut request = blobs::to_create_request(*kind, spec)?;
-            // One byte stands for the content: none if it is too long, NUL if it cannot be an environment variable.
-            let fits = (1..kind.bytes_max()).contains(&request.data.len());
+            // Send a one-byte placeholder that validates like the real content. It is NUL if the content cannot be an environment variable,
+            // and is omitted if the content is empty or too long.
+            let has_valid_size = (1..kind.bytes_max()).contains(&request.data.len());
             request.data = vec![u8::from(BlobReference::is_valid_env_value(&request.data))].into();
-            request.data.truncate(usize::from(fits));
+            request.data.truncate(usize::from(has_valid_size));
             Some(Change::CreateBlob(request))
         }
-        StepRequest::Blob(kind, spec, Some(present)) => {
-            Some(Change::UpdateBlob(blob_update_request(*kind, present, spec)?))
+        StepRequest::Blob(kind, spec, Some(existing)) => {
+            Some(Change::UpdateBlob(blob_update_request(*kind, existing, spec)?))
         }
         StepRequest::Service(spec, None) => Some(compare::to_service_change(None, spec)?),
         StepRequest::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),
         StepRequest::Nothing if step.kind != Kind::Service => None,
-        StepRequest::Service(_, Some(_)) | StepRequest::Nothing => {
-            changed.get(step.name.as_str()).map(|(id, spec)| compare::to_service_change(Some(id), spec)).transpose()?
-        }
+        StepRequest::Service(_, Some(_)) | StepRequest::Nothing => changed_specs
+            .get(step.name.as_str())
+            .map(|(id, spec)| compare::to_service_change(Some(id), spec))
+            .transpose()?,
     })
 }

@@ -12,22 +12,22 @@ use crate::docker::service::{Affinity, Autoscale, Dependency, Preference, Schedu
 use crate::error::Result;
 use crate::services::stack_keys;
 
-/// Sets what the file sets, and lists those keys in the label of [`stack_keys`].
+/// Applies the service's `x-skep` settings to `spec`, and lists their keys in the label of [`stack_keys`].
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line of a key that does not fit the service.
 pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, spec: &mut ServiceSpec) -> Result<()> {
-    let invalid = |path: &[&str], reason: &str| {
+    let invalid_key_error = |path: &[&str], reason: &str| {
         invalid_project_error(project.key_error(&[&["services", key], path].concat(), reason))
     };
     let extensions = &service.extensions;
     if let Some((field, reason)) = find_conflict(service, spec) {
-        return Err(invalid(&[KEY, field], reason));
+        return Err(invalid_key_error(&[KEY, field], reason));
     }
     if let Some(cron) = &extensions.cron
         && let Some(reason) = model::Schedule::find_error(&cron.schedule, cron.time_zone.as_deref().unwrap_or_default())
     {
-        return Err(invalid(&[KEY, "cron"], &reason));
+        return Err(invalid_key_error(&[KEY, "cron"], &reason));
     }
     apply_settings(extensions, spec);
     for (field, sign, affinities) in
@@ -37,7 +37,7 @@ pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, 
             let service = match affinity.external {
                 true => affinity.service.clone(),
                 false => stack_service_name(project, &affinity.service)
-                    .map_err(|reason| invalid(&[KEY, field, &index.to_string()], &reason))?,
+                    .map_err(|reason| invalid_key_error(&[KEY, field, &index.to_string()], &reason))?,
             };
             let affinity = Some(Affinity { service, weight: sign * i64::from(affinity.weight.unwrap_or(1)) });
             let placement = spec.task_template.placement.get_or_insert_default();
@@ -53,12 +53,13 @@ pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, 
     if service.secrets.iter().any(|secret| secret.extensions.is_env()) {
         let mut container = to_proto_spec(spec)?.task.unwrap_or_default().container.unwrap_or_default();
         container.configs.clear();
-        check_blob_references(&container).map_err(|error| invalid(&["secrets"], &error.to_string()))?;
+        check_blob_references(&container).map_err(|error| invalid_key_error(&["secrets"], &error.to_string()))?;
     }
     Ok(())
 }
 
-/// A key that contradicts the rest of the service, and why. The managers would refuse it without its line.
+/// Finds an `x-skep` key that contradicts the rest of the service, and the reason. The managers would reject it too, but could not report
+/// its line number.
 fn find_conflict(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
     const REPLICATED: &str = "requires `deploy.mode: replicated`";
     const NO_JOB: &str = "a job has no rolling updates: remove this key";
@@ -66,7 +67,7 @@ fn find_conflict(service: &Service, spec: &ServiceSpec) -> Option<(&'static str,
     let extensions = &service.extensions;
     let (is_replicated, is_job) = (spec.mode.replicated.is_some(), spec.mode.is_job());
     let has_volume = service.volumes.iter().any(|it| it.r#type == "volume" && it.source.is_some() && !it.read_only);
-    let (stays, moves) =
+    let (has_volume_affinity, moves_on_drain) =
         (extensions.volume_affinity == Some(true), extensions.volume_on_drain.as_deref() == Some("move"));
     let autoscale = extensions.autoscale.as_ref();
     let conflicts = [
@@ -76,10 +77,10 @@ fn find_conflict(service: &Service, spec: &ServiceSpec) -> Option<(&'static str,
             "a cron job is a replicated job: remove `deploy.mode`",
         ),
         ("single", extensions.single == Some(true) && !is_replicated, REPLICATED),
-        ("volume_affinity", stays && !is_replicated, REPLICATED),
-        ("volume_affinity", stays && !has_volume, VOLUME),
-        ("volume_on_drain", moves && !is_replicated, REPLICATED),
-        ("volume_on_drain", moves && !has_volume, VOLUME),
+        ("volume_affinity", has_volume_affinity && !is_replicated, REPLICATED),
+        ("volume_affinity", has_volume_affinity && !has_volume, VOLUME),
+        ("volume_on_drain", moves_on_drain && !is_replicated, REPLICATED),
+        ("volume_on_drain", moves_on_drain && !has_volume, VOLUME),
         ("autoscale", autoscale.is_some() && !is_replicated, REPLICATED),
         ("autoscale", autoscale.is_some_and(|it| it.min > Some(it.max)), "`min` must not exceed `max`"),
         ("autoscale", autoscale.is_some_and(|it| it.cpu.or(it.memory).is_none()), "set `cpu` or `memory`"),
@@ -136,29 +137,29 @@ fn apply_settings(extensions: &ServiceExtensions, spec: &mut ServiceSpec) {
 /// If one entry of `ports`, `secrets` or `configs` has `x-skep`, the file decides for all entries of that list.
 /// Returns those lists.
 fn apply_entry_settings(service: &Service, spec: &mut ServiceSpec) -> Vec<&'static str> {
-    let mut lists = Vec::new();
+    let mut list_names = Vec::new();
     let ports = spec.endpoint_spec.get_or_insert_default().ports.get_or_insert_default();
     if ports.iter().any(|port| port.source.is_some()) {
-        lists.push("ports");
+        list_names.push("ports");
         for port in ports {
             port.source.get_or_insert_default();
         }
     }
     let container = spec.task_template.container_spec.get_or_insert_default();
-    for (list, entries, references) in
+    for (list_name, entries, references) in
         [("secrets", &service.secrets, &mut container.secrets), ("configs", &service.configs, &mut container.configs)]
     {
         if entries.iter().all(|entry| entry.extensions == FileExtensions::default()) {
             continue;
         }
-        lists.push(list);
+        list_names.push(list_name);
         for (entry, reference) in entries.iter().zip(references.iter_mut().flatten()) {
             let FileExtensions { r#type, on_change } = entry.extensions.clone();
             reference.kind = Some(r#type.unwrap_or_default());
             reference.on_change = Some(on_change.filter(|action| action != "restart").unwrap_or_default());
         }
     }
-    lists
+    list_names
 }
 
 fn stack_service_name(project: &Project, key: &str) -> Result<String, String> {

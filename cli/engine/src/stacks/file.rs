@@ -50,13 +50,13 @@ struct Content {
 }
 
 /// Selects either the secrets or the configs.
-pub(super) fn filter_by_blob_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
-    all.iter().filter(|(other, _)| *other == kind).map(|(_, one)| one.clone()).collect()
+pub(super) fn filter_by_blob_kind<T: Clone>(items: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
+    items.iter().filter(|(item_kind, _)| *item_kind == kind).map(|(_, item)| item.clone()).collect()
 }
 
 pub(super) fn tag_by_kind<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
-    let secrets = secrets.into_iter().map(|one| (BlobKind::Secret, one));
-    secrets.chain(configs.into_iter().map(|one| (BlobKind::Config, one))).collect()
+    let secrets = secrets.into_iter().map(|item| (BlobKind::Secret, item));
+    secrets.chain(configs.into_iter().map(|item| (BlobKind::Config, item))).collect()
 }
 
 fn invalid_plan_error() -> Error {
@@ -97,11 +97,11 @@ impl Prepared {
     /// [`crate::ErrorKind::BadArgument`] if the file is corrupt, or from a release with another plan format.
     pub fn read(text: &str) -> Result<(Self, String)> {
         let text = text.trim_start_matches('\u{feff}');
-        let head: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
-        if head.format != FORMAT {
+        let header: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
+        if header.format != FORMAT {
             return Err(Error::bad_argument(format!(
                 "the plan has format {}, and this release of skep reads format {FORMAT}: make it again by `skep stack plan --out`",
-                head.format
+                header.format
             )));
         }
         let document: Document = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;

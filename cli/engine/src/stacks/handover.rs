@@ -13,35 +13,36 @@ use crate::docker::service::{Service, ServiceSpec};
 pub(super) struct Release {
     /// The names of the routes.
     pub(super) routes: Vec<String>,
-    /// The service after this release and the earlier ones.
+    /// The service after this route removal and the earlier ones.
     pub(super) service: Service,
 }
 
-/// The releases, by the name of the service whose step they precede.
+/// Returns the route removals, keyed by the name of the service whose step they must precede.
 pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
-    let names = |spec: &ServiceSpec| spec.routes.iter().flatten().map(|route| route_name(route)).collect::<Vec<_>>();
+    let route_names =
+        |spec: &ServiceSpec| spec.routes.iter().flatten().map(|route| route_name(route)).collect::<Vec<_>>();
     let (mut old_owners, mut services) = (BTreeMap::new(), BTreeMap::<usize, Service>::new());
     for (index, step) in plan.steps.iter().enumerate() {
-        let StepRequest::Service(_, Some(present)) = &step.request else { continue };
-        let retained = names(plan.changed.get(&present.id).unwrap_or(&present.spec));
-        for name in names(&present.spec).into_iter().filter(|name| !retained.contains(name)) {
+        let StepRequest::Service(_, Some(existing_service)) = &step.request else { continue };
+        let retained = route_names(plan.changed.get(&existing_service.id).unwrap_or(&existing_service.spec));
+        for name in route_names(&existing_service.spec).into_iter().filter(|name| !retained.contains(name)) {
             old_owners.insert(name, index);
-            services.entry(index).or_insert_with(|| (**present).clone());
+            services.entry(index).or_insert_with(|| (**existing_service).clone());
         }
     }
     let mut releases = BTreeMap::<String, Vec<Release>>::new();
     for (index, step) in plan.steps.iter().enumerate() {
         let StepRequest::Service(spec, _) = &step.request else { continue };
-        let mut taken = BTreeMap::<usize, Vec<String>>::new();
-        for name in names(spec) {
+        let mut routes_by_old_owner = BTreeMap::<usize, Vec<String>>::new();
+        for name in route_names(spec) {
             if let Some(owner) = old_owners.remove(&name).filter(|owner| *owner > index) {
-                taken.entry(owner).or_default().push(name);
+                routes_by_old_owner.entry(owner).or_default().push(name);
             }
         }
-        for (owner, routes) in taken {
+        for (owner, routes) in routes_by_old_owner {
             let Some(service) = services.get_mut(&owner) else { continue };
             service.spec.routes.get_or_insert_default().retain(|route| !routes.contains(&route_name(route)));
-            service.spec.routes.take_if(|left| left.is_empty());
+            service.spec.routes.take_if(|remaining| remaining.is_empty());
             releases.entry(step.name.clone()).or_default().push(Release { routes, service: service.clone() });
         }
     }

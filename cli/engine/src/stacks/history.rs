@@ -40,8 +40,11 @@ impl Swarm {
     /// # Errors
     /// Those of `list_releases`, and [`ErrorKind::NotFound`] if the stack has no releases.
     pub async fn stack_history(&self, stack: &str) -> Result<Vec<Release>> {
-        let missing = format!("stack {stack} has no releases: its history starts with the next `skep stack deploy`");
-        Some(self.list_releases(stack).await?).filter(|all| !all.is_empty()).ok_or_else(|| Error::not_found(missing))
+        let missing_message =
+            format!("stack {stack} has no releases: its history starts with the next `skep stack deploy`");
+        Some(self.list_releases(stack).await?)
+            .filter(|releases| !releases.is_empty())
+            .ok_or_else(|| Error::not_found(missing_message))
     }
 
     /// The names of the services that something other than a release has updated, created or removed since `latest`.
@@ -52,7 +55,7 @@ impl Swarm {
         Ok(find_changed_services(latest, &self.list_stored_services(&latest.stack).await?))
     }
 
-    /// The stack's services by name, in the managers' form.
+    /// The stack's services by name, as the managers store them rather than as Docker API types.
     pub(super) async fn list_stored_services(&self, stack: &str) -> Result<BTreeMap<String, Service>> {
         let with_name = |service: Service| {
             let annotations = service.spec.as_ref()?.annotations.as_ref()?;
@@ -71,13 +74,16 @@ impl Swarm {
 
     /// A release, and the stack that it describes.
     pub(super) async fn read_release(&self, stack: &str, number: u64) -> Result<(Release, DesiredStack)> {
-        let missing = || format!("stack {stack} has no release {number}: see `skep stack history {stack}`");
+        let missing_message = || format!("stack {stack} has no release {number}: see `skep stack history {stack}`");
         let request = GetReleaseRequest { stack: stack.to_owned(), number, with_document: true };
-        let found =
-            self.client().get_release(request).await.map_err(|error| replace_not_found_message(error, missing))?;
-        let desired = Document::decode(&found.document);
+        let response = self
+            .client()
+            .get_release(request)
+            .await
+            .map_err(|error| replace_not_found_message(error, missing_message))?;
+        let desired = Document::decode(&response.document);
         let desired = desired.map_err(|error| error.because(format!("cannot read release {number} of {stack}")))?;
-        Ok((found.release.unwrap_or_default(), desired))
+        Ok((response.release.unwrap_or_default(), desired))
     }
 }
 
@@ -113,7 +119,7 @@ fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>)
     if is_unfinished(latest) {
         return Vec::new();
     }
-    let mut changed = Vec::new();
+    let mut changed_names = Vec::new();
     for entry in latest.services.iter().filter(|entry| !entry.is_external) {
         let is_changed = match services.get(&entry.name) {
             // The swarm itself rolls back a failed update.
@@ -125,10 +131,11 @@ fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>)
                 ReleaseAction::Remove => false,
             },
         };
-        changed.extend(is_changed.then(|| entry.name.clone()));
+        changed_names.extend(is_changed.then(|| entry.name.clone()));
     }
     let unlisted = services.iter().filter(|(name, _)| latest.services.iter().all(|entry| entry.name != **name));
-    let created = unlisted.filter(|(_, service)| service.meta.unwrap_or_default().created_at_ns > latest.ended_at_ns);
-    changed.extend(created.map(|(name, _)| name.clone()));
-    changed
+    let created_since =
+        unlisted.filter(|(_, service)| service.meta.unwrap_or_default().created_at_ns > latest.ended_at_ns);
+    changed_names.extend(created_since.map(|(name, _)| name.clone()));
+    changed_names
 }

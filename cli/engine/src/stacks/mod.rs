@@ -10,7 +10,7 @@
 //!
 //! Invariants:
 //! - **Objects that already match the file are not touched**: no transaction, no task replaced.
-//! - **A plan has an index**, which changes when the stack or the file changes.
+//! - **A plan has an index**, a hash that changes when the stack or the Compose file changes.
 
 mod addresses;
 mod backups;
@@ -117,7 +117,7 @@ pub struct DeployStack {
     pub resolve: ResolveImage,
     /// Remove the services that the file does not have.
     pub prune: bool,
-    /// Send the caller's credentials along.
+    /// Send the caller's registry credentials to the swarm.
     pub with_registry_auth: bool,
 }
 
@@ -142,7 +142,7 @@ impl Prepared {
 pub struct BuiltImage(PinnedImage);
 
 impl BuiltImage {
-    /// `pinned` is its name with a digest.
+    /// `pinned` is the image's name including its digest.
     pub fn new(pinned: String, platforms: Vec<Platform>) -> Self {
         Self(PinnedImage { name: pinned, platforms, warning: None })
     }
@@ -162,8 +162,8 @@ pub struct Stack {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
 pub fn check_name(name: &str) -> Result<()> {
-    let is_sound = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
-    match name.chars().all(is_sound) && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
+    let is_allowed_char = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    match name.chars().all(is_allowed_char) && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         true => Ok(()),
         false => Err(Error::bad_argument(format!(
             "invalid stack name: {name:?}: letters, digits, hyphens, underscores and dots, a letter or a digit first"
@@ -196,8 +196,8 @@ impl Swarm {
     /// Converts a project to swarm requests, resolving its images at their registries.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotSupported`] for an invalid or unsupported setting,
-    /// with its line.
+    /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotSupported`] for an invalid or unsupported setting, naming its line in
+    /// the Compose file.
     pub async fn prepare_stack(
         &self,
         project: &skep_compose::Project,
@@ -229,12 +229,12 @@ impl Swarm {
         built.extend(images.clone());
         self.require_built_images_exist(project, &built).await?;
         let pinned = built_images::assign(project, &built, &mut desired);
-        let misplaced = routes::misplaced_label_warnings(project);
-        if !misplaced.is_empty() && self.reads_traefik_labels().await? {
-            desired.warnings.extend(misplaced);
+        let misplaced_warnings = routes::misplaced_label_warnings(project);
+        if !misplaced_warnings.is_empty() && self.reads_traefik_labels().await? {
+            desired.warnings.extend(misplaced_warnings);
         }
-        let pruned = state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
-        let differences = self.label_warnings(&Vec::from_iter(&desired.services), &pruned).await?;
+        let pruned_services = state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
+        let differences = self.label_warnings(&Vec::from_iter(&desired.services), &pruned_services).await?;
         desired.warnings.extend(differences);
         self.pin_stack_images(&mut desired, &state, options.resolve, pinned, registries).await?;
         built_images::warn_of_moved_tags(project, &built, &state, &mut desired);
@@ -247,13 +247,13 @@ impl Swarm {
         project: &skep_compose::Project,
         images: &BTreeMap<String, BuiltImage>,
     ) -> Result<()> {
-        let built =
+        let build_only_services =
             project.services.iter().filter(|(key, service)| service.image.is_none() && !images.contains_key(*key));
-        let built: Vec<(String, String)> =
-            built.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
+        let build_only_services: Vec<(String, String)> =
+            build_only_services.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
         let engine = self.engine().clone();
         let missing = run_blocking(move || {
-            for (key, image) in built {
+            for (key, image) in build_only_services {
                 if !engine.has_image(&image, &PlatformChoice::default(), PullPolicy::Missing)? {
                     return Ok(Some((key, image)));
                 }
@@ -288,22 +288,27 @@ impl Swarm {
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         plan.add_job_warnings();
         for step in &plan.steps {
-            let is_new =
+            let is_ignored_by_docker =
                 |grant: &&String| privileges::IGNORED_BY_DOCKER.contains(&grant.split(':').next().unwrap_or_default());
-            let new: Vec<&str> = step.grants.iter().filter(is_new).map(String::as_str).collect();
-            if !new.is_empty() {
-                plan.warnings.push(format!("{} gets what docker stack would ignore: {}", step.name, new.join(", ")));
+            let ignored_by_docker: Vec<&str> =
+                step.grants.iter().filter(is_ignored_by_docker).map(String::as_str).collect();
+            if !ignored_by_docker.is_empty() {
+                plan.warnings.push(format!(
+                    "{} gets what docker stack would ignore: {}",
+                    step.name,
+                    ignored_by_docker.join(", ")
+                ));
             }
         }
         let paths: BTreeSet<String> =
             prepared.desired.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
         plan.warnings.extend(paths);
-        let mut deployed = Vec::new();
+        let mut deployed_specs = Vec::new();
         for spec in &prepared.desired.services {
             let current = spec.name.as_ref().and_then(|name| state.services.get(name));
-            deployed.push(current.map_or(spec, |current| plan.changed.get(&current.id).unwrap_or(&current.spec)));
+            deployed_specs.push(current.map_or(spec, |current| plan.changed.get(&current.id).unwrap_or(&current.spec)));
         }
-        let volumes = self.volume_warnings_for_specs(&deployed).await?;
+        let volumes = self.volume_warnings_for_specs(&deployed_specs).await?;
         plan.warnings.extend(volumes);
         Ok(plan)
     }

@@ -11,8 +11,8 @@ pub(super) fn service_aliases_on_network(project: &Project, key: &str, network: 
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
     let mut names = aliases_without_links(key, service, network);
-    let linking = project.services.values().filter(|other| other.networks.contains_key(network));
-    for (_, name) in linking.flat_map(parse_service_links).filter(|(linked, _)| *linked == key) {
+    let services_on_network = project.services.values().filter(|other| other.networks.contains_key(network));
+    for (_, name) in services_on_network.flat_map(parse_service_links).filter(|(linked, _)| *linked == key) {
         if !contains_name(&names, name) && !is_alias_taken(project, key, network, name) {
             names.push(name.to_owned());
         }
@@ -23,8 +23,8 @@ pub(super) fn service_aliases_on_network(project: &Project, key: &str, network: 
 /// Warns of links to services that are not found by the link's name.
 pub(super) fn warn_unresolvable_links(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let is_user_defined = |network: &str| {
-        let found = project.networks.get(network);
-        found.is_some_and(|network| !PREDEFINED_NETWORKS.contains(&network.name.as_str()))
+        let definition = project.networks.get(network);
+        definition.is_some_and(|network| !PREDEFINED_NETWORKS.contains(&network.name.as_str()))
     };
     for (linked, name) in parse_service_links(service) {
         let mut networks = service.networks.keys().filter(|network| is_user_defined(network));
@@ -59,10 +59,10 @@ fn contains_name(names: &[String], name: &str) -> bool {
 
 /// Whether another service uses this name on the network.
 fn is_alias_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
-    let mut present = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
-    present.any(|(other, service)| {
-        let is_called_so = other != key && contains_name(&aliases_without_links(other, service, network), name);
-        is_called_so || parse_service_links(service).any(|(linked, alias)| alias == name && linked != key)
+    let mut services_on_network = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
+    services_on_network.any(|(other, service)| {
+        let has_alias = other != key && contains_name(&aliases_without_links(other, service, network), name);
+        has_alias || parse_service_links(service).any(|(linked, alias)| alias == name && linked != key)
     })
 }
 

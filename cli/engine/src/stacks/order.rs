@@ -12,10 +12,10 @@ use crate::docker::service::ServiceSpec;
 /// A resource that only one service can hold at a time.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ExclusiveResource<'a> {
-    /// Protocol and number.
+    /// A published port, identified by protocol and number.
     Port(&'a str, u32),
     Address(&'a str),
-    /// Host and path.
+    /// An HTTP route, identified by host and path.
     Route(String),
 }
 
@@ -32,7 +32,8 @@ fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResour
     ports.chain(addresses.map(ExclusiveResource::Address)).collect()
 }
 
-/// Includes the routes of Traefik's labels, whether or not the swarm reads them: they only affect the order.
+/// The routes that a service holds. Routes from Traefik labels are included even if the swarm ignores those labels, because the result only
+/// affects the order of steps.
 fn exclusive_routes(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
     let resolved = resolve_own_routes(spec, true);
     let routes = resolved.services.iter().flat_map(|service| &service.routes);
@@ -44,22 +45,29 @@ fn exclusive_routes(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
 /// A cycle of routes is left to [`super::handover`].
 pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
-    let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);
+    let (leading_steps, services): (Vec<Step>, Vec<Step>) =
+        std::mem::take(&mut plan.steps).into_iter().partition(is_first);
     let order = {
-        // Unchanged services are nodes too: dependencies lead through them.
+        // Unchanged services are graph nodes too, because transitive dependencies pass through them.
         let steps = services.iter().map(|step| (step.name.as_str(), &step.request));
         let nodes: Vec<(&str, &StepRequest)> =
             steps.chain(plan.dormant.iter().map(|(name, request)| (name.as_str(), request))).collect();
         let dependencies = dependency_edges(&nodes);
-        let required = [dependencies.clone(), resource_handover_edges(&nodes, exclusive_ports_and_addresses)].concat();
-        topological_sort(nodes.len(), &[required.clone(), resource_handover_edges(&nodes, exclusive_routes)].concat())
-            .or_else(|| topological_sort(nodes.len(), &required))
-            .or_else(|| topological_sort(nodes.len(), &dependencies))
-            .unwrap_or_else(|| (0..nodes.len()).collect())
+        let required_edges =
+            [dependencies.clone(), resource_handover_edges(&nodes, exclusive_ports_and_addresses)].concat();
+        topological_sort(
+            nodes.len(),
+            &[required_edges.clone(), resource_handover_edges(&nodes, exclusive_routes)].concat(),
+        )
+        .or_else(|| topological_sort(nodes.len(), &required_edges))
+        .or_else(|| topological_sort(nodes.len(), &dependencies))
+        .unwrap_or_else(|| (0..nodes.len()).collect())
     };
     let mut services: Vec<Option<Step>> = services.into_iter().map(Some).collect();
-    plan.steps =
-        first.into_iter().chain(order.into_iter().filter_map(|index| services.get_mut(index)?.take())).collect();
+    plan.steps = leading_steps
+        .into_iter()
+        .chain(order.into_iter().filter_map(|index| services.get_mut(index)?.take()))
+        .collect();
 }
 
 /// Edges from a service to those that depend on it.
@@ -68,8 +76,9 @@ fn dependency_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
     let mut edges = Vec::new();
     for (index, (_, request)) in nodes.iter().enumerate() {
         let StepRequest::Service(spec, _) = request else { continue };
-        let earlier = spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
-        edges.extend(earlier.map(|earlier| (*earlier, index)));
+        let prerequisite =
+            spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
+        edges.extend(prerequisite.map(|prerequisite| (*prerequisite, index)));
     }
     edges
 }
@@ -79,37 +88,39 @@ fn resource_handover_edges(
     nodes: &[(&str, &StepRequest)],
     resources: fn(&ServiceSpec) -> BTreeSet<ExclusiveResource<'_>>,
 ) -> Vec<(usize, usize)> {
-    let (mut freed, mut taken) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
+    let (mut freed, mut new_owners) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
     for (index, (_, request)) in nodes.iter().enumerate() {
-        let StepRequest::Service(spec, present) = request else { continue };
-        let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
+        let StepRequest::Service(spec, existing) = request else { continue };
+        let mut old_resources = existing.as_ref().map(|existing| resources(&existing.spec)).unwrap_or_default();
         for resource in resources(spec) {
-            if !before.remove(&resource) {
-                taken.entry(resource).or_default().push(index);
+            if !old_resources.remove(&resource) {
+                new_owners.entry(resource).or_default().push(index);
             }
         }
-        freed.extend(before.into_iter().map(|resource| (resource, index)));
+        freed.extend(old_resources.into_iter().map(|resource| (resource, index)));
     }
     freed
         .iter()
-        .flat_map(|(resource, giver)| taken.get(resource).into_iter().flatten().map(|taker| (*giver, *taker)))
+        .flat_map(|(resource, old_owner)| {
+            new_owners.get(resource).into_iter().flatten().map(|new_owner| (*old_owner, *new_owner))
+        })
         .collect()
 }
 
-/// The nodes in an order that follows the edges, the lowest first where there is a choice. `None` for a cycle.
+/// Sorts the graph nodes topologically, preferring the lowest index where there is a choice. Returns `None` if there is a cycle.
 fn topological_sort(count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
-    let (mut waiting, mut later) = (vec![0_usize; count], vec![Vec::new(); count]);
+    let (mut in_degree, mut successors) = (vec![0_usize; count], vec![Vec::new(); count]);
     for &(from, to) in edges {
-        waiting[to] += 1;
-        later[from].push(to);
+        in_degree[to] += 1;
+        successors[from].push(to);
     }
-    let mut ready: BTreeSet<usize> = (0..count).filter(|node| waiting[*node] == 0).collect();
+    let mut ready: BTreeSet<usize> = (0..count).filter(|node| in_degree[*node] == 0).collect();
     let mut order = Vec::with_capacity(count);
     while let Some(node) = ready.pop_first() {
         order.push(node);
-        for &next in &later[node] {
-            waiting[next] -= 1;
-            ready.extend((waiting[next] == 0).then_some(next));
+        for &next in &successors[node] {
+            in_degree[next] -= 1;
+            ready.extend((in_degree[next] == 0).then_some(next));
         }
     }
     (order.len() == count).then_some(order)

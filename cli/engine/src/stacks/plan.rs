@@ -26,7 +26,7 @@ const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
 /// The content field of a secret or config.
 pub(super) const DATA_FIELD: &str = "Data";
 
-/// Hex digits of an index: enough to make collisions negligible.
+/// The number of hex digits in a plan's index hash, enough to make collisions negligible.
 const INDEX_LENGTH: usize = 16;
 
 /// The plan for deploying a stack or updating one service.
@@ -51,7 +51,7 @@ pub struct Plan {
     /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
     #[serde(skip)]
     pub(super) dormant: BTreeMap<String, StepRequest>,
-    /// What the release stores; `None` unless the plan is for a whole stack.
+    /// The document that is stored with the release. `None` unless the plan is for a whole stack.
     #[serde(skip)]
     pub(super) document: Option<Document>,
     #[serde(skip)]
@@ -128,7 +128,7 @@ pub enum Action {
     Replace,
     /// The object is removed.
     Remove,
-    /// Unknown whether it changes: only managers can read a secret's content, and they have not compared it.
+    /// It is unknown whether the secret changes, because only managers can read its content and they have not compared it.
     Compare,
 }
 
@@ -178,14 +178,14 @@ impl Plan {
         let (mut versions, mut services) = (versions.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
             let versions = versions.next().unwrap_or_default();
-            let StepRequest::Blob(kind, spec, Some(present)) = &step.request else { return true };
+            let StepRequest::Blob(kind, spec, Some(existing)) = &step.request else { return true };
             // Rejected steps have no result, and leaders of earlier releases return none.
             if versions.number == 0 {
                 return true;
             }
-            if Some(versions.number) != present.content_version {
-                let after = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
-                step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after });
+            if Some(versions.number) != existing.content_version {
+                let new_content = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
+                step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after: new_content });
                 services.extend(versions.services);
             }
             step.action = Action::Update;
@@ -199,14 +199,15 @@ impl Plan {
         self.steps.iter().filter(|step| step.refused.is_some()).count()
     }
 
-    /// The unchanged services of the stack that mount one version of a secret or config whose content changes. Managers do not name jobs.
+    /// The stack's unchanged services that mount a fixed version of a secret or config whose content changes. The managers' list of
+    /// affected services omits jobs.
     pub(super) fn unchanged_services_to_update(&self) -> Vec<Service> {
         let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(present)) = &step.request { Some(present.id.clone()) } else { None }
+            if let StepRequest::Blob(_, _, Some(existing)) = &step.request { Some(existing.id.clone()) } else { None }
         };
         let changed: BTreeSet<String> = changed.filter_map(id).collect();
-        let uses = |service: &&Service| {
+        let uses_changed_content = |service: &&Service| {
             let containers = service.spec.task_template.container_spec.iter();
             let mut files = containers.flat_map(|it| it.secrets.iter().chain(&it.configs)).flatten();
             files.any(|file| {
@@ -214,14 +215,14 @@ impl Plan {
                     && file.secret_id.iter().chain(&file.config_id).any(|id| changed.contains(id))
             })
         };
-        let present = self.dormant.values().filter_map(|request| {
-            if let StepRequest::Service(_, present) = request { present.as_deref() } else { None }
+        let existing = self.dormant.values().filter_map(|request| {
+            if let StepRequest::Service(_, existing) = request { existing.as_deref() } else { None }
         });
-        present.filter(uses).cloned().collect()
+        existing.filter(uses_changed_content).cloned().collect()
     }
 
-    /// Adds the services that change because a secret or config does. Those of the stack are updated like any other, in their turn.
-    /// The managers update the others together with the secret or config.
+    /// Adds the services that change because a secret or config does. The stack's own services are updated in plan order like any other.
+    /// The managers update services outside the stack together with the secret or config.
     pub(super) fn add_dependent_services(&mut self, services: Vec<Service>) {
         let planned = self.steps.iter().filter(|step| step.kind == Kind::Service);
         let mut planned: BTreeMap<String, Action> = planned.map(|step| (step.name.clone(), step.action)).collect();
@@ -243,7 +244,7 @@ impl Plan {
         order::sort_plan_steps(self);
     }
 
-    /// Says which jobs run again, or which a rollback restores without running them.
+    /// Adds warnings about jobs that will run again, or that a rollback restores without running them.
     pub(super) fn add_job_warnings(&mut self) {
         if self.rollback.as_ref().is_some_and(|rollback| rollback.run_jobs) {
             for (name, request) in &self.dormant {
@@ -297,11 +298,11 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
 
 /// Plans a deploy or a rollback, with the document of its release.
 pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Result<Plan> {
-    let restored = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
+    let restore_steps = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
     let mut plan = build_stack_plan(&prepared.stack, prepared.desired.clone(), state, prepared.prune)?;
     if let Some(rollback) = &prepared.rollback {
         plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
-        plan.steps.splice(..0, restored);
+        plan.steps.splice(..0, restore_steps);
     }
     plan.warnings.extend(lost_setting_warnings(&plan, state));
     let removed = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
@@ -309,7 +310,8 @@ pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Resu
     Ok(Plan { document: Some(document), rollback: prepared.rollback.clone(), ..plan })
 }
 
-/// The file does not show the loss of a protection or a backup policy that `service update` has added.
+/// Warns if the deploy removes a route protection or a backup policy that `service update` added, because the Compose file does not show
+/// that loss.
 fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     let (mut removed, mut after) = (Vec::new(), Vec::new());
     let mut remaining = BTreeMap::from_iter(&state.services);
@@ -330,7 +332,8 @@ fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     .concat()
 }
 
-/// `single` holds within one service, so a rename without `--prune` gives its volume a second writer.
+/// Warns about volumes that several services write to. `single` applies only within one service, so renaming a service without `--prune`
+/// gives its volume a second writer.
 fn shared_volume_warnings(services: &[&ServiceSpec]) -> Vec<String> {
     let mut writers = BTreeMap::<&str, BTreeSet<&str>>::new();
     for spec in services.iter().filter(|spec| spec.task_template.single == Some(true)) {
@@ -365,7 +368,7 @@ pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &S
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
     for mut request in desired.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
-            Some(present) => plan.warnings.extend(drift::network_drift_warning(&request, present, &remedy)),
+            Some(existing) => plan.warnings.extend(drift::network_drift_warning(&request, existing, &remedy)),
             None => {
                 reserve_static_addresses(&mut request, &desired.services);
                 let name = request.name.clone();
@@ -374,8 +377,8 @@ pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &S
         }
     }
     for (kind, spec) in desired.secrets_and_configs {
-        let present = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
-        plan.steps.push(plan_secret_or_config(kind, spec, present));
+        let existing = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
+        plan.steps.push(plan_secret_or_config(kind, spec, existing));
     }
     // Removals come first: other services may be about to take their ports and addresses.
     for name in pruned {
@@ -395,14 +398,14 @@ pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &S
                     new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
                 plan.steps.push(Step { changes, grants, ..create_step });
             }
-            Some(present) => match plan_existing_service(name.clone(), spec.clone(), present)? {
-                Some((step, after)) => {
+            Some(existing) => match plan_existing_service(name.clone(), spec.clone(), existing)? {
+                Some((step, new_spec)) => {
                     plan.steps.push(step);
-                    plan.changed.insert(present.id.clone(), after);
+                    plan.changed.insert(existing.id.clone(), new_spec);
                 }
                 None => {
                     plan.dormant
-                        .insert(name.clone(), StepRequest::Service(Box::new(spec), Some(Box::new(present.clone()))));
+                        .insert(name.clone(), StepRequest::Service(Box::new(spec), Some(Box::new(existing.clone()))));
                     plan.unchanged.push(name);
                 }
             },
@@ -428,15 +431,15 @@ pub(super) fn new_step(kind: Kind, name: String, action: Action, request: StepRe
     }
 }
 
-fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
+fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, existing: Option<&Blob>) -> Step {
     let step_kind = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
     let name = spec.name.clone().unwrap_or_default();
     let mut changes = Vec::new();
-    if let Some(present) = present {
-        diff_json("Labels", &json!(present.spec.labels), &json!(spec.labels), &mut changes);
+    if let Some(existing) = existing {
+        diff_json("Labels", &json!(existing.spec.labels), &json!(spec.labels), &mut changes);
     }
-    let action = if present.is_some() { Action::Compare } else { Action::Create };
-    let request = StepRequest::Blob(kind, Box::new(spec), present.cloned().map(Box::new));
+    let action = if existing.is_some() { Action::Compare } else { Action::Create };
+    let request = StepRequest::Blob(kind, Box::new(spec), existing.cloned().map(Box::new));
     Step { changes, ..new_step(step_kind, name, action, request) }
 }
 
@@ -451,21 +454,21 @@ pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: 
     let mut plan = Plan { warnings, ..Plan::default() };
     plan.warnings.extend(job_rerun_warning(&comparison.after));
     match build_service_update_step(name.clone(), comparison, StepRequest::Nothing) {
-        Some((step, after)) => {
+        Some((step, new_spec)) => {
             plan.steps.push(step);
-            plan.changed.insert(id, after);
+            plan.changed.insert(id, new_spec);
         }
         None => plan.unchanged.push(name),
     }
     plan
 }
 
-fn plan_existing_service(name: String, spec: ServiceSpec, present: &Service) -> Result<Option<(Step, ServiceSpec)>> {
-    let comparison = Comparison::new(&present.spec, &spec)?;
+fn plan_existing_service(name: String, spec: ServiceSpec, existing: &Service) -> Result<Option<(Step, ServiceSpec)>> {
+    let comparison = Comparison::new(&existing.spec, &spec)?;
     Ok(build_service_update_step(
         name,
         comparison,
-        StepRequest::Service(Box::new(spec), Some(Box::new(present.clone()))),
+        StepRequest::Service(Box::new(spec), Some(Box::new(existing.clone()))),
     ))
 }
 
@@ -480,27 +483,31 @@ fn build_service_update_step(
     }
     let mut changes = Vec::new();
     diff_json("", &json!(before), &json!(after), &mut changes);
-    let (old, new) = (before.mode_word(), after.mode_word());
-    let refused = (old != new).then(|| {
-        format!("service mode change is not allowed: {name} is {old}, and {new} in the file: remove the service first")
+    let (old_mode, new_mode) = (before.mode_word(), after.mode_word());
+    let rejection = (old_mode != new_mode).then(|| {
+        format!("service mode change is not allowed: {name} is {old_mode}, and {new_mode} in the file: remove the service first")
     });
     let grants = privileges::gained_host_privileges(Some(&before), &after);
-    Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, request) }, after))
+    Some((
+        Step { changes, grants, refused: rejection, ..new_step(Kind::Service, name, Action::Update, request) },
+        after,
+    ))
 }
 
 /// The fields that differ, each with its path.
-pub(super) fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
+pub(super) fn diff_json(path: &str, before: &Value, after: &Value, changes: &mut Vec<Change>) {
     match (before, after) {
         (before, after) if before == after => {}
         (Value::Object(old), Value::Object(new)) => {
             let added = new.keys().filter(|key| !old.contains_key(*key));
             for key in old.keys().chain(added) {
-                let value = |fields: &serde_json::Map<String, Value>| fields.get(key).cloned().unwrap_or_default();
+                let field_value =
+                    |fields: &serde_json::Map<String, Value>| fields.get(key).cloned().unwrap_or_default();
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                diff_json(&path, &value(old), &value(new), found);
+                diff_json(&path, &field_value(old), &field_value(new), changes);
             }
         }
-        _ => found.push(Change { field: path.to_owned(), before: before.clone(), after: after.clone() }),
+        _ => changes.push(Change { field: path.to_owned(), before: before.clone(), after: after.clone() }),
     }
 }
 
@@ -517,8 +524,9 @@ fn compute_plan_hash(stack: &str, desired: &DesiredStack, pruned: &[String], sta
         _ => json!(BlobSpec { data: None, ..spec.clone() }),
     });
     let desired_objects: Vec<Value> = desired_objects.collect();
-    let all = json!([services, networks, current_objects, desired.services, desired.networks, desired_objects, pruned]);
-    let mut index = Digest::of(all.to_string().as_bytes()).hex();
+    let hash_input =
+        json!([services, networks, current_objects, desired.services, desired.networks, desired_objects, pruned]);
+    let mut index = Digest::of(hash_input.to_string().as_bytes()).hex();
     index.truncate(INDEX_LENGTH);
     index
 }

@@ -4,8 +4,8 @@ use crate::docker::service::ServiceSpec;
 
 /// The host privileges in `after` that are not in `before`.
 pub(super) fn gained_host_privileges(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
-    let had = before.map(list_host_privileges).unwrap_or_default();
-    list_host_privileges(after).into_iter().filter(|privilege| !had.contains(privilege)).collect()
+    let old_privileges = before.map(list_host_privileges).unwrap_or_default();
+    list_host_privileges(after).into_iter().filter(|privilege| !old_privileges.contains(privilege)).collect()
 }
 
 /// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
@@ -13,20 +13,22 @@ pub(super) const IGNORED_BY_DOCKER: [&str; 6] = ["privileged", "pid", "ipc", "us
 
 /// Lists host privileges in Compose syntax.
 fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
-    let mut found = Vec::new();
-    let Some(container) = &spec.task_template.container_spec else { return found };
-    found.extend((container.privileged == Some(true)).then(|| "privileged: true".to_owned()));
+    let mut host_privileges = Vec::new();
+    let Some(container) = &spec.task_template.container_spec else { return host_privileges };
+    host_privileges.extend((container.privileged == Some(true)).then(|| "privileged: true".to_owned()));
     for (key, mode) in
         [("pid", &container.pid_mode), ("ipc", &container.ipc_mode), ("userns_mode", &container.userns_mode)]
     {
-        found.extend((mode.as_deref() == Some("host")).then(|| format!("{key}: host")));
+        host_privileges.extend((mode.as_deref() == Some("host")).then(|| format!("{key}: host")));
     }
     let mut networks = spec.task_template.networks.iter().flatten();
-    found.extend(networks.any(|network| network.target.as_deref() == Some("host")).then(|| "network: host".to_owned()));
-    found.extend(container.capability_add.iter().flatten().map(|name| format!("cap_add: {name}")));
+    host_privileges
+        .extend(networks.any(|network| network.target.as_deref() == Some("host")).then(|| "network: host".to_owned()));
+    host_privileges.extend(container.capability_add.iter().flatten().map(|name| format!("cap_add: {name}")));
     let options = container.security_opt.iter().flatten().filter(|option| !option.starts_with("no-new-privileges"));
-    found.extend(options.map(|option| format!("security_opt: {}", skep_common::human::ellipsis(option, 60))));
-    found.extend(container.devices.iter().flatten().map(|device| format!("devices: {}", device.path_on_host)));
+    host_privileges.extend(options.map(|option| format!("security_opt: {}", skep_common::human::ellipsis(option, 60))));
+    host_privileges
+        .extend(container.devices.iter().flatten().map(|device| format!("devices: {}", device.path_on_host)));
     for mount in container.mounts.iter().flatten().filter(|mount| mount.kind == "bind") {
         // A socket can be used through a read-only mount.
         let access = match mount.read_only {
@@ -34,7 +36,7 @@ fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
             Some(true) => "read-only",
             _ => "writable",
         };
-        found.push(format!("host path: {} ({access})", mount.source));
+        host_privileges.push(format!("host path: {} ({access})", mount.source));
     }
-    found
+    host_privileges
 }

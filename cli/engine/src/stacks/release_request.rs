@@ -29,7 +29,7 @@ impl Swarm {
         with_auth: bool,
         registries: &PullOptions,
     ) -> Result<(StartReleaseRequest, Vec<String>)> {
-        let stored = self.list_stored_services(&plan.stack).await?;
+        let stored_services = self.list_stored_services(&plan.stack).await?;
         let rollback = plan.rollback.clone().unwrap_or_default();
         let mut request = StartReleaseRequest {
             stack: plan.stack.clone(),
@@ -39,7 +39,7 @@ impl Swarm {
         };
         for name in &plan.unchanged {
             let Some(StepRequest::Service(_, Some(planned))) = plan.dormant.get(name) else { continue };
-            let current = stored.get(name).map(|service| to_docker_service(service, None));
+            let current = stored_services.get(name).map(|service| to_docker_service(service, None));
             request.unchanged_service_ids.push(planned.id.clone());
             request.unchanged_versions.insert(planned.id.clone(), expected_service_version(planned, current.as_ref()));
         }
@@ -50,7 +50,7 @@ impl Swarm {
             updated_services: updated_service_ids(&plan.steps),
             updated_blobs: plan.steps.iter().filter_map(blob_with_new_content).collect(),
             logins: if plan.rollback.is_some() {
-                RegistryLogins::of(stored.values())
+                RegistryLogins::of(stored_services.values())
             } else {
                 RegistryLogins::default()
             },
@@ -76,7 +76,7 @@ struct ChangeBuilder<'a> {
     pinning: Pinning,
     updated_services: Vec<String>,
     updated_blobs: BTreeSet<&'a str>,
-    /// For the services that a rollback creates again, or returns to another registry.
+    /// The registry logins for services that a rollback recreates or switches back to another registry.
     logins: RegistryLogins,
     warnings: Vec<String>,
 }

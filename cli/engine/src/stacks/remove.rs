@@ -41,7 +41,7 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`].
     pub async fn remove_stack(&self, stack: &str, report: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed = RemovedStack::default();
-        // First, or a running release could create services again.
+        // Remove the releases first, because a running release could recreate services.
         match self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await {
             Err(error) if error.kind() != ErrorKind::NotSupported => return Err(error.into()),
             _ => {}
@@ -61,7 +61,9 @@ impl Swarm {
             }
         }
         let networks = self.engine().list_networks(&ListNetworks::default()).await?.networks.into_iter();
-        for network in networks.filter(|one| one.scope == "swarm" && belongs_to_stack(one.labels.as_ref(), stack)) {
+        for network in networks
+            .filter(|candidate| candidate.scope == "swarm" && belongs_to_stack(candidate.labels.as_ref(), stack))
+        {
             report(StepNotice::new("Removing", Kind::Network, &network.name));
             removed.record_result(self.engine().remove_network(&network.id).await);
         }

@@ -17,7 +17,7 @@ use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
 impl Swarm {
-    /// Any other change of a mount's source gets a warning.
+    /// Rejects a deploy that renames a volume only by changing its project name. Any other change of a mount's source gets a warning.
     pub(super) async fn check_renamed_volumes(
         &self,
         project: &Project,
@@ -36,7 +36,7 @@ impl Swarm {
         let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
             // A leader of 0.1.0 does not record volumes.
             Err(error) if error.kind() == ErrorKind::NotSupported => Vec::new(),
-            listed => listed?.volumes,
+            response => response?.volumes,
         };
         compare_copies(project, &Vec::from_iter(volumes.into_iter().filter_map(|volume| volume.copy)), &after)
     }
@@ -60,7 +60,7 @@ impl Mount<'_> {
         self.service.name.as_deref().unwrap_or_default()
     }
 
-    /// The template data of its service's task on this copy; `None` if the service did not use the copy last.
+    /// The template data of the task of this mount's service that last used `copy`. `None` if the service was not the copy's last user.
     fn last_task_on(&self, copy: &VolumeCopy) -> Option<TemplateContext> {
         let name = self.service_name().to_owned();
         let slot = copy.slots.iter().find_map(|slot| slot.strip_prefix(&name)?.strip_prefix('.')?.parse().ok())?;
@@ -71,12 +71,12 @@ impl Mount<'_> {
 }
 
 fn mounts<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> Vec<Mount<'a>> {
-    let mut all = Vec::new();
+    let mut collected_mounts = Vec::new();
     for service in services {
         let mounts =
             service.task_template.container_spec.iter().flat_map(|container| container.mounts.iter().flatten());
         for mount in mounts.filter(|mount| mount.kind == "volume" || mount.kind == "bind") {
-            all.push(Mount {
+            collected_mounts.push(Mount {
                 service,
                 source: &mount.source,
                 target: &mount.target,
@@ -84,10 +84,10 @@ fn mounts<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> Vec<Mount<
             });
         }
     }
-    all
+    collected_mounts
 }
 
-/// Returns the warnings. `before` has the mounts of the services that the deploy updates or removes.
+/// Compares old and new mounts and returns the warnings. `before` has the mounts of the services that the deploy updates or removes.
 fn compare_mounts(project: Option<&Project>, before: &[Mount<'_>], after: &[Mount<'_>]) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for old in before.iter().filter(|old| !old.source.is_empty()) {
@@ -130,9 +130,10 @@ fn compare_copies(project: &Project, copies: &[VolumeCopy], after: &[Mount<'_>])
     // A template that cannot be expanded is reported by its task.
     let expand = |task: &TemplateContext, name: &str| task.expand(name).unwrap_or_else(|_| name.to_owned());
     for new in after {
-        let used = Vec::from_iter(copies.iter().filter_map(|copy| Some((&copy.name, new.last_task_on(copy)?))));
-        if used.iter().all(|(old, task)| **old != expand(task, new.source)) {
-            used.iter()
+        let used_copies = Vec::from_iter(copies.iter().filter_map(|copy| Some((&copy.name, new.last_task_on(copy)?))));
+        if used_copies.iter().all(|(old, task)| **old != expand(task, new.source)) {
+            used_copies
+                .iter()
                 .try_for_each(|(old, task)| refuse_rename(project, old, new.source, |name| expand(task, name)))?;
         }
     }
@@ -141,12 +142,12 @@ fn compare_copies(project: &Project, copies: &[VolumeCopy], after: &[Mount<'_>])
 
 /// Fails if the names differ only in a project name, and the file does not declare `old`. `expand` gives a name the form of `old`.
 fn refuse_rename(project: &Project, old: &str, new: &str, expand: impl Fn(&str) -> String) -> Result<()> {
-    let from_other_project = around_word(new, &project.name).find_map(|(start, end)| {
-        let name = old.strip_prefix(&expand(start))?.strip_suffix(&expand(end))?;
-        skep_compose::is_valid_project_name(name).then(|| format!("{start}{name}{end}"))
+    let from_other_project = around_word(new, &project.name).find_map(|(prefix, suffix)| {
+        let name = old.strip_prefix(&expand(prefix))?.strip_suffix(&expand(suffix))?;
+        skep_compose::is_valid_project_name(name).then(|| format!("{prefix}{name}{suffix}"))
     });
     let mut from_stack =
-        around_word(new, &project.usual_name).map(|(start, end)| format!("{start}{}{end}", project.name));
+        around_word(new, &project.usual_name).map(|(prefix, suffix)| format!("{prefix}{}{suffix}", project.name));
     if let Some(previous) = from_other_project.or_else(|| from_stack.find(|name| expand(name) == old))
         && project.volumes.values().all(|volume| expand(&volume.name) != old)
         && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new && !volume.external)
@@ -168,8 +169,10 @@ fn refuse_rename(project: &Project, old: &str, new: &str, expand: impl Fn(&str) 
 
 /// The text before and after each occurrence of a whole word.
 fn around_word<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let parts = text.match_indices(word).map(move |(at, _)| (&text[..at], &text[at + word.len()..]));
-    parts.filter(|(start, end)| !start.ends_with(char::is_alphanumeric) && !end.starts_with(char::is_alphanumeric))
+    let splits = text.match_indices(word).map(move |(offset, _)| (&text[..offset], &text[offset + word.len()..]));
+    splits.filter(|(prefix, suffix)| {
+        !prefix.ends_with(char::is_alphanumeric) && !suffix.starts_with(char::is_alphanumeric)
+    })
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use crate::client::Swarm;
 use crate::error::Result;
 
 impl Swarm {
-    /// An update that was rolled back needs nothing here, because its service differs from the file again.
+    /// Adds steps that retry failed services. A rolled-back update needs no such step, because its service differs from the Compose file
+    /// again.
     pub(super) async fn plan_retries(&self, plan: &mut Plan) -> Result<()> {
         let mut names = BTreeMap::new();
         for (name, request) in &plan.dormant {

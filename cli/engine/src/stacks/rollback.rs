@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct RollBackStack {
-    /// The release to return to. By default, the last good one that differs from what runs.
+    /// The release to return to. The default is the last successful release that differs from the running stack.
     pub to: Option<u64>,
     /// Run the jobs that change.
     pub run_jobs: bool,
@@ -45,8 +45,10 @@ impl Rollback {
         let restore = |version: &ReleaseBlob| {
             let (kind, blobs) =
                 if version.is_secret { (Kind::Secret, &mut state.secrets) } else { (Kind::Config, &mut state.configs) };
-            let before = blobs.get_mut(&version.name).and_then(|blob| blob.content_version.replace(version.version));
-            let change = Change { field: "Version".to_owned(), before: json!(before), after: json!(version.version) };
+            let previous_version =
+                blobs.get_mut(&version.name).and_then(|blob| blob.content_version.replace(version.version));
+            let change =
+                Change { field: "Version".to_owned(), before: json!(previous_version), after: json!(version.version) };
             Step { changes: vec![change], ..new_step(kind, version.name.clone(), Action::Update, StepRequest::Nothing) }
         };
         self.versions.iter().map(restore).collect()
@@ -88,11 +90,13 @@ impl Swarm {
     }
 
     async fn plan_return_to_last_good(&self, stack: &str, history: &[Release], options: RollBackStack) -> Result<Plan> {
-        let is_good = |release: &&Release| release.state() == ReleaseState::Succeeded;
-        for release in history.iter().rev().filter(is_good) {
+        let has_succeeded = |release: &&Release| release.state() == ReleaseState::Succeeded;
+        for release in history.iter().rev().filter(has_succeeded) {
             let plan = self.plan_return(stack, release.number, history, options).await?;
-            // After a failure that has undone itself, `deploy || rollback` must not go back any further.
-            let Some(latest) = history.last().filter(is_good).filter(|_| plan.is_empty()) else { return Ok(plan) };
+            // If a failed deploy has already been rolled back automatically, `deploy || rollback` must not go back any further.
+            let Some(latest) = history.last().filter(has_succeeded).filter(|_| plan.is_empty()) else {
+                return Ok(plan);
+            };
             let is_rotated = |old: &ReleaseBlob| latest.blobs.iter().any(|new| new.id == old.id && new != old);
             if !options.with_secrets && release.blobs.iter().any(|blob| blob.is_secret && is_rotated(blob)) {
                 return Err(Error::conflict(format!(
@@ -131,13 +135,13 @@ pub(super) fn prepare_rollback(
         desired.warnings.push(format!("release {} has not succeeded", release.number));
     }
     let versions = select_versions(release, &mut desired, state, options.with_secrets)?;
-    let later = history.iter().filter(|other| other.number > release.number);
-    let entries = later
+    let later_releases = history.iter().filter(|other| other.number > release.number);
+    let entries = later_releases
         .flat_map(|other| &other.services)
         .filter(|entry| !entry.is_external && entry.action() != ReleaseAction::Remove);
     let removable: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
-    let listed: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
-    for name in state.services.keys().filter(|name| !listed.contains(name) && !removable.contains(*name)) {
+    let desired_names: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
+    for name in state.services.keys().filter(|name| !desired_names.contains(name) && !removable.contains(*name)) {
         desired.warnings.push(format!("{name} stays, because no release created it"));
     }
     desired.warnings.extend(changed_mount_warnings(state, &desired.services)?);
@@ -145,7 +149,8 @@ pub(super) fn prepare_rollback(
     Ok(Prepared { stack: release.stack.clone(), prune: true, desired, rollback: Some(rollback) })
 }
 
-/// A skipped job counts as completed, so skipping this one would start services whose migration never ran.
+/// Finds a job that did not complete in `release`. A skipped job counts as completed, so skipping such a job would start services whose
+/// migration never ran.
 fn find_unfinished_job<'a>(release: &Release, desired: &'a DesiredStack) -> Option<&'a String> {
     let jobs = desired.services.iter().filter(|spec| is_job(spec) && spec.schedule.is_none());
     jobs.flat_map(|spec| &spec.name)
@@ -198,7 +203,7 @@ fn select_versions(
     Ok(versions)
 }
 
-/// For each, whether it is a secret, and its name.
+/// The secrets and configs that the stack uses, as `(is_secret, name)` pairs.
 fn used_secrets_and_configs(desired: &DesiredStack) -> BTreeSet<(bool, String)> {
     let declared = desired
         .secrets_and_configs

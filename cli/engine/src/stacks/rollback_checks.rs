@@ -19,9 +19,9 @@ const BACKUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum Availability {
     Available,
-    /// With a warning.
+    /// The image may be unavailable or may have changed. Holds the warning.
     Uncertain(String),
-    /// With the reason for refusing.
+    /// The image is unavailable. Holds the reason for rejecting the step.
     Missing(String),
 }
 
@@ -36,8 +36,8 @@ impl Swarm {
                 Availability::Available => {}
                 Availability::Uncertain(warning) => plan.warnings.push(warning),
                 Availability::Missing(reason) => {
-                    let users = plan.steps.iter_mut().filter(|step| added_images(step).contains(image));
-                    users.for_each(|step| step.record_rejection(reason.clone()));
+                    let affected_steps = plan.steps.iter_mut().filter(|step| added_images(step).contains(image));
+                    affected_steps.for_each(|step| step.record_rejection(reason.clone()));
                 }
             }
         }
@@ -57,15 +57,15 @@ impl Swarm {
             return Ok(if is_local { Availability::Available } else { Availability::Uncertain(warning) });
         }
         let reference: Reference = image.parse().map_err(|error| Error::bad_argument(chain_of(&error)))?;
-        let found = match reference.digest() {
+        let availability_if_found = match reference.digest() {
             Some(_) => Availability::Available,
             None => Availability::Uncertain(format!("image {image} was not pinned, so its tag may have moved since")),
         };
         if is_local || !self.client().seek_image(reference.canonical()).await?.is_empty() {
-            return Ok(found);
+            return Ok(availability_if_found);
         }
         Ok(match skep_image::resolve_digest(&reference, registries).await {
-            Ok(_) => found,
+            Ok(_) => availability_if_found,
             Err(PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }))
                 if !logins.for_image(image).is_empty() =>
             {
@@ -82,7 +82,7 @@ impl Swarm {
     }
 
     /// For each volume with a backup policy, names its last backup before the first release that the plan undoes.
-    pub(super) async fn describe_backups_before(&self, undone: &Release, plan: &Plan) -> Vec<String> {
+    pub(super) async fn describe_backups_before(&self, undone_release: &Release, plan: &Plan) -> Vec<String> {
         let mut volumes_by_target = BTreeMap::<&str, BTreeSet<&str>>::new();
         for request in plan.steps.iter().map(|step| &step.request).chain(plan.dormant.values()) {
             let StepRequest::Service(_, Some(service)) = request else { continue };
@@ -90,22 +90,22 @@ impl Swarm {
                 volumes_by_target.entry(&policy.target).or_default().insert(&policy.volume);
             }
         }
-        let (start, mut notes) = (timestamp(undone.started_at_ns).unwrap_or_default(), Vec::new());
+        let (start, mut notes) = (timestamp(undone_release.started_at_ns).unwrap_or_default(), Vec::new());
         for (target, volumes) in volumes_by_target {
-            let listed = tokio::time::timeout(BACKUP_LOOKUP_TIMEOUT, self.list_backup_snapshots(target)).await;
-            let mut snapshots = listed.ok().and_then(Result::ok).unwrap_or_default();
+            let list_result = tokio::time::timeout(BACKUP_LOOKUP_TIMEOUT, self.list_backup_snapshots(target)).await;
+            let mut snapshots = list_result.ok().and_then(Result::ok).unwrap_or_default();
             snapshots.retain(|it| it.time < start && !(it.is_damaged || it.is_incomplete || it.is_drill));
             for volume in volumes {
                 let candidates = Vec::from_iter(snapshots.iter().filter(|it| it.volume == volume));
                 // Volumes of other slots or swarms can have the same name. Only the operator can choose among them.
-                let last = candidates.iter().max_by_key(|it| it.time);
-                let advice = match last.filter(|last| candidates.iter().all(|it| it.data_id == last.data_id)) {
-                    Some(last) => {
-                        format!("its last backup in {target} before that is {:.8} of {:.0}", last.id, last.time)
+                let latest = candidates.iter().max_by_key(|it| it.time);
+                let advice = match latest.filter(|latest| candidates.iter().all(|it| it.data_id == latest.data_id)) {
+                    Some(latest) => {
+                        format!("its last backup in {target} before that is {:.8} of {:.0}", latest.id, latest.time)
                     }
                     None => format!("see `skep backup ls {target}` for earlier backups"),
                 };
-                let number = undone.number;
+                let number = undone_release.number;
                 notes.push(format!(
                     "volume {volume} is not rolled back. Release {number} started at {start:.0}; {advice}"
                 ));
@@ -117,13 +117,13 @@ impl Swarm {
 
 /// The images that a step's service does not use yet.
 fn added_images(step: &Step) -> BTreeSet<String> {
-    let images = |spec: &ServiceSpec| {
+    let images_of = |spec: &ServiceSpec| {
         let Some(container) = &spec.task_template.container_spec else { return BTreeSet::new() };
         let mounted = container.mounts.iter().flatten().filter(|mount| mount.kind == "image");
         container.image.iter().chain(mounted.map(|mount| &mount.source)).cloned().collect()
     };
     let StepRequest::Service(spec, current) = &step.request else { return BTreeSet::new() };
-    &images(spec) - &current.as_ref().map(|service| images(&service.spec)).unwrap_or_default()
+    &images_of(spec) - &current.as_ref().map(|service| images_of(&service.spec)).unwrap_or_default()
 }
 
 /// The IDs of the stored logins that services pull with, by registry.

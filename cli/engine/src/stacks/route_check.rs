@@ -31,9 +31,9 @@ pub fn services_to_check(project: &Project) -> Result<Vec<Service>> {
 fn to_mount(project: &Project, kind: BlobKind, name: &str) -> Mount {
     let (section, blobs) =
         if kind == BlobKind::Secret { ("secrets", &project.secrets) } else { ("configs", &project.configs) };
-    let external = || Mount::Unreadable(format!("{name} is external to the stack file"));
+    let external_mount = || Mount::Unreadable(format!("{name} is external to the stack file"));
     let Some((key, blob)) = blobs.iter().find(|(_, blob)| blob.name == name && !blob.external) else {
-        return external();
+        return external_mount();
     };
     if blob.template_driver.is_some() {
         return template_mount(name);
@@ -42,7 +42,7 @@ fn to_mount(project: &Project, kind: BlobKind, name: &str) -> Mount {
         return Mount::Content(bytes.to_vec());
     }
     match project.secret_or_config_source(section, key, blob) {
-        Ok(Source::External) => external(),
+        Ok(Source::External) => external_mount(),
         Ok(Source::Text(text)) => Mount::Content(text.into_bytes()),
         Ok(Source::File(path)) => Mount::Host(path.display().to_string()),
         Err(error) => Mount::Unreadable(error.to_string()),

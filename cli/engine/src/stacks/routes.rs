@@ -23,16 +23,16 @@ pub(super) fn routes_by_service(project: &Project) -> Result<BTreeMap<&str, Vec<
     let (mut routes, mut owners) = (BTreeMap::<&str, Vec<RouteSpec>>::new(), BTreeMap::new());
     for (key, service) in &project.services {
         for (index, route) in service.extensions.routes.iter().enumerate() {
-            let invalid = |reason: String| {
+            let route_error = |reason: String| {
                 invalid_project_error(project.key_error(&["services", key, KEY, "routes", &index.to_string()], reason))
             };
             let parsed = match route {
                 Route::Short(text) => text.parse(),
                 Route::Long(options) => RouteSpec::from_options(&options.pairs()),
             };
-            let mut route = parsed.map_err(|error| invalid(error.to_string()))?;
+            let mut route = parsed.map_err(|error| route_error(error.to_string()))?;
             if let Some(owner) = owners.insert(route.name(), key) {
-                return Err(invalid(format!("service {owner} already has the route {}: remove one", route.name())));
+                return Err(route_error(format!("service {owner} already has the route {}: remove one", route.name())));
             }
             route.rename_secrets(|name| project.secrets.get(name).map_or(name, |secret| &secret.name).to_owned());
             routes.entry(key).or_default().push(route);
@@ -47,15 +47,15 @@ pub(super) fn route_secrets(spec: &ServiceSpec) -> BTreeSet<String> {
     routes.flat_map(|route| route.secrets()).collect()
 }
 
-/// One warning for each protected route whose requests will reach an open one.
+/// One warning for each protected route whose requests will reach an unprotected route after the deploy.
 pub(super) fn opened_route_warnings(before: &[&ServiceSpec], after: &[&ServiceSpec]) -> Vec<String> {
     let (before, after) = (route_protection(before), route_protection(after));
-    let is_open = |name: &str| {
+    let becomes_unprotected = |name: &str| {
         let successor = after.iter().filter(|(other, _)| name.starts_with(other)).max_by_key(|(other, _)| other.len());
         successor.is_some_and(|(_, is_protected)| !is_protected)
     };
-    let opened = before.iter().filter(|(name, is_protected)| *is_protected && is_open(name));
-    let names = opened.map(|(name, _)| name.trim_end_matches('/'));
+    let exposed_routes = before.iter().filter(|(name, is_protected)| *is_protected && becomes_unprotected(name));
+    let names = exposed_routes.map(|(name, _)| name.trim_end_matches('/'));
     names
         .map(|name| format!("{name} becomes open to everyone: to keep its protection, declare it in the stack file"))
         .collect()

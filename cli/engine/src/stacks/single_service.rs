@@ -28,7 +28,7 @@ impl Swarm {
     /// Plans a service's rollback to its previous specification.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] if the service was never updated.
     pub async fn plan_roll_back(&self, name: &str) -> Result<Plan> {
         let (id, comparison) = self.preview_service_rollback(name).await?;
         self.plan_single_service_change(id, comparison, Vec::new()).await

@@ -66,11 +66,11 @@ const IGNORED_KEYS: &[(&str, &str)] = &[
     ("uts", "tasks have their own UTS namespace"),
 ];
 
-/// What the services of a file say about each other, collected once so that converting them all takes linear time.
+/// The references between the services of a Compose file, collected once so that converting all services takes linear time.
 pub(super) struct References<'a> {
-    /// Another service waits for these to complete.
+    /// The services whose completion another service waits for.
     awaited: BTreeSet<&'a str>,
-    /// Another service links to these.
+    /// The services that another service links to.
     linked: BTreeSet<&'a str>,
 }
 
@@ -106,7 +106,7 @@ pub(super) fn to_service_spec(
     let image = image_name(project, key, service);
     let namespace = (NAMESPACE, project.name.as_str());
     let name = |key: &str| format!("{}_{key}", project.name);
-    let after = service.depends_on.iter().map(|(other, dependency)| Dependency {
+    let dependencies = service.depends_on.iter().map(|(other, dependency)| Dependency {
         service: name(other),
         condition: Some(condition_name(dependency.condition).to_owned()),
     });
@@ -134,7 +134,7 @@ pub(super) fn to_service_spec(
             ports: Some(to_published_ports(project, key, service, warnings)?),
             ..EndpointSpec::default()
         }),
-        after: Some(after.collect()),
+        after: Some(dependencies.collect()),
         ..ServiceSpec::default()
     };
     for message in drop_ignored_settings(&mut spec) {
@@ -207,8 +207,9 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
     for (network, attachment) in
         service.networks.iter().filter_map(|(name, attachment)| Some((name, attachment.as_ref()?)))
     {
-        let orders = [("gw_priority", attachment.gw_priority.is_some()), ("priority", attachment.priority.is_some())];
-        for (field, _) in orders.into_iter().filter(|(_, is_set)| *is_set) {
+        let priority_keys =
+            [("gw_priority", attachment.gw_priority.is_some()), ("priority", attachment.priority.is_some())];
+        for (field, _) in priority_keys.into_iter().filter(|(_, is_set)| *is_set) {
             let message = "not in a swarm: this key is ignored; the swarm decides the order of a task's networks";
             warnings.push(project.warning(&["services", key, "networks", network, field], message));
         }
@@ -231,19 +232,20 @@ fn to_container_spec(
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<ContainerSpec> {
-    let of_service = |field: &str, mode: &Option<String>| match mode.as_deref() {
+    let validate_namespace_mode = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let message = "tasks may be on different nodes, and share nothing with others";
             Err(invalid_project_error(project.key_error(&["services", key, field], message)))
         }
         mode => Ok(Some(mode.unwrap_or_default().to_owned())),
     };
-    let ulimit = |(name, limit): (&String, &model::Ulimit)| Ulimit {
+    let to_ulimit = |(name, limit): (&String, &model::Ulimit)| Ulimit {
         name: Some(name.clone()),
         hard: Some(limit.hard),
         soft: Some(limit.soft),
     };
-    let mounts = service.volumes.iter().map(|one| to_docker_mount(project, one, (NAMESPACE, project.name.as_str())));
+    let mounts =
+        service.volumes.iter().map(|volume| to_docker_mount(project, volume, (NAMESPACE, project.name.as_str())));
     let mounts =
         mounts.chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, key, text, warnings))).collect();
     let mut labels = with_labels(&service.labels, [(NAMESPACE, project.name.as_str())]);
@@ -278,13 +280,13 @@ fn to_container_spec(
         sysctls: Some(service.sysctls.clone()),
         capability_add: Some(capabilities(&service.cap_add)),
         capability_drop: Some(capabilities(&service.cap_drop)),
-        ulimits: Some(service.ulimits.iter().map(ulimit).collect()),
+        ulimits: Some(service.ulimits.iter().map(to_ulimit).collect()),
         oom_score_adj: service.oom_score_adj.map(i64::from),
         // skep's own fields are preserved on update unless set, so always set them from the file.
         privileged: Some(service.privileged.unwrap_or_default()),
         devices: Some(devices::to_device_mappings(project, key, service)?),
-        pid_mode: of_service("pid", &service.pid)?,
-        ipc_mode: of_service("ipc", &service.ipc)?,
+        pid_mode: validate_namespace_mode("pid", &service.pid)?,
+        ipc_mode: validate_namespace_mode("ipc", &service.ipc)?,
         userns_mode: Some(service.userns_mode.clone().unwrap_or_default()),
         shm_size: Some(service.shm_size.unwrap_or_default().0),
         security_opt: Some(service.security_opt.clone()),
@@ -313,19 +315,19 @@ fn to_docker_hook(hook: &model::Hook) -> Hook {
 /// option the mount is omitted, as `docker stack` omits every `tmpfs`.
 fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
-    let mut memory = model::Tmpfs::default();
-    let is_so_anyway = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
-    for option in options.split(',').filter(|option| !is_so_anyway(option)) {
-        let read = match option.split_once('=') {
+    let mut tmpfs_options = model::Tmpfs::default();
+    let is_default_option = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
+    for option in options.split(',').filter(|option| !is_default_option(option)) {
+        let parsed = match option.split_once('=') {
             Some(("size", size)) => skep_common::human::parse_binary_size(size).ok().map(|size| {
-                memory.size = Some(skep_compose::values::Bytes(size));
+                tmpfs_options.size = Some(skep_compose::values::Bytes(size));
             }),
             Some(("mode", mode)) => u32::from_str_radix(mode, 8).ok().map(|mode| {
-                memory.mode = Some(skep_compose::values::FileMode(mode));
+                tmpfs_options.mode = Some(skep_compose::values::FileMode(mode));
             }),
             _ => None,
         };
-        if read.is_none() {
+        if parsed.is_none() {
             let message = format!(
                 "{target} is not mounted: a service's tmpfs takes only size and mode. Remove the option {option:?}"
             );
@@ -334,7 +336,7 @@ fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warn
         }
     }
     let (kind, target) = ("tmpfs".to_owned(), target.to_owned());
-    let mount = model::Mount { r#type: kind, target, tmpfs: Some(memory), ..model::Mount::default() };
+    let mount = model::Mount { r#type: kind, target, tmpfs: Some(tmpfs_options), ..model::Mount::default() };
     Some(to_docker_mount(project, &mount, (NAMESPACE, project.name.as_str())))
 }
 
@@ -416,7 +418,10 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
             ..Amounts::default()
         }),
         // Unlike `memswap_limit`, this counts only swap.
-        swap_bytes: service.memswap_limit.zip(limits.memory).map(|(both, memory)| (both.0 - memory.0).max(-1)),
+        swap_bytes: service
+            .memswap_limit
+            .zip(limits.memory)
+            .map(|(memory_and_swap, memory)| (memory_and_swap.0 - memory.0).max(-1)),
         // Send -1 explicitly: an omitted value would stay unchanged.
         memory_swappiness: Some(service.mem_swappiness.unwrap_or(-1)),
     }
@@ -465,13 +470,13 @@ fn to_placement(project: &Project, key: &str, service: &Service, placement: &mod
         constraints.push(format!("node.platform.os=={}", platform.os));
         constraints.push(format!("node.platform.arch=={}", platform.architecture));
     }
-    let spread = |preference: &model::Preference| Preference {
+    let to_preference = |preference: &model::Preference| Preference {
         spread: Some(Spread { spread_descriptor: preference.spread.clone() }),
         affinity: None,
     };
     Ok(Placement {
         constraints: Some(constraints),
-        preferences: Some(placement.preferences.iter().map(spread).collect()),
+        preferences: Some(placement.preferences.iter().map(to_preference).collect()),
         max_replicas: placement.max_replicas_per_node,
         platforms: None,
     })
@@ -502,38 +507,38 @@ fn to_network_attachments(
         }
         return Ok(vec![NetworkAttachmentConfig { target: Some(mode.clone()), ..NetworkAttachmentConfig::default() }]);
     }
-    let mut attached = Vec::new();
-    for (other, attachment) in &service.networks {
+    let mut attachments = Vec::new();
+    for (network_key, attachment) in &service.networks {
         let requested = attachment.clone().unwrap_or_default();
-        let fixed = [
+        let per_container_keys = [
             ("ipv6_address", requested.ipv6_address.is_some()),
             ("mac_address", requested.mac_address.is_some()),
             ("link_local_ips", !requested.link_local_ips.is_empty()),
             ("interface_name", requested.interface_name.is_some()),
         ];
-        if let Some((field, _)) = fixed.iter().find(|(_, is_set)| *is_set) {
+        if let Some((field, _)) = per_container_keys.iter().find(|(_, is_set)| *is_set) {
             let message =
                 "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
             return Err(invalid_project_error(
-                project.key_error(&["services", key, "networks", other, field], message),
+                project.key_error(&["services", key, "networks", network_key, field], message),
             ));
         }
-        let Some(network) = project.networks.get(other) else { continue };
+        let Some(network) = project.networks.get(network_key) else { continue };
         let is_user_defined = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
-        attached.push(NetworkAttachmentConfig {
+        attachments.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
             aliases: is_user_defined.then(|| {
                 if is_linked {
-                    names::service_aliases_on_network(project, key, other)
+                    names::service_aliases_on_network(project, key, network_key)
                 } else {
-                    names::aliases_without_links(key, service, other)
+                    names::aliases_without_links(key, service, network_key)
                 }
             }),
             driver_opts: Some(requested.driver_opts).filter(|options| !options.is_empty()),
             virtual_address: Some(requested.ipv4_address.unwrap_or_default()),
         });
     }
-    Ok(attached)
+    Ok(attachments)
 }
 
 /// As in `docker stack`, a range publishes each of its ports, and a later file replaces what an earlier one publishes at a port.
@@ -549,20 +554,20 @@ fn to_published_ports(
             ports.push(to_port_config(port, None));
             continue;
         };
-        let invalid = || {
+        let invalid_port_error = || {
             invalid_project_error(
                 project.key_error(&path, format!("published port {text:?} is neither a port nor a range")),
             )
         };
-        let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid)?;
+        let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid_port_error)?;
         for new in (first..=last).map(|number| to_port_config(port, Some(number.into()))) {
-            let binding =
+            let binding_key =
                 |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
             let is_override = project.files.len() > 1 && first > 0;
             match ports
                 .iter_mut()
                 .filter(|_| is_override)
-                .find(|old| old.published_port == new.published_port && binding(old) == binding(&new))
+                .find(|old| old.published_port == new.published_port && binding_key(old) == binding_key(&new))
             {
                 Some(old) => {
                     warnings

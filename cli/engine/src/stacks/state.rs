@@ -68,25 +68,27 @@ impl State {
     /// Replaces network, secret and config names by IDs, as the swarm does; those not yet created keep their names.
     /// Secrets and configs resolve to their current content, even if the service was rolled back to an earlier version.
     pub(super) fn resolve_names_to_ids(&self, spec: &mut ServiceSpec) {
-        for attached in spec.task_template.networks.iter_mut().flatten() {
-            let network = attached.target.as_ref().and_then(|name| self.networks.get(name));
+        for attachment in spec.task_template.networks.iter_mut().flatten() {
+            let network = attachment.target.as_ref().and_then(|name| self.networks.get(name));
             if let Some(network) = network.filter(|network| network.scope == "swarm") {
-                attached.target = Some(network.id.clone());
+                attachment.target = Some(network.id.clone());
             }
         }
-        let present = spec.name.as_ref().and_then(|name| self.services.get(name));
+        let existing_service = spec.name.as_ref().and_then(|name| self.services.get(name));
         // A file has no force-update counter, and a different value would force another update.
-        spec.task_template.force_update = present.map(|it| it.spec.task_template.force_update).unwrap_or_default();
-        let labels = present.and_then(|it| it.spec.labels.as_ref());
+        spec.task_template.force_update =
+            existing_service.map(|it| it.spec.task_template.force_update).unwrap_or_default();
+        let labels = existing_service.and_then(|it| it.spec.labels.as_ref());
         if stack_keys::listed_keys(labels).next().is_some() {
             // An empty list resets the settings of all keys.
             spec.labels.get_or_insert_default().entry(stack_keys::LABEL.to_owned()).or_default();
         }
-        // Affinities from `service update` stay, unless the file has or had its own.
+        // Affinities set by `service update` are preserved, unless the Compose file sets affinities or previously did.
         let keeps_affinities = !stack_keys::listed_keys(labels)
             .chain(stack_keys::listed_keys(spec.labels.as_ref()))
             .any(|key| matches!(key, "affinity" | "anti_affinity"));
-        let preferences = present.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
+        let preferences =
+            existing_service.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
         for preference in preferences.into_iter().flatten().filter(|it| keeps_affinities && it.affinity.is_some()) {
             let spec_preferences =
                 spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
@@ -98,12 +100,12 @@ impl State {
         for file in container.secrets.iter_mut().flatten() {
             let secret = file.secret_name.as_ref().and_then(|name| self.secrets.get(name));
             file.secret_id = secret.map(|secret| secret.id.clone());
-            file.content_version = secret.and_then(|secret| pending_content_version(present?, secret));
+            file.content_version = secret.and_then(|secret| pending_content_version(existing_service?, secret));
         }
         for file in container.configs.iter_mut().flatten() {
             let config = file.config_name.as_ref().and_then(|name| self.configs.get(name));
             file.config_id = config.map(|config| config.id.clone());
-            file.content_version = config.and_then(|config| pending_content_version(present?, config));
+            file.content_version = config.and_then(|config| pending_content_version(existing_service?, config));
         }
     }
 }
@@ -113,9 +115,9 @@ fn pending_content_version(service: &Service, object: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
     let references = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&object.id));
-    // One that is updated in place has no version.
+    // A reference whose file is updated in place has no version.
     let mut versions = references.filter_map(|file| file.content_version);
-    object.content_version.filter(|in_force| versions.any(|version| version != *in_force))
+    object.content_version.filter(|current_version| versions.any(|version| version != *current_version))
 }
 
 impl Swarm {
@@ -130,15 +132,19 @@ impl Swarm {
             return Err(error);
         }
         // A swarm network takes precedence over a local network of the same name.
-        let (swarm_scoped, others): (Vec<Network>, Vec<Network>) =
+        let (swarm_scoped, local_networks): (Vec<Network>, Vec<Network>) =
             networks.networks.into_iter().partition(|network| network.scope == "swarm");
         let list_by_name = async |kind| {
-            let listed = self.list_blobs(kind, &ListBlobs::default()).await?;
-            Ok::<_, Error>(listed.into_iter().map(|object| (object.name().to_owned(), object)).collect())
+            let objects = self.list_blobs(kind, &ListBlobs::default()).await?;
+            Ok::<_, Error>(objects.into_iter().map(|object| (object.name().to_owned(), object)).collect())
         };
         Ok(State {
             services: services.into_iter().map(|service| (service.name().to_owned(), service)).collect(),
-            networks: others.into_iter().chain(swarm_scoped).map(|network| (network.name.clone(), network)).collect(),
+            networks: local_networks
+                .into_iter()
+                .chain(swarm_scoped)
+                .map(|network| (network.name.clone(), network))
+                .collect(),
             secrets: list_by_name(BlobKind::Secret).await?,
             configs: list_by_name(BlobKind::Config).await?,
         })
@@ -160,8 +166,8 @@ impl Swarm {
         // Each distinct image is resolved once. If a service's image name is unchanged and is not resolved, the service keeps its current
         // pin.
         let current_with_same_image = |spec: &ServiceSpec| {
-            let present = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
-            (unpinned_image_name(present) == unpinned_image_name(spec)).then_some(present)
+            let current_spec = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
+            (unpinned_image_name(current_spec) == unpinned_image_name(spec)).then_some(current_spec)
         };
         let mut names: Vec<String> = Vec::new();
         for spec in &desired.services {
@@ -175,28 +181,28 @@ impl Swarm {
                 names.push(name.to_owned());
             }
         }
-        let found = join_all(names.iter().map(|name| self.resolve_pinned_image(name, registries))).await;
-        for (name, image) in names.iter().zip(found) {
+        let resolved_images = join_all(names.iter().map(|name| self.resolve_pinned_image(name, registries))).await;
+        for (name, image) in names.iter().zip(resolved_images) {
             pinned.insert(name.clone(), image?);
         }
         for spec in &mut desired.services {
             let image = pinned.get(unpinned_image_name(spec).unwrap_or_default());
             match (image, current_with_same_image(spec)) {
-                (Some(image), present) if present.is_none() || image.is_resolved() => {
+                (Some(image), current_spec) if current_spec.is_none() || image.is_resolved() => {
                     set_image(spec, &image.name, &image.platforms);
                     let warning = image.warning.clone();
                     desired.warnings.extend(warning.filter(|message| !desired.warnings.contains(message)));
                 }
-                (image, Some(present)) => {
+                (image, Some(current_spec)) => {
                     let warning = image.map(|_| {
                         let name = unpinned_image_name(spec).unwrap_or_default();
                         let service = spec.name.as_deref().unwrap_or_default();
                         format!("image {name} could not be accessed on a registry: {service} keeps the one that it has")
                     });
                     desired.warnings.extend(warning);
-                    let container = present.task_template.container_spec.as_ref();
+                    let container = current_spec.task_template.container_spec.as_ref();
                     let name = container.and_then(|container| container.image.clone()).unwrap_or_default();
-                    let placement = present.task_template.placement.clone().unwrap_or_default();
+                    let placement = current_spec.task_template.placement.clone().unwrap_or_default();
                     set_image(spec, &name, &placement.platforms.unwrap_or_default());
                 }
                 (_, None) => {}
@@ -217,7 +223,7 @@ fn set_image(spec: &mut ServiceSpec, name: &str, platforms: &[crate::docker::ser
     task.placement.get_or_insert_default().platforms = Some(platforms.to_vec());
 }
 
-/// Whether something belongs to a stack.
+/// Whether an object with these labels belongs to `stack`.
 pub(super) fn belongs_to_stack(labels: Option<&BTreeMap<String, String>>, stack: &str) -> bool {
     labels.and_then(|labels| labels.get(NAMESPACE)).is_some_and(|name| name == stack)
 }

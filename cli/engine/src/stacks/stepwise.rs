@@ -34,25 +34,25 @@ impl Swarm {
     ) -> Result<Deployed> {
         let mut releases = early_releases(&plan);
         let stack = plan.stack;
-        let (before, services): (Vec<Step>, Vec<Step>) =
+        let (resource_steps, services): (Vec<Step>, Vec<Step>) =
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
         let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
-        for step in before {
+        for step in resource_steps {
             let changed = self.apply_resource_step(&step, &services, report).await;
             deployed.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
         }
         if services.is_empty() && !options.with_registry_auth {
             return Ok(deployed);
         }
-        // With the ids of what was just made.
+        // Fetch the state again to get the IDs of the objects that were just created.
         let state = self.fetch_stack_state(&stack).await?;
         let pinning = Pinning { as_named: true, with_auth: options.with_registry_auth, ..Pinning::default() };
         let mut released = BTreeMap::new();
         for mut step in services {
             for release in releases.remove(&step.name).unwrap_or_default() {
                 report(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
-                let done = self.release_routes(&release.service.id, &release.routes).await;
-                done.map_err(|error| add_step_context_to_error(error, &step))?;
+                let release_result = self.release_routes(&release.service.id, &release.routes).await;
+                release_result.map_err(|error| add_step_context_to_error(error, &step))?;
                 released.insert(release.service.id, release.service.spec);
             }
             if let StepRequest::Service(_, Some(planned)) = &mut step.request
@@ -60,8 +60,8 @@ impl Swarm {
             {
                 planned.spec = spec;
             }
-            let applied = self.apply_service_step(&step, &state, registries, pinning, report).await;
-            let (id, warnings) = applied.map_err(|error| add_step_context_to_error(error, &step))?;
+            let step_result = self.apply_service_step(&step, &state, registries, pinning, report).await;
+            let (id, warnings) = step_result.map_err(|error| add_step_context_to_error(error, &step))?;
             deployed.warnings.extend(warnings);
             deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
         }
@@ -97,11 +97,11 @@ impl Swarm {
                 report(StepNotice::new("Creating", step.kind, &step.name));
                 self.create_blob(*kind, spec).await?;
             }
-            StepRequest::Blob(kind, spec, Some(present)) => {
-                let mut request = blob_update_request(*kind, present, spec)?;
+            StepRequest::Blob(kind, spec, Some(existing)) => {
+                let mut request = blob_update_request(*kind, existing, spec)?;
                 request.except_service_ids = updated_service_ids(later);
                 let version = NewVersion::from(self.client().update_blob(request).await?);
-                if step.action == Action::Update || Some(version.number) != present.content_version {
+                if step.action == Action::Update || Some(version.number) != existing.content_version {
                     report(StepNotice::new("Updating", step.kind, &step.name));
                 }
                 return Ok(version.services);
@@ -151,7 +151,7 @@ impl Swarm {
             match self.submit_replacement(&service, version, spec).await {
                 // The managers write to a service after an earlier step has changed a route to it.
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                submitted => return submitted.map(|()| (Some(service.id), warnings)),
+                result => return result.map(|()| (Some(service.id), warnings)),
             }
         }
     }
@@ -168,7 +168,7 @@ pub(super) fn updated_service_ids(steps: &[Step]) -> Vec<String> {
 
 /// The version to send with a service update. It is the planned one, so that the managers reject the update if others
 /// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
-pub(super) fn expected_service_version(planned: &Service, present: Option<&Service>) -> u64 {
+pub(super) fn expected_service_version(planned: &Service, current: Option<&Service>) -> u64 {
     let comparable_spec = |service: &Service| {
         let mut spec = service.spec.clone();
         if let Some(container) = &mut spec.task_template.container_spec {
@@ -177,7 +177,7 @@ pub(super) fn expected_service_version(planned: &Service, present: Option<&Servi
         }
         spec
     };
-    present.filter(|present| comparable_spec(present) == comparable_spec(planned)).unwrap_or(planned).version.index
+    current.filter(|current| comparable_spec(current) == comparable_spec(planned)).unwrap_or(planned).version.index
 }
 
 /// Adds Docker's message for a failed step to an error.

@@ -1,6 +1,6 @@
 //! `stack rm --volumes`: finds and removes a stack's volumes on all nodes.
 //!
-//! A volume belongs to the stack whose label it has. So it is found after the stack is gone, and never by its name.
+//! A volume belongs to the stack named in its label, regardless of the volume's name. So it can still be found after the stack is removed.
 
 use futures::stream::{self, StreamExt};
 use skep_cluster::api::{
@@ -30,7 +30,7 @@ pub struct StackVolume {
     /// Bytes on disk, if known.
     pub size: Option<u64>,
     node_id: String,
-    /// Distinguishes it from a later volume of the same name.
+    /// The creation time, which distinguishes this volume from a later one with the same name.
     created_at: String,
 }
 
@@ -40,14 +40,14 @@ pub struct StackVolume {
 pub struct StackVolumes {
     /// The volumes to remove with the stacks, by node.
     pub removable: Vec<StackVolume>,
-    /// The others, each with the reason.
+    /// The volumes that are not removed, each with the reason.
     pub kept: Vec<(StackVolume, String)>,
     /// One error for each node that did not answer.
     pub failures: Vec<Error>,
 }
 
 impl StackVolumes {
-    /// Whether a volume of a later list is in this one, as removable or as kept.
+    /// Whether `volume`, which comes from a later listing, is in this list as removable or as retained.
     pub fn has_listed(&self, volume: &StackVolume) -> bool {
         let mut listed = self.removable.iter().chain(self.kept.iter().map(|(retained, _)| retained));
         listed.any(|other| other.name == volume.name && other.node_id == volume.node_id)
@@ -60,7 +60,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
-        let (usage, mut found) = (self.fetch_volume_usage().await?, StackVolumes::default());
+        let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
         let external = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => None,
             response => Some(response?.names),
@@ -69,7 +69,9 @@ impl Swarm {
             check_name(stack)?;
             for node in self.volume_usage_of_all_nodes(&stack_filters(stack)).await? {
                 let volumes = node.result.unwrap_or_else(|error| {
-                    found.failures.push(error.because(format!("volumes of {stack} may remain on {}", node.hostname)));
+                    stack_volumes
+                        .failures
+                        .push(error.because(format!("volumes of {stack} may remain on {}", node.hostname)));
                     Vec::new()
                 });
                 for volume in volumes {
@@ -82,16 +84,17 @@ impl Swarm {
                     };
                     let reason = usage.reason_to_keep(&volume, stacks);
                     match reason.or_else(|| usage.former_external_use(&volume, external.as_deref())) {
-                        Some(reason) => found.kept.push((volume, reason)),
-                        None => found.removable.push(volume),
+                        Some(reason) => stack_volumes.kept.push((volume, reason)),
+                        None => stack_volumes.removable.push(volume),
                     }
                 }
             }
         }
-        Ok(found)
+        Ok(stack_volumes)
     }
 
-    /// Removes listed volumes after their stacks, and returns the result for each. One that is in use again stays.
+    /// Removes the listed volumes once their stacks are removed, and returns the result for each. A volume that is in use again is not
+    /// removed.
     ///
     /// # Errors
     /// The managers cannot report which volumes are in use. Nothing is removed in that case.
@@ -149,7 +152,7 @@ impl VolumeUsage {
         external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
     }
 
-    /// Why a volume stays that no service mounts any more. `external` is `None` if the managers keep no such list.
+    /// The reason to keep a volume that no service mounts any more. `external` is `None` if the managers keep no list of external volumes.
     fn former_external_use(&self, volume: &StackVolume, external: Option<&[String]>) -> Option<String> {
         let reason = match external {
             Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",

@@ -23,7 +23,7 @@ impl Engine {
     /// Attaches to a container whether or not it is running. No output is missed, regardless of which client starts it.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is paused or about to be restarted.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is paused or about to be restarted.
     pub async fn attach_ahead(&self, container: &str, attach: Attach) -> Result<Attachment> {
         let container = container.to_owned();
         self.run_with_runtime(move |runtime| {

@@ -20,23 +20,23 @@ impl DetachKeys {
 
     /// Returns the input to forward, and whether the user detached. A partial match is held back until the next key.
     pub fn scan_input(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
-        let mut passed = Vec::with_capacity(bytes.len());
+        let mut to_forward = Vec::with_capacity(bytes.len());
         for byte in bytes {
             if self.keys.get(self.matched) == Some(byte) {
                 self.matched += 1;
                 if self.matched == self.keys.len() {
                     self.matched = 0;
-                    return (passed, true);
+                    return (to_forward, true);
                 }
                 continue;
             }
-            passed.extend_from_slice(&self.keys[..self.matched]);
+            to_forward.extend_from_slice(&self.keys[..self.matched]);
             self.matched = usize::from(self.keys.first() == Some(byte));
             if self.matched == 0 {
-                passed.push(*byte);
+                to_forward.push(*byte);
             }
         }
-        (passed, false)
+        (to_forward, false)
     }
 }
 
@@ -45,14 +45,14 @@ impl DetachKeys {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
 pub fn parse_detach_keys(names: &str) -> Result<Vec<u8>> {
-    let key = |name: &str| match (name.strip_prefix("ctrl-").map(str::as_bytes), name.as_bytes()) {
+    let parse_key = |name: &str| match (name.strip_prefix("ctrl-").map(str::as_bytes), name.as_bytes()) {
         (Some([byte @ (b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_')]), _) => {
             Ok(byte.to_ascii_uppercase() & 0x1f)
         }
         (None, [byte]) => Ok(*byte),
         _ => Err(Error::bad_argument(format!("Unknown character: '{name}'"))),
     };
-    names.split(',').map(key).collect()
+    names.split(',').map(parse_key).collect()
 }
 
 #[cfg(test)]

@@ -28,10 +28,8 @@ where
 {
     let reporter = Arc::new(ProgressReporter::default());
     let work = work(Arc::clone(&reporter)).boxed();
-    let working = ProgressStream { reporter, work: Some(work), failure: None };
-    stream::try_unfold(working, async |mut working| {
-        working.next_line().await.map(|line| line.map(|line| (line, working)))
-    })
+    let state = ProgressStream { reporter, work: Some(work), failure: None };
+    stream::try_unfold(state, async |mut state| state.next_line().await.map(|line| line.map(|line| (line, state))))
 }
 
 struct ProgressStream<E> {
@@ -76,17 +74,17 @@ struct LineQueue {
 }
 
 impl ProgressReporter {
-    /// Queues a heading that is sent only before a next line: a pull starts once the registry has responded.
+    /// Queues a heading that is sent only when another line follows, because a pull counts as started only once the registry has responded.
     pub fn announce(&self, heading: Line) {
         self.lock_queue().heading = Some(heading);
     }
 
     /// Queues a progress line.
     pub fn report(&self, line: Line) {
-        let mut waiting = self.lock_queue();
-        let heading = waiting.heading.take();
-        waiting.lines.extend(heading);
-        waiting.lines.push_back(line);
+        let mut queue = self.lock_queue();
+        let heading = queue.heading.take();
+        queue.lines.extend(heading);
+        queue.lines.push_back(line);
         self.filled.notify_one();
     }
 
@@ -117,8 +115,9 @@ impl Progress for ProgressReporter {
 impl LineQueue {
     /// Whether a layer's byte count warrants another progress line.
     fn should_report_byte_count(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
-        let last = self.counted.get(digest);
-        let has_advanced = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);
+        let last_reported = self.counted.get(digest);
+        let has_advanced =
+            current == total || last_reported.is_none_or(|last_reported| last_reported.abs_diff(current) >= STEP_BYTES);
         if !has_advanced || self.lines.len() >= COUNTS_MAX {
             return false;
         }
@@ -140,10 +139,11 @@ fn layer_progress_line(digest: &Digest, event: &LayerEvent) -> Line {
 
 /// `[=====>          ]  1.2MB/12MB`
 fn format_progress_bar(current: u64, total: u64) -> String {
-    let done = (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
-    let remaining = BAR_WIDTH as usize - done;
+    let filled_width =
+        (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
+    let remaining = BAR_WIDTH as usize - filled_width;
     let [current, total] = [current, total].map(|bytes| human::size(bytes as f64, 4));
-    format!("[{}>{}] {current:>8}/{total}", "=".repeat(done), " ".repeat(remaining))
+    format!("[{}>{}] {current:>8}/{total}", "=".repeat(filled_width), " ".repeat(remaining))
 }
 
 #[cfg(test)]

@@ -24,20 +24,20 @@ pub struct InterfaceAddress {
 
 /// The IPv4 addresses of the interfaces that are up in the current network namespace.
 pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
-    let all = nix::ifaddrs::getifaddrs().map_err(|failure| {
+    let ifaddrs = nix::ifaddrs::getifaddrs().map_err(|failure| {
         Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {failure}"))
     })?;
-    let mut found: Vec<InterfaceAddress> = Vec::new();
-    for interface in all.filter(|interface| interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP)) {
+    let mut host_addresses: Vec<InterfaceAddress> = Vec::new();
+    for interface in ifaddrs.filter(|interface| interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP)) {
         let address =
             interface.address.as_ref().and_then(|address| address.as_sockaddr_in()).map(|address| address.ip());
         if let Some(address) = address {
             // `eth0:1` is a label of an address of `eth0`.
             let is_device = interface.interface_name.split(':').next().is_some_and(skep_net::is_physical_link);
-            found.push(InterfaceAddress { interface: interface.interface_name, address, is_device });
+            host_addresses.push(InterfaceAddress { interface: interface.interface_name, address, is_device });
         }
     }
-    Ok(found)
+    Ok(host_addresses)
 }
 
 /// `HOST:PORT` from an address or interface with or without a port.
@@ -69,9 +69,10 @@ fn resolve_ip_or_interface(host: &str, host_addresses: &[InterfaceAddress]) -> R
     if let Ok(address) = host.parse() {
         return Ok(address);
     }
-    let of_interface: Vec<&InterfaceAddress> = host_addresses.iter().filter(|found| found.interface == host).collect();
-    match *of_interface.as_slice() {
-        [one] => Ok(one.address.into()),
+    let interface_addresses: Vec<&InterfaceAddress> =
+        host_addresses.iter().filter(|candidate| candidate.interface == host).collect();
+    match *interface_addresses.as_slice() {
+        [only_address] => Ok(only_address.address.into()),
         [] => Err(Error::bad_argument(format!(
             "{host:?} is neither an IP address nor an interface of this machine that has one"
         ))),
@@ -100,15 +101,15 @@ pub fn choose_advertise_address(
     }
     let mut candidates: Vec<&InterfaceAddress> = host_addresses
         .iter()
-        .filter(|found| !found.address.is_loopback() && !is_container_interface(&found.interface))
+        .filter(|candidate| !candidate.address.is_loopback() && !is_container_interface(&candidate.interface))
         .collect();
     // As in Docker, VPNs and VM bridges are considered only if no physical device has an address.
-    let is_preferred = |found: &&InterfaceAddress| found.is_device && !found.address.is_link_local();
+    let is_preferred = |candidate: &&InterfaceAddress| candidate.is_device && !candidate.address.is_link_local();
     if candidates.iter().any(is_preferred) {
         candidates.retain(is_preferred);
     }
     match *candidates.as_slice() {
-        [one] => Ok(SocketAddr::new(one.address.into(), listen.port())),
+        [only_candidate] => Ok(SocketAddr::new(only_candidate.address.into(), listen.port())),
         [] => {
             Err(Error::bad_argument("could not choose an IP address to advertise - specify one with --advertise-addr"))
         }
@@ -125,7 +126,7 @@ pub fn choose_advertise_address(
     }
 }
 
-/// Bridges and veths that container engines create are never the route to other hosts.
+/// Whether the interface is a bridge or veth of a container engine. Such interfaces never route to other hosts.
 fn is_container_interface(interface: &str) -> bool {
     ["skep", "skv", "docker", "br-", "veth", "cni", "podman"].iter().any(|prefix| interface.starts_with(prefix))
 }

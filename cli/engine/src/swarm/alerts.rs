@@ -44,16 +44,16 @@ impl Swarm {
         Ok(())
     }
 
-    /// Has the leader send a test message.
+    /// Asks the leader to send a test message to a webhook.
     ///
     /// # Errors
-    /// The webhook has not accepted it.
+    /// The webhook did not accept the test message.
     pub async fn test_alert_target(&self, name: &str) -> Result<()> {
         self.client().test_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
         Ok(())
     }
 
-    /// Holds back some alerts for a time, and returns the silence's ID.
+    /// Creates a silence, which suppresses matching alerts for a time, and returns its ID.
     ///
     /// # Errors
     /// A selector names nothing, or the duration is out of range.
@@ -70,7 +70,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Changes the settings that are present.
+    /// Updates the alert settings that are set in `change`.
     ///
     /// # Errors
     /// A value is out of range.

@@ -1,6 +1,6 @@
 //! Checks that this node is a working member of its swarm: its status, its node port and its tunnel, in both directions.
 //!
-//! Only a failure towards the leader is an error. One towards another node may be that node's fault, and is a warning.
+//! Only a failed connection to the leader is an error. A failed connection to another node may be that node's fault, so it is a warning.
 
 mod assess;
 
@@ -22,7 +22,8 @@ use crate::error::{Error, Result, chain_of};
 pub const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long warnings may take to clear, once nothing else is wrong.
 const WARNING_GRACE: Duration = Duration::from_secs(3);
-/// The first attempts are brief, because they race with the set-up. Later ones allow for slow links.
+/// The timeout of the first probe attempt. Early attempts are short because they race with the node's network setup; later ones allow for
+/// slow links.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(20);
 const LONGEST_ATTEMPT: Duration = Duration::from_secs(2);
 
@@ -34,15 +35,15 @@ pub struct ConnectivityReport {
     pub role: Role,
     /// Why the node does not work.
     pub problems: Vec<Finding>,
-    /// Lesser faults, and what could not be checked.
+    /// Minor problems, and checks that could not be run.
     pub warnings: Vec<Finding>,
 }
 
 impl ConnectivityReport {
     /// The problems with their remedies, as indented lines.
     pub fn format_problems(&self) -> String {
-        let format = |finding: &Finding| format!("  {}\n    remedy: {}", finding.problem, finding.remedy);
-        self.problems.iter().map(format).collect::<Vec<_>>().join("\n")
+        let format_finding = |finding: &Finding| format!("  {}\n    remedy: {}", finding.problem, finding.remedy);
+        self.problems.iter().map(format_finding).collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -50,17 +51,17 @@ impl Engine {
     /// Repeats the check until it passes or `timeout` expires.
     ///
     /// # Errors
-    /// The agent does not run or reaches no leader. [`ErrorKind::NotSupported`] if either is too old for the check.
+    /// The agent is not running or cannot reach a leader. [`ErrorKind::NotSupported`] if the agent or the leader is too old for the check.
     pub async fn check_connectivity(&self, timeout: Duration) -> Result<ConnectivityReport> {
         let client = self.connect_to_local_agent().await?;
-        let (start, mut attempt) = (Instant::now(), FIRST_ATTEMPT);
+        let (start, mut attempt_timeout) = (Instant::now(), FIRST_ATTEMPT);
         let mut first_pass = None;
         while start.elapsed() < timeout {
-            match self.observe_connectivity(&client, attempt).await.map(|observation| observation.assess()) {
+            match self.observe_connectivity(&client, attempt_timeout).await.map(|observation| observation.assess()) {
                 Ok(report) if report.problems.is_empty() => {
-                    let waited = first_pass.get_or_insert_with(Instant::now).elapsed();
+                    let since_first_pass = first_pass.get_or_insert_with(Instant::now).elapsed();
                     let may_clear = report.warnings.iter().any(|warning| warning.silent_node.is_some());
-                    if !may_clear || waited >= WARNING_GRACE {
+                    if !may_clear || since_first_pass >= WARNING_GRACE {
                         return Ok(report);
                     }
                 }
@@ -69,13 +70,13 @@ impl Engine {
                 }
                 Ok(_) | Err(_) => {}
             }
-            tokio::time::sleep(attempt / 2).await;
-            attempt = (attempt * 3 / 2).min(LONGEST_ATTEMPT);
+            tokio::time::sleep(attempt_timeout / 2).await;
+            attempt_timeout = (attempt_timeout * 3 / 2).min(LONGEST_ATTEMPT);
         }
         let mut observation = self.observe_connectivity(&client, LONGEST_ATTEMPT).await?;
         let leader = observation.probe.leader.as_ref();
-        let silent = leader.filter(|leader| observation.tunnel_to(leader) == Some(TunnelState::Silent));
-        if let Some(leader) = silent.and_then(data_path_address) {
+        let unresponsive_leader = leader.filter(|leader| observation.tunnel_to(leader) == Some(TunnelState::Silent));
+        if let Some(leader) = unresponsive_leader.and_then(data_path_address) {
             observation.receives_udp = receives_udp_from_leader(&client, leader).await;
         }
         let (mut report, engine) = (observation.assess(), self.clone());
@@ -86,7 +87,7 @@ impl Engine {
     }
 
     async fn observe_connectivity(&self, client: &Client, timeout: Duration) -> Result<Observation> {
-        // A TLS handshake takes several round trips, and the peer logs one that is cut short.
+        // Allow extra time, because a TLS handshake takes several round trips and the peer logs an interrupted handshake.
         let timeout_ms = u32::try_from(timeout.as_millis() + 1500).unwrap_or(u32::MAX);
         let probe = client.probe_connectivity(ProbeCallerRequest { timeout_ms, marker: 0 }).await;
         let info = client.info(InfoRequest {}).await?;

@@ -92,8 +92,8 @@ impl Engine {
             true => resolve_changed_addresses(request, &interfaces)?,
             false => {
                 let (advertise, data_path) = (non_empty(&request.advertise_addr), non_empty(&request.data_path_addr));
-                let at = resolve_node_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
-                [at.listen.to_string(), at.advertise.to_string(), at.data_path]
+                let node_addresses = resolve_node_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
+                [node_addresses.listen.to_string(), node_addresses.advertise.to_string(), node_addresses.data_path]
             }
         };
         self.store_advertised_settings(&request.advertised)?;
@@ -118,7 +118,7 @@ impl Engine {
             force_new_cluster: request.force_new_cluster,
             restore: None,
         };
-        let founded = self.init_swarm_via_agent(request, program).await?;
+        let new_swarm = self.init_swarm_via_agent(request, program).await?;
         if let Some(change) = change.filter(|change| *change != SwarmChange::default()) {
             let swarm = self.swarm().await?;
             // Retry once: a new leader may be updating the cluster object at the same time.
@@ -130,14 +130,14 @@ impl Engine {
                 })?;
             }
         }
-        self.wait_for_first_heartbeat(&founded.node_id).await;
-        Ok(founded)
+        self.wait_for_first_heartbeat(&new_swarm.node_id).await;
+        Ok(new_swarm)
     }
 
     /// The first heartbeat stores the node's network report, which changes its version. A client that reads the node right after
     /// `swarm init` and then updates it would be rejected as out of sequence.
     async fn wait_for_first_heartbeat(&self, node_id: &str) {
-        let reported = async {
+        let first_heartbeat = async {
             let swarm = self.swarm().await.ok()?;
             let request = skep_cluster::api::GetNodeRequest { r#ref: node_id.to_owned() };
             while swarm.client().get_node(request.clone()).await.ok()?.node?.network_report.is_none() {
@@ -145,8 +145,8 @@ impl Engine {
             }
             Some(())
         };
-        // The swarm works either way.
-        tokio::time::timeout(FIRST_HEARTBEAT_TIMEOUT, reported).await.ok();
+        // Ignore a timeout, because the swarm works even if the heartbeat is late.
+        tokio::time::timeout(FIRST_HEARTBEAT_TIMEOUT, first_heartbeat).await.ok();
     }
 
     /// Joins a swarm and checks the node's connections; returns the role that the token gives.
@@ -168,15 +168,17 @@ impl Engine {
         program: &AgentProgram,
         timeout: Option<Duration>,
     ) -> Result<ConnectivityReport> {
-        let joined = self.request_membership(request, program).await;
-        // After its own timeout the agent keeps trying, and the check finds out why it takes so long.
+        let join_result = self.request_membership(request, program).await;
+        // The agent keeps trying to join after the request times out, so run the check to find out why the join is slow.
         let is_member =
-            joined.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Timeout && self.is_in_swarm());
+            join_result.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Timeout && self.is_in_swarm());
         if is_member {
             self.wait_for_firewall().await;
         }
-        let unchecked = |role, warnings| ConnectivityReport { role, problems: Vec::new(), warnings };
-        let Some(timeout) = timeout.filter(|_| is_member) else { return Ok(unchecked(joined?, Vec::new())) };
+        let unchecked_report = |role, warnings| ConnectivityReport { role, problems: Vec::new(), warnings };
+        let Some(timeout) = timeout.filter(|_| is_member) else {
+            return Ok(unchecked_report(join_result?, Vec::new()));
+        };
         match self.check_connectivity(timeout).await {
             Ok(report) if report.problems.is_empty() => Ok(report),
             Ok(report) => Err(failed_check_error(report.role, &report.format_problems())),
@@ -185,9 +187,9 @@ impl Engine {
                     "the ports and the tunnel were not checked: a manager or this node's agent runs an earlier release",
                     "run `skep network doctor`",
                 );
-                Ok(unchecked(joined?, vec![warning]))
+                Ok(unchecked_report(join_result?, vec![warning]))
             }
-            Err(error) => Err(failed_check_error(joined?, &format!("  {}", chain_of(&error)))),
+            Err(error) => Err(failed_check_error(join_result?, &format!("  {}", chain_of(&error)))),
         }
     }
 
@@ -205,7 +207,7 @@ impl Engine {
             return Err(Error::bad_argument("invalid join token: it has to look like SWMTKN-1-…"));
         }
         let managers = resolve_manager_addresses(request.remote_addrs.as_deref().unwrap_or_default()).await?;
-        let at = resolve_join_addresses(
+        let node_addresses = resolve_join_addresses(
             &request.listen_addr,
             non_empty(&request.advertise_addr),
             non_empty(&request.data_path_addr),
@@ -215,9 +217,9 @@ impl Engine {
         )?;
         self.store_advertised_settings(&request.advertised)?;
         let request = JoinRequest {
-            listen_addr: at.listen.to_string(),
-            advertise_addr: at.advertise.to_string(),
-            data_path_addr: at.data_path,
+            listen_addr: node_addresses.listen.to_string(),
+            advertise_addr: node_addresses.advertise.to_string(),
+            data_path_addr: node_addresses.data_path,
             token: request.join_token.clone(),
             remote_addrs: managers.iter().map(SocketAddr::to_string).collect(),
             availability: availability.into(),
@@ -246,29 +248,32 @@ impl Engine {
         }
         // Start the agent if necessary: leaving must also work while it is not running.
         let agent = Agent::connect_or_spawn(self, program).await?;
-        // The agent cannot do this: a restore sends the same request, also from older clients, and reads a snapshot next.
+        // The agent cannot remove the snapshots when it leaves. A restore, also from an older client, sends the same leave request and then
+        // reads a snapshot.
         let snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
         if force {
-            // First, in case this process is killed. A failure is reported below, and does not prevent leaving.
+            // Remove the snapshots before leaving, in case this process is killed. A failure is reported below, and does not prevent
+            // leaving.
             snapshots.remove_all().ok();
         }
         let response = agent.client.leave(LeaveRequest { force }).await?;
         let engine = self.clone();
-        let closed = run_blocking(move || engine.close_unused_swarm_ports()).await;
+        let close_ports_result = run_blocking(move || engine.close_unused_swarm_ports()).await;
         snapshots.remove_all().map_err(|error| {
             Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
         })?;
-        let open_ports = closed.err().map(|error| format!("the swarm's ports are still open: {}", chain_of(&error)));
+        let open_ports =
+            close_ports_result.err().map(|error| format!("the swarm's ports are still open: {}", chain_of(&error)));
         let warnings = non_empty(&response.warning).into_iter().chain(open_ports.as_deref()).collect::<Vec<_>>();
         Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
     }
 }
 
 fn failed_check_error(role: Role, problems: &str) -> Error {
-    let force = if role == Role::Manager { " --force" } else { "" };
+    let force_flag = if role == Role::Manager { " --force" } else { "" };
     let message = format!(
         "This node is now in the swarm with the role {}, but does not work properly:\n{problems}\nIt stays in the swarm \
-         and may get tasks. Fix the cause and run `skep swarm check`, or run `skep swarm leave{force}`. \
+         and may get tasks. Fix the cause and run `skep swarm check`, or run `skep swarm leave{force_flag}`. \
          `skep swarm join --no-check` omits this check.",
         role.word()
     );
@@ -337,12 +342,12 @@ fn resolve_changed_addresses(
     request: &docker::InitRequest,
     host_addresses: &[InterfaceAddress],
 ) -> Result<[String; 3]> {
-    let resolved = |requested: &str| match requested {
+    let resolve_if_set = |requested: &str| match requested {
         "" => Ok(String::new()),
         requested => addresses::resolved(requested, host_addresses),
     };
     let listen = non_empty(&request.listen_addr).filter(|listen| *listen != LISTEN_DEFAULT).unwrap_or_default();
-    Ok([resolved(listen)?, resolved(&request.advertise_addr)?, resolved(&request.data_path_addr)?])
+    Ok([resolve_if_set(listen)?, resolve_if_set(&request.advertise_addr)?, resolve_if_set(&request.data_path_addr)?])
 }
 
 /// By default, a joining node advertises the address from which it reaches the manager.
@@ -363,19 +368,21 @@ fn resolve_join_addresses(
 
 /// Resolves managers given as `HOST[:PORT]`, IPv4 addresses first. Only one has to resolve.
 async fn resolve_manager_addresses(remote_addrs: &[String]) -> Result<Vec<SocketAddr>> {
-    let (mut found, mut failure) = (Vec::new(), None);
+    let (mut manager_addresses, mut failure) = (Vec::new(), None);
     for text in remote_addrs {
         let (host, port) = addresses::split_host_port(text, addresses::PORT)?;
         let host = host.trim_matches(['[', ']']);
         match skep_http::resolve_host_name(host).await {
-            Ok(all) => found.extend(all.into_iter().map(|address| SocketAddr::new(address, port))),
+            Ok(ips) => manager_addresses.extend(ips.into_iter().map(|address| SocketAddr::new(address, port))),
             Err(reason) => failure = Some(reason),
         }
     }
-    found.sort_by_key(SocketAddr::is_ipv6);
+    manager_addresses.sort_by_key(SocketAddr::is_ipv6);
     match failure {
-        Some(reason) if found.is_empty() => Err(Error::bad_argument(format!("cannot find the manager: {reason}"))),
-        _ => Ok(found),
+        Some(reason) if manager_addresses.is_empty() => {
+            Err(Error::bad_argument(format!("cannot find the manager: {reason}")))
+        }
+        _ => Ok(manager_addresses),
     }
 }
 

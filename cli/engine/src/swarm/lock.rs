@@ -20,7 +20,7 @@ impl Engine {
     /// Fails if [`Engine::unlock_swarm`] would fail for any key. Starts an agent if none is running.
     ///
     /// # Errors
-    /// [`ErrorKind::NotInSwarm`], [`ErrorKind::Conflict`] where nothing is locked.
+    /// [`ErrorKind::NotInSwarm`], or [`ErrorKind::Conflict`] if this node is not locked.
     pub async fn require_locked_swarm(&self, program: &AgentProgram) -> Result<()> {
         self.require_root()?;
         if !self.is_in_swarm() {
@@ -72,12 +72,13 @@ impl Swarm {
     pub async fn rotate_unlock_key(&self) -> Result<String> {
         let cluster = self.fetch_cluster_object().await?;
         let spec = cluster.spec.clone().unwrap_or_default();
-        let changed = self.update_cluster_spec(&cluster, spec, CredentialRotation::UnlockKey).await?;
-        self.wait_for_key_reencryption(&changed).await?;
+        let updated_cluster = self.update_cluster_spec(&cluster, spec, CredentialRotation::UnlockKey).await?;
+        self.wait_for_key_reencryption(&updated_cluster).await?;
         self.unlock_key().await
     }
 
-    /// Waits until this node's keys are encrypted as the swarm specifies, so that this holds if it is stopped next.
+    /// Waits until this node's keys are encrypted as the swarm specifies, so that the setting is in effect even if the node is stopped
+    /// right afterwards.
     pub(super) async fn wait_for_key_reencryption(&self, desired: &Cluster) -> Result<()> {
         let deadline = Instant::now() + REENCRYPT_TIMEOUT;
         while self.client().info(InfoRequest {}).await?.unlock_version < desired.unlock_version {

@@ -45,10 +45,11 @@ fn rotate_log_if_too_large(log: &Path, bytes_max: u64) -> io::Result<()> {
     let _silence = io::stderr().lock();
     let mut file = File::options().read(true).write(true).open(log)?;
     file.seek(SeekFrom::Start(length - bytes_max))?;
-    let copied = File::create(log.with_extension("log.1")).and_then(|mut earlier| io::copy(&mut file, &mut earlier));
-    // Truncate even if the copy failed: it matters most on a full disk.
+    let copy_result =
+        File::create(log.with_extension("log.1")).and_then(|mut rotated_file| io::copy(&mut file, &mut rotated_file));
+    // Truncate even if the copy failed, because truncation matters most when the disk is full.
     file.set_len(0)?;
-    copied.map(drop)
+    copy_result.map(drop)
 }
 
 #[cfg(test)]

@@ -72,11 +72,11 @@ impl MetricsAddress {
     /// # Errors
     /// The address is in use or is not on this host.
     async fn bind_listener(&self) -> Result<Listener> {
-        let listening = match self {
+        let bind_result = match self {
             Self::Unix(path) => bind_unix_listener(path).map(Listener::Unix),
             Self::Tcp(address) => TcpListener::bind(address).await.map(Listener::Tcp),
         };
-        listening.map_err(|error| {
+        bind_result.map_err(|error| {
             let message = format!("cannot serve metrics at {self}: {error}; name another address with --metrics");
             Error::new(ErrorKind::Conflict, message)
         })
@@ -85,9 +85,9 @@ impl MetricsAddress {
 
 /// Binds a Unix socket, replacing a stale one left by a killed agent.
 fn bind_unix_listener(path: &Path) -> io::Result<UnixListener> {
-    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
-    let is_left = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_left) {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    let is_stale_socket = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_stale_socket) {
         std::fs::remove_file(path)?;
     }
     UnixListener::bind(path)
@@ -121,7 +121,7 @@ pub(super) struct Metrics {
     pub proxy: Option<Arc<Supervisor>>,
 }
 
-/// Serves forever, from the time when the address can be bound.
+/// Retries until the address can be bound, then serves metrics forever.
 pub(super) async fn serve_metrics(address: MetricsAddress, metrics: Metrics) {
     loop {
         let listener = address.bind_listener().await;
@@ -191,8 +191,8 @@ impl Metrics {
     }
 
     fn unhealthy_reason(&self) -> Option<String> {
-        let hang = liveness().stalls().first().map(|stall| format!("the agent hangs: {stall}"));
-        hang.or_else(|| self.health.unready_reason())
+        let stall_reason = liveness().stalls().first().map(|stall| format!("the agent hangs: {stall}"));
+        stall_reason.or_else(|| self.health.unready_reason())
     }
 
     fn encode_metrics(&self, proxy: Option<ProxyMetrics>) -> Result<String, fmt::Error> {

@@ -80,7 +80,7 @@ pub struct SwarmChange {
 pub enum PlacementStrategy {
     /// The same number of tasks on every node.
     Spread,
-    /// Tasks with reservations on as few nodes as possible.
+    /// Pack tasks that have resource reservations onto as few nodes as possible.
     Binpack,
 }
 
@@ -165,9 +165,9 @@ impl Swarm {
     ) -> Result<Option<String>> {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
-        let set = |field: &mut i64, value: Option<i64>| *field = value.unwrap_or(*field);
-        set(&mut spec.node_cert_expiry_ns, change.node_cert_expiry_ns);
-        set(&mut spec.dispatcher_heartbeat_ns, change.dispatcher_heartbeat_ns);
+        let set_if_some = |field: &mut i64, value: Option<i64>| *field = value.unwrap_or(*field);
+        set_if_some(&mut spec.node_cert_expiry_ns, change.node_cert_expiry_ns);
+        set_if_some(&mut spec.dispatcher_heartbeat_ns, change.dispatcher_heartbeat_ns);
         spec.task_history_limit = change.task_history_limit.or(spec.task_history_limit);
         spec.max_snapshots = change.max_snapshots.unwrap_or(spec.max_snapshots);
         spec.snapshot_interval = change.snapshot_interval.unwrap_or(spec.snapshot_interval);
@@ -186,7 +186,7 @@ impl Swarm {
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let is_locked = spec.autolock;
-        let changed = if options.is_some() {
+        let updated_cluster = if options.is_some() {
             let version = cluster.meta.unwrap_or_default().version;
             let cluster = Some(UpdateClusterRequest { version, spec: Some(spec), ..UpdateClusterRequest::default() });
             let request = api::UpdateProxyOptionsRequest { change: options, cluster };
@@ -197,7 +197,7 @@ impl Swarm {
         if was_locked == is_locked {
             return Ok(None);
         }
-        self.wait_for_key_reencryption(&changed).await?;
+        self.wait_for_key_reencryption(&updated_cluster).await?;
         if is_locked { self.unlock_key().await.map(Some) } else { Ok(None) }
     }
 
@@ -209,8 +209,9 @@ impl Swarm {
         let for_managers = role == Role::Manager;
         let mut cluster = self.fetch_cluster_object().await?;
         if rotate {
-            let renewed = if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
-            cluster = self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), renewed).await?;
+            let rotation =
+                if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
+            cluster = self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), rotation).await?;
         }
         let tokens = cluster.root_ca.unwrap_or_default().join_tokens.unwrap_or_default();
         let token = if for_managers { tokens.manager } else { tokens.worker };
@@ -220,23 +221,24 @@ impl Swarm {
     /// `HOST:PORT` of this manager.
     async fn own_manager_address(&self) -> Result<String> {
         let info = self.client().info(InfoRequest {}).await?;
-        let local = info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
-        Ok(local.map(|manager| manager.addr.clone()).unwrap_or_default())
+        let local_manager =
+            info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
+        Ok(local_manager.map(|manager| manager.addr.clone()).unwrap_or_default())
     }
 
     async fn update_cluster_spec(
         &self,
         current: &Cluster,
         spec: ClusterSpec,
-        renewed: CredentialRotation,
+        rotation: CredentialRotation,
     ) -> Result<Cluster> {
         let request = UpdateClusterRequest {
             version: current.meta.unwrap_or_default().version,
             spec: Some(spec),
-            rotate_worker_token: renewed == CredentialRotation::WorkerToken,
-            rotate_manager_token: renewed == CredentialRotation::ManagerToken,
-            rotate_unlock_key: renewed == CredentialRotation::UnlockKey,
-            rotate_root: if let CredentialRotation::Root(next) = renewed { Some(next) } else { None },
+            rotate_worker_token: rotation == CredentialRotation::WorkerToken,
+            rotate_manager_token: rotation == CredentialRotation::ManagerToken,
+            rotate_unlock_key: rotation == CredentialRotation::UnlockKey,
+            rotate_root: if let CredentialRotation::Root(next_root) = rotation { Some(next_root) } else { None },
         };
         Ok(self.client().update_cluster(request).await?.cluster.unwrap_or_default())
     }
@@ -246,7 +248,7 @@ impl SwarmChange {
     /// Validates the change without contacting the swarm.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a setting is invalid.
     pub fn check(&self) -> Result<()> {
         settings::parse_default_log_driver(self.log_driver.as_ref().filter(|driver| driver.name.is_some()))?;
         merge_proxy_spec(None, self.proxy.as_ref())?;

@@ -138,10 +138,10 @@ pub struct TaskLine {
     pub health: &'static str,
     /// Why the task failed or is waiting; otherwise empty.
     pub trouble: String,
-    /// Restart backoff delays it, because the earlier tasks of its slot failed.
+    /// Whether restart backoff delays this task, because earlier tasks in its slot failed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_crash_loop: bool,
-    /// Set if it started on another node than the one with its slot's data.
+    /// A warning, set if the task started on a different node than the one that holds its slot's volume data.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub volume_warning: String,
 }
@@ -309,7 +309,7 @@ fn to_task_line(task: &Task) -> TaskLine {
     }
 }
 
-/// Prefixes the reason why a task does not run, if restart backoff delays it.
+/// Adds a crash loop prefix to the reason why a task is not running, if restart backoff delays the task.
 fn mark_crash_loop(is_crash_loop: bool, reason: String) -> String {
     match (is_crash_loop, reason.is_empty()) {
         (false, _) => reason,

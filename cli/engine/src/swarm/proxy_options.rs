@@ -16,7 +16,7 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`].
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
         match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
-            // None can be set while a manager's release does not know them.
+            // No option can be set while a manager runs a release without proxy options, so the defaults apply.
             Err(error) if error.kind() == ErrorKind::NotSupported => Ok(ProxyOptions::default()),
             result => Ok(result?),
         }

@@ -66,7 +66,7 @@ impl From<ManagerPosition> for Manager {
 }
 
 impl Manager {
-    /// Why it does not talk to this node although it is running.
+    /// The reason why this manager rejects the local node's requests although it is running.
     pub fn refusal(&self) -> Option<&str> {
         self.silence.as_deref()?.strip_prefix(skep_cluster::transport::REFUSED_PREFIX)
     }
@@ -95,17 +95,17 @@ impl Quorum {
 
     /// The most up-to-date manager, if it is not this node.
     pub fn more_up_to_date_manager(&self) -> Option<&Manager> {
-        let newest = self.others.iter().filter(|manager| manager.newest > self.own.newest);
-        newest.max_by(|a, b| a.newest.cmp(&b.newest))
+        let newer_managers = self.others.iter().filter(|manager| manager.newest > self.own.newest);
+        newer_managers.max_by(|a, b| a.newest.cmp(&b.newest))
     }
 
     /// Fails unless the quorum is lost, so that working managers are not abandoned.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if a majority responds, or another manager is the leader, even if this node cannot reach
-    /// the rest. Also if a manager refuses this node, because that one may be the leader.
+    /// [`ErrorKind::Conflict`] if a majority responds, or if another manager is the leader, even if this node cannot reach the rest. The
+    /// same applies if a manager rejects this node, because that manager may be the leader.
     pub fn require_quorum_lost(&self) -> Result<()> {
-        // This node takes some seconds to notice that it has lost its followers.
+        // Ignore this node's own leadership, because a leader takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
         let reason = match leader {
             Some(leader) => format!("{} leads it", leader.name),
@@ -142,10 +142,10 @@ impl Engine {
         }
         let agent = Agent::connect_or_spawn(self, program).await?;
         let mut managers = agent.client.quorum(QuorumRequest {}).await?.managers.into_iter().map(Manager::from);
-        let local = managers.next();
-        let local =
-            local.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent returned an empty list of managers"))?;
-        Ok(Quorum { own: local, others: managers.collect() })
+        let local_manager = managers.next();
+        let local_manager = local_manager
+            .ok_or_else(|| Error::new(ErrorKind::Internal, "the agent returned an empty list of managers"))?;
+        Ok(Quorum { own: local_manager, others: managers.collect() })
     }
 }
 

@@ -26,7 +26,7 @@ const MANAGER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct NextRoot {
     /// The root certificate, in PEM.
     pub certificate: Option<String>,
-    /// PEM, PKCS #8. Without it, an external CA does the signing.
+    /// The root's private key, as PKCS #8 in PEM. Without it, an external CA does the signing.
     pub key: Option<String>,
     /// The new external CAs, if they change.
     pub external_cas: Option<Vec<ExternalCa>>,
@@ -34,12 +34,12 @@ pub struct NextRoot {
     pub node_cert_expiry_ns: Option<i64>,
 }
 
-/// Converts external CAs for the managers. One without its own CA certificate gets `root`.
+/// Converts external CAs to the managers' format. An external CA without its own CA certificate gets `root`.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown protocol.
 pub(super) fn to_proto_external_cas(requested: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
-    let authority = |requested: &ExternalCa| {
+    let convert_ca = |requested: &ExternalCa| {
         if requested.protocol != CFSSL {
             return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested.protocol)));
         }
@@ -51,7 +51,7 @@ pub(super) fn to_proto_external_cas(requested: &[ExternalCa], root: Option<&str>
             ca_cert: root.as_bytes().to_vec(),
         })
     };
-    requested.iter().map(authority).collect()
+    requested.iter().map(convert_ca).collect()
 }
 
 /// The progress of a root CA rotation.
@@ -144,21 +144,22 @@ impl Swarm {
         String::from_utf8(root.cert_pem).map_err(|_| Error::new(ErrorKind::Internal, "No CA information available"))
     }
 
-    /// Starts a root CA rotation. Every node gets a new certificate, then the old root and its join tokens are retired;
-    /// [`Swarm::follow_root_rotation`] reports when.
+    /// Starts a root CA rotation. Every node gets a new certificate, then the old root and its join tokens are retired.
+    /// [`Swarm::follow_root_rotation`] reports the progress.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for an invalid root certificate or key, [`ErrorKind::NotAManager`].
-    pub async fn rotate_root(&self, next: &NextRoot) -> Result<()> {
-        check_certificate_expiry(next.node_cert_expiry_ns)?;
+    pub async fn rotate_root(&self, next_root: &NextRoot) -> Result<()> {
+        check_certificate_expiry(next_root.node_cert_expiry_ns)?;
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
-        spec.node_cert_expiry_ns = next.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
-        if let Some(requested) = &next.external_cas {
-            spec.external_cas = to_proto_external_cas(requested, next.certificate.as_deref())?;
+        spec.node_cert_expiry_ns = next_root.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
+        if let Some(requested) = &next_root.external_cas {
+            spec.external_cas = to_proto_external_cas(requested, next_root.certificate.as_deref())?;
         }
-        let pem = |requested: &Option<String>| requested.clone().unwrap_or_default().into_bytes();
-        let rotation = RotateRoot { cert_pem: pem(&next.certificate), key_pem: pem(&next.key) };
+        let to_pem_bytes = |requested: &Option<String>| requested.clone().unwrap_or_default().into_bytes();
+        let rotation =
+            RotateRoot { cert_pem: to_pem_bytes(&next_root.certificate), key_pem: to_pem_bytes(&next_root.key) };
         self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation)).await?;
         Ok(())
     }
@@ -168,8 +169,8 @@ impl Swarm {
     /// The stream ends with an error if the managers are unreachable for some time.
     pub fn follow_root_rotation(&self) -> BoxStream<'static, Result<Rotation>> {
         let swarm = self.clone();
-        stream::unfold((swarm, None), |(swarm, last)| async move {
-            if let Some(is_last) = last {
+        stream::unfold((swarm, None), |(swarm, previous_was_last)| async move {
+            if let Some(is_last) = previous_was_last {
                 if is_last {
                     return None;
                 }

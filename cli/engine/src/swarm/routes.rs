@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ListedRoutes {
     /// Sorted by host and path.
     pub routes: Vec<ListedRoute>,
-    /// What affects all routes: the proxy is off, or does not run on a node.
+    /// Problems that affect all routes: the proxy is disabled, or is not running on a node.
     pub warnings: Vec<String>,
 }
 
@@ -86,8 +86,8 @@ impl Swarm {
         self.filter_routes(filters, false).await
     }
 
-    /// As [`Swarm::list_routes`], but also connects to the tasks of converged services. A port that all of them refuse is
-    /// the error of its routes.
+    /// As [`Swarm::list_routes`], but also connects to the tasks of converged services. If all tasks refuse connections on a port, the
+    /// routes to that port report this as their error.
     ///
     /// # Errors
     /// As [`Swarm::list_routes`].
@@ -95,30 +95,30 @@ impl Swarm {
         self.filter_routes(filters, true).await
     }
 
-    async fn filter_routes(&self, filters: &Filters, probes: bool) -> Result<ListedRoutes> {
+    async fn filter_routes(&self, filters: &Filters, should_probe: bool) -> Result<ListedRoutes> {
         filters.reject_unknown_keys(&["error", "host", "name", "service", "tls"])?;
         filters.validate_values("tls", &["acme", "internal", "secret", "off"])?;
         let has_error = filters.flag("error")?;
-        let matches = |route: &ListedRoute| {
+        let matches_filters = |route: &ListedRoute| {
             filters.any_value_matches("host", |host| route.host.eq_ignore_ascii_case(host))
                 && filters.any_value_matches("name", |name| route.name.starts_with(name))
                 && filters
                     .any_value_matches("service", |service| route.service == service || route.service_id == service)
                 && filters.any_value_matches("tls", |source| route.tls.starts_with(source))
         };
-        let listed = self.client().list_routes().await?;
-        let routes = listed.routes.into_iter().map(ListedRoute::from).filter(matches).collect();
-        let mut listed = ListedRoutes { routes, warnings: listed.warnings };
-        if probes && let Err(reason) = self.mark_refused_routes(&mut listed.routes).await {
-            listed.warnings.push(format!("cannot check the ports of the routes: {reason}"));
+        let listing = self.client().list_routes().await?;
+        let routes = listing.routes.into_iter().map(ListedRoute::from).filter(matches_filters).collect();
+        let mut listing = ListedRoutes { routes, warnings: listing.warnings };
+        if should_probe && let Err(reason) = self.mark_refused_routes(&mut listing.routes).await {
+            listing.warnings.push(format!("cannot check the ports of the routes: {reason}"));
         }
-        listed.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
-        Ok(listed)
+        listing.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
+        Ok(listing)
     }
 
     async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
-        let served = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
-        let ids = Vec::from_iter(served.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
+        let served_routes = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
+        let ids = Vec::from_iter(served_routes.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
         let checks = match tokio::time::timeout(PROBE_TIMEOUT, self.check_services(&ids, Some(Duration::MAX))).await {
             Ok(Err(error)) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             Ok(checks) => checks.map_err(|error| error.to_string())?,

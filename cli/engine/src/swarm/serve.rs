@@ -38,10 +38,10 @@ const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a node outside a swarm checks its firewall rules.
 const RULES_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// One in this many checks covers all of its networks.
+/// Every Nth firewall rule check also checks and repairs all of the node's networks.
 const FULL_CHECK_EVERY: u32 = 4;
 
-/// How often the async runtime shows that it runs tasks and timers.
+/// How often the async runtime signals that it is still running tasks and timers.
 const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon the restart of containers after a reboot is tried again.
 const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -98,24 +98,24 @@ impl Engine {
     /// As [`Self::serve_swarm`].
     pub async fn serve_swarm_with_image_gc(
         &self,
-        serving: AgentOptions,
+        options: AgentOptions,
         binary: PathBuf,
         image_gc: Option<ImageGcPolicy>,
     ) -> Result<AgentExit> {
         let binary = Arc::new(AgentBinary::for_node(binary, self.roots().clone()));
-        self.run_swarm_agent(serving, Some(binary.clone()), image_gc).await?;
+        self.run_swarm_agent(options, Some(binary.clone()), image_gc).await?;
         Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
     }
 
     async fn run_swarm_agent(
         &self,
-        serving: AgentOptions,
+        options: AgentOptions,
         binary: Option<Arc<AgentBinary>>,
         image_gc: Option<ImageGcPolicy>,
     ) -> Result<()> {
         // Validate now, so that the error reaches the caller instead of the log.
-        AdvertisedState::default().apply_changes(&serving.advertised)?;
-        let agent_metrics = match &serving.metrics {
+        AdvertisedState::default().apply_changes(&options.advertised)?;
+        let agent_metrics = match &options.metrics {
             Some(_) => AgentMetrics::with_container_metrics(),
             None => AgentMetrics::default(),
         };
@@ -123,61 +123,61 @@ impl Engine {
         let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
             restart_containers_after_reboot(&runtime);
-            let executor = NodeExecutor::new(runtime.clone(), serving.registries).map_err(Error::Watch)?;
+            let executor = NodeExecutor::new(runtime.clone(), options.registries).map_err(Error::Watch)?;
             Ok((runtime, executor))
         })
         .await?;
-        let (pulled, container_changed) = (executor.pull_metrics(), executor.container_change_notifier());
-        let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
+        let (pull_metrics, container_changed) = (executor.pull_metrics(), executor.container_change_notifier());
+        let stop_token = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
         let firewall = FirewallMonitor::default();
-        let engine = AgentEngine { engine: self.clone(), advertised: serving.advertised, firewall: firewall.clone() };
+        let engine = AgentEngine { engine: self.clone(), advertised: options.advertised, firewall: firewall.clone() };
         let executor = executor.with_upgrader(binary.clone().map(|binary| binary as _)).with_engine(Arc::new(engine));
         let collector = image_gc.map(|policy| executor.collect_images(policy));
         let proxy = executor.proxy();
-        proxy.scale_timeout(serving.time_scale.unwrap_or(1.0));
+        proxy.scale_timeout(options.time_scale.unwrap_or(1.0));
         let config = NodeConfig {
             root: self.roots().root.clone(),
             run_root: self.roots().run_root.clone(),
             executor: Arc::new(executor),
-            idle_exit: serving.exit_when_idle,
-            stays: serving.stays,
-            timing: serving.time_scale.map_or_else(Timing::default, Timing::scaled),
+            idle_exit: options.exit_when_idle,
+            stays: options.stays,
+            timing: options.time_scale.map_or_else(Timing::default, Timing::scaled),
             surroundings: AgentEnv { measures: agent_metrics.clone(), ..AgentEnv::system() }
                 .with_liveness(liveness().clone()),
             vitals: Vitals::default(),
         };
-        let mut background = tokio::task::JoinSet::new();
+        let mut background_tasks = tokio::task::JoinSet::new();
         if let Some(binary) = binary {
-            background.spawn(binary.confirm_upgrade(config.vitals.clone()));
+            background_tasks.spawn(binary.confirm_upgrade(config.vitals.clone()));
         }
-        let (health, started) = (config.vitals.clone(), serving.started);
-        background.spawn(async move {
+        let (health, on_started) = (config.vitals.clone(), options.started);
+        background_tasks.spawn(async move {
             health.wait_until_started().await;
-            started();
+            on_started();
         });
-        background.spawn(log::rotate_periodically(log::agent_log_path(self)));
-        background.spawn(liveness().watch("async runtime", pulse()));
-        background.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
-        background.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
-        background.spawn(crate::usage_history::record_periodically(runtime.clone()));
-        background.spawn(start_waiting_containers(runtime.clone()));
-        background.spawn(repair_networks_periodically(self.clone()));
-        background.spawn(
+        background_tasks.spawn(log::rotate_periodically(log::agent_log_path(self)));
+        background_tasks.spawn(liveness().watch("async runtime", pulse()));
+        background_tasks.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
+        background_tasks.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
+        background_tasks.spawn(crate::usage_history::record_periodically(runtime.clone()));
+        background_tasks.spawn(start_waiting_containers(runtime.clone()));
+        background_tasks.spawn(repair_networks_periodically(self.clone()));
+        background_tasks.spawn(
             liveness()
                 .watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, container_changed)),
         );
         if let Some(collector) = collector {
-            background.spawn(liveness().watch("image collector", collector));
+            background_tasks.spawn(liveness().watch("image collector", collector));
         }
-        if let Some(address) = serving.metrics {
-            background.spawn(metrics::serve_metrics(
+        if let Some(address) = options.metrics {
+            background_tasks.spawn(metrics::serve_metrics(
                 address,
-                Metrics { health: config.vitals.clone(), agent_metrics, pulled, proxy: Some(proxy) },
+                Metrics { health: config.vitals.clone(), agent_metrics, pulled: pull_metrics, proxy: Some(proxy) },
             ));
         }
-        let ran = node::run_until_signal(config, stop).await;
-        background.shutdown().await;
-        Ok(ran?)
+        let run_result = node::run_until_signal(config, stop_token).await;
+        background_tasks.shutdown().await;
+        Ok(run_result?)
     }
 }
 
@@ -187,7 +187,7 @@ async fn pulse() {
     }
 }
 
-/// Returns whether that is done for this boot. The swarm does not depend on it.
+/// Restarts containers after a reboot, and returns whether the restart is complete for this boot. The swarm does not depend on it.
 fn restart_containers_after_reboot(runtime: &Runtime) -> bool {
     let result = runtime.restart_containers_after_reboot();
     for (container, error) in result.iter().flatten() {

@@ -59,11 +59,11 @@ impl Swarm {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
     pub async fn replace_spec(&self, version: u64, requested: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
         validate_swarm_spec(requested)?;
-        let current = self.fetch_cluster_object().await?.spec.unwrap_or_default();
-        let rotate_root = requested_root_rotation(&requested.ca_config, current.force_rotate);
-        let keeps_lock = current.autolock && rotations.unlock_key;
-        let mut spec = merge_cluster_spec(current, requested)?;
-        // docker-py rotates the key with an empty spec. A request for a new key never unlocks the swarm.
+        let current_spec = self.fetch_cluster_object().await?.spec.unwrap_or_default();
+        let rotate_root = requested_root_rotation(&requested.ca_config, current_spec.force_rotate);
+        let keeps_lock = current_spec.autolock && rotations.unlock_key;
+        let mut spec = merge_cluster_spec(current_spec, requested)?;
+        // docker-py rotates the unlock key with an empty spec. A request for a new key never disables autolock.
         spec.autolock |= keeps_lock;
         let request = UpdateClusterRequest {
             version,
@@ -73,13 +73,13 @@ impl Swarm {
             rotate_unlock_key: rotations.unlock_key,
             rotate_root,
         };
-        let changed = self.client().update_cluster(request).await?.cluster.unwrap_or_default();
-        self.wait_for_key_reencryption(&changed).await
+        let updated_cluster = self.client().update_cluster(request).await?.cluster.unwrap_or_default();
+        self.wait_for_key_reencryption(&updated_cluster).await
     }
 }
 
 impl Engine {
-    /// Adds the swarm's settings to a manager's info. They need a leader, so the wait is short.
+    /// Adds the swarm's settings to a manager's info. Fetching them needs a leader, so the timeout is short.
     pub(crate) async fn add_swarm_settings(&self, info: &mut SwarmInfo) {
         if !info.control_available {
             return;
@@ -111,7 +111,7 @@ pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
     check_certificate_expiry(requested.ca_config.node_cert_expiry)?;
     parse_default_log_driver(requested.task_defaults.log_driver.as_ref())?;
     parse_placement_strategy(&requested.orchestration)?;
-    let fixed = [
+    let fixed_settings = [
         (
             "LogEntriesForSlowFollowers",
             requested.raft.log_entries_for_slow_followers.unwrap_or_default(),
@@ -120,7 +120,7 @@ pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
         ("ElectionTick", requested.raft.election_tick.into(), ELECTION_TICK.into()),
         ("HeartbeatTick", requested.raft.heartbeat_tick.into(), HEARTBEAT_TICK.into()),
     ];
-    match fixed.into_iter().find(|(_, requested, fixed_value)| ![0, *fixed_value].contains(requested)) {
+    match fixed_settings.into_iter().find(|(_, requested, fixed_value)| ![0, *fixed_value].contains(requested)) {
         Some((name, requested, fixed_value)) => {
             let message = format!("Raft.{name} cannot be {requested}: it is {fixed_value}, or left out");
             Err(Error::new(ErrorKind::NotSupported, message))
@@ -180,10 +180,13 @@ fn merge_cluster_spec(current: ClusterSpec, requested: &docker::SwarmSpec) -> Re
 
 /// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last` requests one.
 pub(super) fn requested_root_rotation(requested: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
-    let pem = |text: &Option<String>| text.clone().unwrap_or_default().into_bytes();
-    let next = RotateRoot { cert_pem: pem(&requested.signing_ca_cert), key_pem: pem(&requested.signing_ca_key) };
+    let to_pem_bytes = |text: &Option<String>| text.clone().unwrap_or_default().into_bytes();
+    let rotation = RotateRoot {
+        cert_pem: to_pem_bytes(&requested.signing_ca_cert),
+        key_pem: to_pem_bytes(&requested.signing_ca_key),
+    };
     let is_forced = requested.force_rotate.is_some_and(|number| number != 0 && number != last);
-    (is_forced || next != RotateRoot::default()).then_some(next)
+    (is_forced || rotation != RotateRoot::default()).then_some(rotation)
 }
 
 fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {
@@ -206,7 +209,7 @@ fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {
 }
 
 fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
-    let is_packed = spec.placement_strategy() == api::PlacementStrategy::Binpack;
+    let is_binpack = spec.placement_strategy() == api::PlacementStrategy::Binpack;
     let annotations = spec.annotations.unwrap_or_default();
     let authorities: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::to_docker_external_ca).collect();
     docker::SwarmSpec {
@@ -214,7 +217,7 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
         labels: Some(annotations.labels),
         orchestration: docker::Orchestration {
             task_history_retention_limit: spec.task_history_limit,
-            placement_strategy: is_packed.then(|| "binpack".to_owned()),
+            placement_strategy: is_binpack.then(|| "binpack".to_owned()),
             default_volume_affinity: spec.default_volume_affinity.then_some(true),
         },
         task_defaults: docker::TaskDefaults {

@@ -100,15 +100,15 @@ fn read_key(path: &Path, unlock_key: Option<&str>) -> Result<Vec<u8>> {
 }
 
 fn describe_file(path: &Path, key: Option<&[u8]>) -> Result<Description> {
-    let described = backup::describe(&read_file(path)?, key);
-    described.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
+    let description = backup::describe(&read_file(path)?, key);
+    description.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
 /// The canonical path of a file, which need not exist yet.
 fn canonical_path(path: &Path) -> Option<std::path::PathBuf> {
     let path = std::path::absolute(path).ok()?;
-    let to_be = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
-    path.canonicalize().ok().or_else(to_be).or(Some(path.clone()))
+    let resolve_via_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    path.canonicalize().ok().or_else(resolve_via_parent).or(Some(path.clone()))
 }
 
 impl Swarm {
@@ -147,23 +147,23 @@ impl Swarm {
         let (content, _) = self.download_snapshot(&key).await?;
         let mut unlock_key = self.own_unlock_key().await?;
         let path = snapshots.add(&content, &key, unlock_key.as_deref())?;
-        // The agent follows only those changes of the unlock key that come after the write. The first pass also encrypts
-        // earlier keys, which an agent of 0.2.0 does not.
+        // The agent re-encrypts the snapshot's key only for unlock key changes after the write, so handle a concurrent change here. The
+        // first pass also encrypts the keys of earlier snapshots, which a 0.2.0 agent does not do.
         loop {
-            let current = self.own_unlock_key().await?;
-            snapshots.change_unlock_key(unlock_key.as_deref(), current.as_deref())?;
-            if current == unlock_key {
+            let current_unlock_key = self.own_unlock_key().await?;
+            snapshots.change_unlock_key(unlock_key.as_deref(), current_unlock_key.as_deref())?;
+            if current_unlock_key == unlock_key {
                 return Ok(path);
             }
-            unlock_key = current;
+            unlock_key = current_unlock_key;
         }
     }
 
     /// The current state, encrypted with `key` and verified.
     async fn download_snapshot(&self, key: &[u8]) -> Result<(Vec<u8>, Description)> {
-        let parts = self.client().save_snapshot(SaveSnapshotRequest { key: key.to_vec() }).await?;
-        let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await?;
-        let content = parts.concat();
+        let chunks = self.client().save_snapshot(SaveSnapshotRequest { key: key.to_vec() }).await?;
+        let chunks: Vec<_> = chunks.map_ok(|chunk| chunk.data).try_collect().await?;
+        let content = chunks.concat();
         let description = backup::describe(&content, Some(key))?;
         Ok((content, description))
     }
@@ -193,18 +193,18 @@ impl Engine {
         // Validate the snapshot before leaving the current swarm.
         let key = read_key(&restore.key, unlock_key)?;
         describe_file(&restore.file, Some(&key))?;
-        let at = resolve_node_addresses(
+        let node_addresses = resolve_node_addresses(
             &restore.listen_addr,
             non_empty(&restore.advertise_addr),
             non_empty(&restore.data_path_addr),
             &addresses::interfaces()?,
         )?;
         // Test only the IP address: the running agent may hold the port.
-        if let Err(error) = TcpListener::bind((at.listen.ip(), 0)) {
-            return Err(Error::bad_argument(format!("cannot listen on {}: {error}", at.listen)));
+        if let Err(error) = TcpListener::bind((node_addresses.listen.ip(), 0)) {
+            return Err(Error::bad_argument(format!("cannot listen on {}: {error}", node_addresses.listen)));
         }
-        let leaves = self.is_in_swarm();
-        if leaves {
+        let must_leave = self.is_in_swarm();
+        if must_leave {
             if !restore.force {
                 return Err(Error::conflict(
                     "This node is already part of a swarm. Use --force to leave that swarm, its state included, and to go on \
@@ -218,15 +218,15 @@ impl Engine {
         let path = std::path::absolute(&restore.file)
             .map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", restore.file.display())))?;
         let request = InitRequest {
-            listen_addr: at.listen.to_string(),
-            advertise_addr: at.advertise.to_string(),
-            data_path_addr: at.data_path,
+            listen_addr: node_addresses.listen.to_string(),
+            advertise_addr: node_addresses.advertise.to_string(),
+            data_path_addr: node_addresses.data_path,
             availability: NodeAvailability::Active.into(),
             restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key }),
             ..InitRequest::default()
         };
-        let founded = self.init_swarm_via_agent(request, program).await;
-        founded.map_err(|error| match leaves {
+        let init_result = self.init_swarm_via_agent(request, program).await;
+        init_result.map_err(|error| match must_leave {
             true => error.because(
                 "this node has left its swarm, but restoring the saved one failed: fix the cause and restore again",
             ),

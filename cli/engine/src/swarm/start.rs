@@ -37,7 +37,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Agent {
     /// The connection to the agent.
     pub(super) client: Client,
-    /// The async runtime reaps it when it exits, however long the caller lives.
+    /// The agent's process, if this command started it. The async runtime reaps it when it exits, however long the caller lives.
     started: Option<Child>,
 }
 
@@ -138,7 +138,8 @@ fn unavailable_error(message: String) -> Error {
 /// The last lines written after the first `skipped` bytes. A shorter log has been rotated, and is read from its start.
 fn read_last_log_lines(log: &Path, skipped: u64) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|at| bytes.get(at..)).unwrap_or(&bytes));
+    let text =
+        String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|offset| bytes.get(offset..)).unwrap_or(&bytes));
     let lines: Vec<&str> = text.lines().rev().take(3).collect();
     match lines.is_empty() {
         true => format!("it wrote nothing to {}", log.display()),

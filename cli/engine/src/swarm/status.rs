@@ -28,8 +28,8 @@ pub struct ProblemFilter {
 }
 
 impl Engine {
-    /// The swarm's problems; `with_details` adds the state of every service and the report of every node. Without a
-    /// leader, that is the only problem, and `time_ns` is 0.
+    /// The swarm's problems; `with_details` adds the state of every service and the report of every node. If there is no leader, the
+    /// missing leader is the only problem reported, and `time_ns` is 0.
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], [`ErrorKind::NotAManager`], [`ErrorKind::Unavailable`] if the agent does not answer, and
@@ -45,8 +45,8 @@ impl Engine {
         }
     }
 
-    /// The problems that match `filter`. If there is none, it waits a few seconds for the reports that a new leader, node or
-    /// route still owes. The lack of a leader matches every filter.
+    /// The problems that match `filter`. If there are none, waits a few seconds for reports that are still pending for a new leader, node
+    /// or route. A missing leader matches every filter.
     ///
     /// # Errors
     /// As [`Engine::swarm_status`], and [`ErrorKind::NotFound`] for an unknown stack or node.
@@ -70,7 +70,7 @@ impl Engine {
         for name in &filter.nodes {
             nodes.push(swarm.node(name).await?.id);
         }
-        // A misspelt name must not pass for a healthy stack.
+        // Check that the stack exists, so that a misspelt name is not reported as a healthy stack.
         for name in filter.stacks.iter().filter(|name| name.is_empty() || problems.iter().all(|it| it.stack != **name))
         {
             if swarm.list_stacks().await?.iter().all(|stack| stack.name != *name) {

@@ -37,7 +37,7 @@ impl From<&LimitedToken> for Token {
             id: token.id.clone(),
             role: if token.role() == NodeRole::Manager { Role::Manager } else { Role::Worker },
             token: token.token.clone(),
-            expires_at: token.expires_at_ns.map(|at| rfc3339(timestamp(at))),
+            expires_at: token.expires_at_ns.map(|expires_ns| rfc3339(timestamp(expires_ns))),
             uses_left: token.uses_left,
         }
     }

@@ -1,7 +1,7 @@
 //! `swarm upgrade`: plans which nodes get a release's binary and in which order, and upgrades one node.
 //!
-//! It keeps no progress of its own. Each plan comes from the checksums that the nodes report, so an upgrade that failed or was
-//! killed continues when it is run again.
+//! The upgrade stores no progress. Each plan is derived from the checksums that the nodes report, so an upgrade that failed or was killed
+//! continues when it is run again.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,10 +25,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a restarting node is polled, and how long one poll may take.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node gets to return with its old binary, after the time for the new one.
+/// The extra time that a node gets to come back with its old binary, after the timeout for the new binary has expired.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A node's place in the order of an upgrade. The leader is last, so that there is only one election.
+/// A node's position in the upgrade order. The leader is last, so that there is only one election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
     /// Not a manager.
@@ -73,7 +73,7 @@ pub struct Step {
 pub struct Plan {
     /// A step for each node, in order.
     pub steps: Vec<Step>,
-    /// Which nodes cannot roll back, and which have done so.
+    /// Warnings about nodes that cannot roll back, and about nodes that have rolled back.
     pub warnings: Vec<String>,
 }
 
@@ -121,7 +121,7 @@ impl Swarm {
                 Some(Some((status, rollback))) => {
                     let binary = match binaries.entry(status.architecture.clone()) {
                         Entry::Occupied(cached) => cached.into_mut(),
-                        Entry::Vacant(new) => new.insert(release.binary(&status.architecture)?),
+                        Entry::Vacant(vacant) => vacant.insert(release.binary(&status.architecture)?),
                     };
                     let action =
                         choose_upgrade_action(&status, release.version(), binary, is_locked && rank != Rank::Worker);
@@ -158,13 +158,13 @@ impl Swarm {
         if matches!(step.action, Action::Install(_)) {
             // Check the quorum before the transfer too, so that a failed check leaves no untested binary installed.
             self.require_quorum_without(step).await?;
-            let sending = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
-            timeout(limit, sending).await.map_err(|_| timeout_error("the binary was not transferred"))??;
+            let install_call = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
+            timeout(limit, install_call).await.map_err(|_| timeout_error("the binary was not transferred"))??;
         }
         self.require_quorum_without(step).await?;
-        let restarting = self.client().restart_agent_within(&step.node_id, limit);
-        match timeout(wait, restarting).await.map_err(|_| timeout_error("it did not answer"))? {
-            // The agent may stop before its answer is out.
+        let restart_call = self.client().restart_agent_within(&step.node_id, limit);
+        match timeout(wait, restart_call).await.map_err(|_| timeout_error("it did not answer"))? {
+            // Ignore `Unavailable`, because the agent may exit before it has sent its response.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             _ => {}
         }
@@ -219,22 +219,22 @@ impl Swarm {
     }
 
     async fn fetch_progress(&self, step: &Step, binary: &Binary) -> Result<Progress> {
-        let waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
+        let still_waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
         let Some((status, rollback)) = self.fetch_upgrade_status(&step.node_id).await? else {
-            return waiting("its agent does not report its binary");
+            return still_waiting("its agent does not report its binary");
         };
         if let Rollback::Performed(reason) = &rollback {
             let message = describe_rollback(&status, reason);
             return match status.is_connected {
                 true => Ok(Progress::RolledBack(message)),
-                false => waiting(&format!("{message}; the old agent has not connected either")),
+                false => still_waiting(&format!("{message}; the old agent has not connected either")),
             };
         }
         if status.running_sha256 != binary.sha256 {
-            return waiting("it still runs the old binary");
+            return still_waiting("it still runs the old binary");
         }
         if !status.is_connected || rollback == Rollback::Armed {
-            return waiting("the new agent has not connected to the swarm");
+            return still_waiting("the new agent has not connected to the swarm");
         }
         let node = self.node(&step.node_id).await?;
         let reachability = node.manager_status.as_ref().map(|manager| manager.reachability.as_deref());
@@ -243,32 +243,37 @@ impl Swarm {
             && reachability.is_none_or(|it| it == Some("reachable"))
         {
             true => Ok(Progress::Upgraded),
-            false => waiting("the new agent has connected, but `skep node ls` does not show it as Ready or Reachable"),
+            false => {
+                still_waiting("the new agent has connected, but `skep node ls` does not show it as Ready or Reachable")
+            }
         }
     }
 
-    /// One or two managers have no quorum during any restart. With more, it is avoidable.
+    /// Fails if restarting this manager would lose the quorum because other managers are unresponsive. A healthy swarm of one or two
+    /// managers passes, because it loses the quorum during any restart.
     async fn require_quorum_without(&self, step: &Step) -> Result<()> {
         if step.rank == Rank::Worker {
             return Ok(());
         }
         let managers = self.client().quorum(QuorumRequest {}).await?.managers;
-        let others = managers.iter().filter(|manager| manager.node_id != step.node_id);
-        let (reachable, silent): (Vec<_>, Vec<_>) = others.partition(|manager| manager.silence.is_empty());
-        if silent.is_empty() || reachable.len() * 2 > managers.len() {
+        let other_managers = managers.iter().filter(|manager| manager.node_id != step.node_id);
+        let (reachable, unresponsive): (Vec<_>, Vec<_>) =
+            other_managers.partition(|manager| manager.silence.is_empty());
+        if unresponsive.is_empty() || reachable.len() * 2 > managers.len() {
             return Ok(());
         }
-        let silent: Vec<&str> = silent.iter().map(|manager| manager.hostname.as_str()).collect();
+        let unresponsive: Vec<&str> = unresponsive.iter().map(|manager| manager.hostname.as_str()).collect();
         Err(Error::conflict(format!(
             "restarting this manager would cost the quorum, because {} does not answer: bring it back or demote it",
-            silent.join(", ")
+            unresponsive.join(", ")
         )))
     }
 }
 
 fn describe_rollback(status: &BinaryStatus, reason: &str) -> String {
-    let package = "; the package manager still lists the new version, so reinstall the package that you want there";
-    format!("rolled back to {}, because {reason}{}", status.version, if status.is_packaged { package } else { "" })
+    let package_hint =
+        "; the package manager still lists the new version, so reinstall the package that you want there";
+    format!("rolled back to {}, because {reason}{}", status.version, if status.is_packaged { package_hint } else { "" })
 }
 
 fn rollback_warning(status: &BinaryStatus, rollback: &Rollback, action: &Action) -> Option<String> {
@@ -295,11 +300,12 @@ fn node_upgrade_rank(node: &Node) -> Rank {
 }
 
 fn choose_upgrade_action(status: &BinaryStatus, version: &str, binary: &Binary, needs_unlock: bool) -> Action {
-    let numbers = |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();
+    let parse_version =
+        |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();
     let is_installed = status.installed_sha256 == binary.sha256;
     if is_installed && status.running_sha256 == binary.sha256 {
         Action::None
-    } else if numbers(&status.version) > numbers(version) {
+    } else if parse_version(&status.version) > parse_version(version) {
         Action::Skip(format!("it runs a newer version than {version}, which may not read its state"))
     } else if !is_installed && status.is_packaged {
         Action::Skip(format!("a package owns its binary; install the package of {version} there, and run this again"))

@@ -30,7 +30,7 @@ pub struct TasksUsage {
     pub name: String,
     /// The number of running tasks.
     pub running: u64,
-    /// How many of them have measurements; a node takes two seconds to report one.
+    /// The number of tasks that have measurements. A node takes two seconds to report a measurement.
     pub measured: u64,
     /// CPU usage, in billionths of a CPU.
     pub nano_cpus: u64,
@@ -84,8 +84,8 @@ impl Swarm {
         };
         let request = WatchUsageRequest { scope: scope.into(), refs };
         let responses = self.client().watch_usage(request.clone()).await?;
-        let watching = UsageStream { client: self.client().clone(), request, responses };
-        Ok(stream::try_unfold(watching, UsageStream::next_usage_sample).boxed())
+        let usage_stream = UsageStream { client: self.client().clone(), request, responses };
+        Ok(stream::try_unfold(usage_stream, UsageStream::next_usage_sample).boxed())
     }
 }
 

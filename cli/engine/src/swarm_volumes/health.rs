@@ -13,9 +13,12 @@ pub(super) fn backups_of_copy(state: &ListVolumesResponse, copy: &VolumeCopy) ->
     let series = copy.series();
     let is_of_copy =
         |run: &&VolumeOperation| run.is_backup() && run.volumes.contains(&copy.name) && run.series == series;
-    let good = state.operations.iter().filter(is_of_copy).filter(|run| run.phase() == VolumePhase::Complete);
-    let failed = last_failures(&state.operations).filter(is_of_copy);
-    (good.map(|run| run.started_ns).max(), failed.map(|run| format!("backup failed: {}", run.error)).collect())
+    let successful_runs = state.operations.iter().filter(is_of_copy).filter(|run| run.phase() == VolumePhase::Complete);
+    let failed_runs = last_failures(&state.operations).filter(is_of_copy);
+    (
+        successful_runs.map(|run| run.started_ns).max(),
+        failed_runs.map(|run| format!("backup failed: {}", run.error)).collect(),
+    )
 }
 
 /// The current problems, by the ID of the operation that shows each.
@@ -27,17 +30,17 @@ pub(super) fn problems_by_operation(state: &ListVolumesResponse) -> BTreeMap<&st
     failed.filter_map(|health| Some((operation_for(health, &state.operations)?, &*health.problem))).collect()
 }
 
-/// Release 0.2.0 does not, so its operations have to be interpreted here.
+/// Whether the leader reports backup health. Release 0.2.0 does not, so health has to be derived from its operations here.
 fn reports_health(state: &ListVolumesResponse) -> bool {
     state.role.is_some()
 }
 
-/// The operation that has found the problem, or else the next or the last run that it concerns.
+/// The ID of the operation that found the problem, or else of the next or last run that the problem affects.
 fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]) -> Option<&'a str> {
     if !health.operation_id.is_empty() {
         return Some(&health.operation_id);
     }
-    let concerns = |run: &&VolumeOperation| {
+    let is_affected = |run: &&VolumeOperation| {
         run.target() == health.target
             && if health.volume.is_empty() { run.volumes.is_empty() } else { run.volumes.contains(&health.volume) }
     };
@@ -45,15 +48,15 @@ fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]
         let is_on_node = VolumeCopy::id_of(&health.volume, &run.source) == health.copy_id;
         (run.is_backup(), is_on_node, !run.has_ended(), run.ended_ns)
     };
-    operations.iter().filter(concerns).max_by_key(rank).map(|run| &*run.id)
+    operations.iter().filter(is_affected).max_by_key(rank).map(|run| &*run.id)
 }
 
 /// The failed backups after which no other run of the same backup has ended.
-fn last_failures(all: &[VolumeOperation]) -> impl Iterator<Item = &VolumeOperation> {
-    all.iter().filter(|run| {
+fn last_failures(operations: &[VolumeOperation]) -> impl Iterator<Item = &VolumeOperation> {
+    operations.iter().filter(|run| {
         run.is_backup()
             && run.phase() == VolumePhase::Failed
-            && !all.iter().any(|other| other.history_key() == run.history_key() && other.ended_ns > run.ended_ns)
+            && !operations.iter().any(|other| other.history_key() == run.history_key() && other.ended_ns > run.ended_ns)
     })
 }
 

@@ -18,9 +18,9 @@ use crate::time::timestamp;
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SwarmVolumes {
-    /// By name, then by node.
+    /// The volumes, sorted by name, then by node.
     pub volumes: Vec<NodeVolume>,
-    /// One for each node that did not respond.
+    /// One warning for each node that did not respond.
     pub warnings: Vec<String>,
 }
 
@@ -34,7 +34,7 @@ pub struct NodeVolume {
     pub name: String,
     /// Bytes on disk, if known.
     pub size: Option<u64>,
-    /// The slots that have their data in it, as `db.1`.
+    /// The slots that store their data in this volume, such as `db.1`.
     pub slots: Vec<String>,
     /// When its last successful backup started.
     pub last_backup: Option<Timestamp>,
@@ -50,18 +50,18 @@ pub struct NodeVolume {
 pub struct IdentifiedVolume {
     /// The volume.
     pub volume: NodeVolume,
-    /// Empty if the managers do not know it.
+    /// The ID of the volume's data; empty if the managers do not know it.
     pub data_id: String,
 }
 
 impl Swarm {
-    /// Asks every node for its volumes and their sizes. Of a node that does not respond, lists those that tasks have used.
+    /// Queries every node for its volumes and their sizes. For a node that does not respond, lists the volumes that tasks have used there.
     ///
     /// # Errors
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
-        let (listed, warnings) = self.list_identified_volumes(filters).await?;
-        Ok(SwarmVolumes { volumes: listed.into_iter().map(|listed| listed.volume).collect(), warnings })
+        let (identified, warnings) = self.list_identified_volumes(filters).await?;
+        Ok(SwarmVolumes { volumes: identified.into_iter().map(|identified| identified.volume).collect(), warnings })
     }
 
     /// The volumes of [`Self::list_all_volumes`] with their data IDs, and its warnings.
@@ -71,18 +71,19 @@ impl Swarm {
     pub async fn list_identified_volumes(&self, filters: &Filters) -> Result<(Vec<IdentifiedVolume>, Vec<String>)> {
         let state = self.client().list_volumes(ListVolumesRequest {}).await?;
         let nodes = self.volume_usage_of_all_nodes(filters).await?;
-        let recorded = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
-        let mut recorded: BTreeMap<&str, _> = recorded.map(|pair| (&*pair.0.id, pair)).collect();
-        let (mut volumes, unused) = (Vec::new(), VolumeStatus::default());
+        let recorded_copies = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
+        let mut recorded_copies: BTreeMap<&str, _> = recorded_copies.map(|pair| (&*pair.0.id, pair)).collect();
+        let (mut volumes, default_status) = (Vec::new(), VolumeStatus::default());
         for node in &nodes {
             for volume in node.result.iter().flatten() {
-                let unrecorded = VolumeCopy {
+                let default_copy = VolumeCopy {
                     id: VolumeCopy::id_of(&volume.name, &node.node_id),
                     name: volume.name.clone(),
                     hostname: node.hostname.clone(),
                     ..VolumeCopy::default()
                 };
-                let (copy, status) = recorded.remove(&*unrecorded.id).unwrap_or((&unrecorded, &unused));
+                let (copy, status) =
+                    recorded_copies.remove(&*default_copy.id).unwrap_or((&default_copy, &default_status));
                 let mut row = describe_copy(&state, copy, status, &status.problem);
                 row.volume.node.clone_from(&node.hostname);
                 row.volume.size = volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok());
@@ -90,8 +91,8 @@ impl Swarm {
                 volumes.push(row);
             }
         }
-        // The records have too little to apply filters to.
-        for (copy, status) in recorded.into_values().filter(|_| *filters == Filters::default()) {
+        // The managers' records lack the fields that filters need, so these copies are listed only without filters.
+        for (copy, status) in recorded_copies.into_values().filter(|_| *filters == Filters::default()) {
             let problem = explain_absence(copy, status, nodes.iter().find(|node| node.node_id == copy.node_id));
             volumes.extend(problem.map(|problem| describe_copy(&state, copy, status, problem)));
         }
@@ -108,7 +109,7 @@ fn warn_of_silent_node(node: &NodeListing, all: &[NodeListing]) -> Option<String
     (!has_rejoined).then(|| format!("cannot list the volumes of {}: {error}", node.hostname))
 }
 
-/// The problem of a recorded copy that its node has not listed; `None` if nothing misses it.
+/// The problem to show for a recorded volume copy that its node did not list; `None` if its absence is not a problem.
 fn explain_absence<'a>(copy: &VolumeCopy, status: &'a VolumeStatus, node: Option<&NodeListing>) -> Option<&'a str> {
     match node.map(|node| &node.result) {
         _ if !status.problem.is_empty() && !status.users.is_empty() => Some(&status.problem),
@@ -124,8 +125,8 @@ fn describe_copy(
     status: &VolumeStatus,
     data_problem: &str,
 ) -> IdentifiedVolume {
-    let (good_ns, mut problems) = backups_of_copy(state, copy);
-    // A backup that fails for lack of the data repeats its problem.
+    let (last_success_ns, mut problems) = backups_of_copy(state, copy);
+    // A backup that failed because the data is missing repeats `data_problem`, so omit its message.
     problems.retain(|problem| data_problem.is_empty() || !problem.contains(data_problem));
     problems.insert(0, data_problem.to_owned());
     problems.retain(|problem| !problem.is_empty());
@@ -135,7 +136,7 @@ fn describe_copy(
         node: copy.hostname.clone(),
         name: copy.name.clone(),
         slots: status.users.iter().map(|user| slot(&user.service, user.slot)).collect(),
-        last_backup: good_ns.and_then(timestamp),
+        last_backup: last_success_ns.and_then(timestamp),
         problem: problems.join("; "),
         ..NodeVolume::default()
     };

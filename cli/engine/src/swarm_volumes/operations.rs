@@ -34,7 +34,7 @@ pub struct Operation {
     pub volume: String,
     /// Where the data comes from: a host name, or the backup target of a restore or a verification.
     pub node: String,
-    /// Where it goes: a host name, or a backup target.
+    /// Where the data goes: a host name, or a backup target.
     pub destination: String,
     /// Its phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
     pub state: String,
@@ -46,7 +46,8 @@ pub struct Operation {
     pub time: Timestamp,
     /// The snapshot that it has saved or restored.
     pub snapshot: String,
-    /// Its message says why a backup counts as failed now: it, a check, a verification or a prune has failed, or it cannot run.
+    /// Whether the operation's message explains why a backup currently counts as failed: the backup, a check, a verification or a prune has
+    /// failed, or the backup cannot run.
     pub is_failed_backup: bool,
 }
 
@@ -83,7 +84,7 @@ impl Swarm {
         let needs_source = request.from.is_empty() && request.kind() != VolumeOperationKind::Restore;
         let error = match self.client().start_operation(request.clone()).await {
             Err(error) if error.kind() == ErrorKind::NotFound && needs_source => error,
-            started => return Ok(started?.ids),
+            result => return Ok(result?.ids),
         };
         // The managers know only the volumes that tasks have used.
         let mut filters = Filters::default();
@@ -118,20 +119,20 @@ impl Swarm {
     /// The managers stay unreachable.
     pub async fn wait_for_outcome(&self, id: &str, mut report: impl FnMut(&Operation)) -> Result<Outcome> {
         let hosts = self.hostnames_by_id().await?;
-        let (mut last, mut ended_at) = (Operation::default(), None);
-        let get = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
+        let (mut last_reported, mut ended_at) = (Operation::default(), None);
+        let fetch_operation = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
         loop {
-            let stored = match get().await {
-                Err(error) if error.is_retryable() => retry_request(error, get).await,
+            let stored = match fetch_operation().await {
+                Err(error) if error.is_retryable() => retry_request(error, fetch_operation).await,
                 response => response,
             };
             let stored = stored
                 .map_err(|error| Error::from(error).because("the operation may still run: see `skep volume ps`"))?;
             let operation = describe_operation(&stored, &hosts);
             if !stored.has_ended() {
-                if operation != last {
+                if operation != last_reported {
                     report(&operation);
-                    last = operation;
+                    last_reported = operation;
                 }
             } else if stored.cleanup_nodes.is_empty()
                 || ended_at.get_or_insert_with(Instant::now).elapsed() > CLEANUP_WAIT
@@ -195,18 +196,18 @@ impl Swarm {
 }
 
 fn describe_operation(stored: &VolumeOperation, hosts: &BTreeMap<String, String>) -> Operation {
-    let host = |id: &String| hosts.get(id).unwrap_or(id).clone();
+    let hostname_of = |id: &String| hosts.get(id).unwrap_or(id).clone();
     let (node, destination) = match stored.target() {
-        "" => (host(&stored.source), host(&stored.destination)),
-        target if stored.purpose() == OperationPurpose::Verify => (target.to_owned(), host(&stored.source)),
-        target if stored.destination.is_empty() => (host(&stored.source), target.to_owned()),
-        target => (target.to_owned(), host(&stored.destination)),
+        "" => (hostname_of(&stored.source), hostname_of(&stored.destination)),
+        target if stored.purpose() == OperationPurpose::Verify => (target.to_owned(), hostname_of(&stored.source)),
+        target if stored.destination.is_empty() => (hostname_of(&stored.source), target.to_owned()),
+        target => (target.to_owned(), hostname_of(&stored.destination)),
     };
     let pending = stored
         .cleanup_nodes
         .iter()
         .filter(|_| stored.has_ended())
-        .map(|id| format!("{} has yet to clean up", host(id)));
+        .map(|id| format!("{} has yet to clean up", hostname_of(id)));
     let mut messages: Vec<String> = [stored.error.clone(), stored.note.clone()].into_iter().chain(pending).collect();
     messages.retain(|message| !message.is_empty());
     Operation {

@@ -9,7 +9,8 @@ use crate::client::Swarm;
 use crate::{ErrorKind, Result};
 
 impl Swarm {
-    /// Chooses the snapshots of a restore, and queues it unless it is a dry run. A leader of release 0.2.0 names no snapshots.
+    /// Chooses the snapshots of a restore, and queues it unless it is a dry run. A leader of release 0.2.0 does not return the chosen
+    /// snapshots.
     ///
     /// # Errors
     /// No snapshot matches, several origins could be meant, or the managers refuse the request.

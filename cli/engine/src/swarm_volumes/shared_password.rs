@@ -29,14 +29,14 @@ fn warning_for_state(state: &ListVolumesResponse, target: &str) -> Option<String
 }
 
 fn warning_for_volumes(state: &ListVolumesResponse, target: &str) -> Option<String> {
-    let has_state = |it: &&BackupTarget| {
-        it.swarm_snapshots.is_some() || has_operation(state, VolumeOperationKind::SwarmBackup, &it.name)
+    let stores_swarm_state = |candidate: &&BackupTarget| {
+        candidate.swarm_snapshots.is_some() || has_operation(state, VolumeOperationKind::SwarmBackup, &candidate.name)
     };
-    let exposed = opened_with(state, target).find(has_state)?;
-    (!has_volumes(state, target)).then(|| format_warning(target, &exposed.name))
+    let exposed_target = opened_with(state, target).find(stores_swarm_state)?;
+    (!has_volumes(state, target)).then(|| format_warning(target, &exposed_target.name))
 }
 
-/// The targets that the password of this one opens, including itself.
+/// The targets that can be opened with the password of target `name`, including that target.
 fn opened_with<'a>(state: &'a ListVolumesResponse, name: &str) -> impl Iterator<Item = &'a BackupTarget> {
     let target = state.targets.iter().find(|target| target.name == name);
     state.targets.iter().filter(move |other| {

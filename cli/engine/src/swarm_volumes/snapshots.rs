@@ -12,17 +12,17 @@ use crate::client::Swarm;
 use crate::time::timestamp;
 use crate::{ErrorKind, Result};
 
-/// A snapshot, and whose data it is. What release 0.2.0 did not record is empty.
+/// A snapshot and the source of its data. Fields that release 0.2.0 did not record are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotSummary {
     /// The snapshot's ID.
     pub id: String,
-    /// When it was made, by the clock of its host.
+    /// When the snapshot was created, by its host's clock.
     pub time: Timestamp,
     /// The volume's name; empty for the swarm's state.
     pub volume: String,
-    /// The host that made it.
+    /// The host that created the snapshot.
     pub hostname: String,
     /// The size of its files.
     pub bytes: u64,
@@ -34,7 +34,7 @@ pub struct SnapshotSummary {
     pub data_id: String,
     /// The ID that it shares with the other snapshots of the same backup.
     pub set: String,
-    /// A recovery drill made it.
+    /// Whether a recovery drill created the snapshot.
     pub is_drill: bool,
     /// A check has found that it cannot be restored.
     pub is_damaged: bool,
@@ -82,7 +82,8 @@ impl SnapshotSummary {
 }
 
 impl Swarm {
-    /// Removes snapshots with the others of their sets, and returns them all. A check of the target follows.
+    /// Removes the given snapshots and all other snapshots of their backup sets, and returns the removed ones. The target is checked
+    /// afterwards.
     ///
     /// # Errors
     /// An ID is unknown, a snapshot is protected, or the leader cannot write to the repository.

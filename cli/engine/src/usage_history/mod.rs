@@ -28,7 +28,7 @@ const STEP_MS: i64 = 60_000;
 const POINT_COUNT: u16 = 24 * 60;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whose history to fetch, by name or ID.
+/// The node or service whose history is fetched, by name or ID.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum HistoryOf<'a> {
@@ -49,11 +49,11 @@ pub struct UsageHistory {
     pub step_ms: i64,
     /// The oldest first; `None` where nothing was measured.
     pub points: Vec<Option<UsagePoint>>,
-    /// The nodes that did not answer. Any point may lack their share.
+    /// The nodes that did not respond. Their usage may be missing from any point.
     pub missing_nodes: Vec<MissingNode>,
 }
 
-/// The use at one time.
+/// CPU and memory usage at one point in time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -75,7 +75,7 @@ pub struct MissingNode {
     pub node_id: String,
     /// The node's host name.
     pub hostname: String,
-    /// The cause, which does not repeat the name.
+    /// The error message, without the node's name.
     pub error: String,
 }
 
@@ -93,7 +93,7 @@ impl Engine {
         let (end, end_ms) = (Instant::now(), Timestamp::now().as_millisecond());
         let (sum, service_id) = (&Mutex::new(Sum::new()), &service_id);
         let fetch = move |node_id: String| async move {
-            // An age means the same on every node, whatever its clock says.
+            // Send an age instead of a timestamp, so that clock skew between nodes does not matter.
             let end_age_ms = u32::try_from(end.elapsed().as_millis()).unwrap_or(u32::MAX);
             let request = Request::UsageHistory { service_id: service_id.clone(), end_age_ms };
             let series = swarm.call_node::<NodeSeries>(node_id, &request, RESPONSE_TIMEOUT).await;

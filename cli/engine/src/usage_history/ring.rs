@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// A full day, and the hour that is being written.
+/// The number of hourly files retained: a full day, plus the hour that is being written.
 pub(super) const FILES_MAX: usize = 25;
 const FILE_SPAN_MS: u64 = 3_600_000;
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -17,7 +17,7 @@ pub(super) const SERVICES_MAX: usize = 300;
 /// Thousandths of a CPU, and KiB of memory.
 pub(super) type Usage = (u64, u64);
 
-/// A time by both of a machine's clocks.
+/// A point in time, by both the host's wall clock and its uptime.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Moment {
     pub boot_id: String,
@@ -32,11 +32,11 @@ pub(super) struct Sample {
     pub machine: Usage,
     /// The services with running tasks, by ID; `None` if a task could not be measured.
     pub services: BTreeMap<String, Option<Usage>>,
-    /// Further services ran.
+    /// Whether more services were running than the sample lists.
     pub is_truncated: bool,
 }
 
-/// Only the agent writes to it.
+/// The ring of sample files on disk. Only the agent writes to it.
 pub(super) struct Ring {
     pub directory: PathBuf,
 }
@@ -47,7 +47,7 @@ impl Ring {
     }
 
     pub(super) fn append(&self, sample: &Sample) -> io::Result<()> {
-        // Without its parent, which must not return after the node has left its swarm.
+        // Do not create the parent directory: it must not reappear after the node has left its swarm.
         if !self.directory.is_dir() {
             fs::create_dir(&self.directory)?;
         }

@@ -16,7 +16,7 @@ use super::ring::{Moment, Ring, SERVICES_MAX, Sample, Usage};
 const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// The pause before each of the two readings of the first sample.
 const FIRST_INTERVAL: Duration = Duration::from_secs(2);
-/// Readings that are further apart, as after a suspend, leave a gap.
+/// Two readings further apart than this, as after a suspend, leave a gap in the history.
 const SPAN_MAX_MS: i64 = 2 * STEP_MS;
 /// The unit of `/proc/stat`.
 const TICK_NS: u64 = 10_000_000;
@@ -46,9 +46,9 @@ pub(crate) async fn record_periodically(runtime: Runtime) {
     let (mut previous, mut pause, mut is_failing) = (None, FIRST_INTERVAL, false);
     loop {
         tokio::time::sleep(pause).await;
-        let (runtime, before) = (runtime.clone(), previous.take());
-        let is_first = before.is_none();
-        let outcome = crate::spawn_blocking(move || record(&runtime, before.as_ref())).await;
+        let (runtime, baseline) = (runtime.clone(), previous.take());
+        let is_first = baseline.is_none();
+        let outcome = crate::spawn_blocking(move || record(&runtime, baseline.as_ref())).await;
         pause = Duration::from_millis(STEP_MS.unsigned_abs());
         match outcome.unwrap_or_else(|error| Err(io::Error::other(error))) {
             Ok(reading) if is_first => (previous, pause) = (reading, FIRST_INTERVAL),
@@ -62,13 +62,13 @@ pub(crate) async fn record_periodically(runtime: Runtime) {
     }
 }
 
-fn record(runtime: &Runtime, before: Option<&Reading>) -> io::Result<Option<Reading>> {
+fn record(runtime: &Runtime, previous: Option<&Reading>) -> io::Result<Option<Reading>> {
     let root = &runtime.roots().root;
     if !skep_cluster::node::is_joined(root) {
         return Ok(None);
     }
     let reading = Reading::take(runtime)?;
-    if let Some(sample) = before.and_then(|before| reading.sample_since(before)) {
+    if let Some(sample) = previous.and_then(|previous| reading.sample_since(previous)) {
         Ring::in_root(root).append(&sample)?;
     }
     Ok(Some(reading))
@@ -84,7 +84,10 @@ impl Reading {
         let mut tasks = BTreeMap::new();
         for (service, container) in runtime.containers_with_label(SERVICE_ID_LABEL).map_err(io::Error::other)? {
             let counters = match runtime.usage(&container) {
-                Ok(Some(it)) => Some(Counters { cpu_ns: it.counted.cpu_ns, memory_bytes: it.counted.memory_bytes }),
+                Ok(Some(container_usage)) => Some(Counters {
+                    cpu_ns: container_usage.counted.cpu_ns,
+                    memory_bytes: container_usage.counted.memory_bytes,
+                }),
                 Err(error) if !error.is_not_found() => None,
                 Ok(None) | Err(_) => continue,
             };
@@ -95,13 +98,14 @@ impl Reading {
         Ok(Self { time: now()?, machine, tasks })
     }
 
-    pub(super) fn sample_since(&self, before: &Self) -> Option<Sample> {
-        let span_ms = Some(self.time.uptime_ms - before.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
+    pub(super) fn sample_since(&self, previous: &Self) -> Option<Sample> {
+        let span_ms =
+            Some(self.time.uptime_ms - previous.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
         let span_ms = u32::try_from(span_ms).ok()?;
         let mut services = BTreeMap::new();
         for (key, counters) in &self.tasks {
-            // A container that was not running then has used all of its CPU time since.
-            let earlier = before.tasks.get(key).copied().unwrap_or(Some(Counters::default()));
+            // A container that was not running at the previous reading has used all of its CPU time since that reading.
+            let earlier = previous.tasks.get(key).copied().unwrap_or(Some(Counters::default()));
             let usage = counters.zip(earlier).map(|(now, earlier)| now.usage_since(earlier, span_ms));
             let sum: &mut Option<Usage> = services.entry(key.0.clone()).or_insert(Some((0, 0)));
             *sum = sum.zip(usage).map(|(sum, usage)| (sum.0 + usage.0, sum.1 + usage.1));
@@ -109,7 +113,7 @@ impl Reading {
         Some(Sample {
             end: self.time.clone(),
             span_ms,
-            machine: self.machine.usage_since(before.machine, span_ms),
+            machine: self.machine.usage_since(previous.machine, span_ms),
             is_truncated: services.len() > SERVICES_MAX,
             services: services.into_iter().take(SERVICES_MAX).collect(),
         })
@@ -117,14 +121,14 @@ impl Reading {
 }
 
 pub(super) fn parse_machine_counters(stat: &str, meminfo: &str) -> Option<Counters> {
-    let numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
+    let numbers_after = |text: &str, key: &str| -> Option<Vec<u64>> {
         let line = text.lines().find_map(|line| line.strip_prefix(key))?;
         Some(line.split_ascii_whitespace().map_while(|word| word.parse().ok()).collect())
     };
-    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = numbers(stat, "cpu ")?[..] else { return None };
-    let kib = |key| numbers(meminfo, key)?.first().copied();
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = numbers_after(stat, "cpu ")?[..] else { return None };
+    let meminfo_kib = |key| numbers_after(meminfo, key)?.first().copied();
     Some(Counters {
         cpu_ns: (user + nice + system + irq + softirq).wrapping_mul(TICK_NS),
-        memory_bytes: kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) * 1024,
+        memory_bytes: meminfo_kib("MemTotal:")?.saturating_sub(meminfo_kib("MemAvailable:")?) * 1024,
     })
 }

@@ -8,7 +8,7 @@ use super::{POINT_COUNT, STEP_MS, sampler};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
-/// The newest sample stands for the present until the next one is overdue.
+/// How long the newest sample counts as the current usage: until the next sample is overdue.
 const FRESH_MS: i64 = STEP_MS + 10_000;
 
 /// Points by index. `None` is a gap, and times at which the node did not run the service are left out.
@@ -43,19 +43,20 @@ pub(super) fn read_series(
     end_age_ms: u32,
 ) -> io::Result<NodeSeries> {
     let intervals = read_intervals(ring, service_id, now)?;
-    let point = |index: u16| {
+    let point_at = |index: u16| {
         let age_ms = i64::from(end_age_ms) + i64::from(POINT_COUNT - 1 - index) * STEP_MS;
         let position = intervals.partition_point(|interval| interval.start_age_ms <= age_ms);
         let interval = intervals.get(position)?;
         let is_covered = interval.end_age_ms <= age_ms || position == 0 && interval.end_age_ms <= FRESH_MS;
-        let is_running_later = || intervals[..position].last().is_some_and(|it| it.value != Value::NotRunning);
+        let is_running_later =
+            || intervals[..position].last().is_some_and(|later_interval| later_interval.value != Value::NotRunning);
         match interval.value {
             Value::Measured(usage) if is_covered => Some((index, Some(usage))),
             Value::NotRunning if is_covered || !is_running_later() => None,
             _ => Some((index, None)),
         }
     };
-    Ok((0..POINT_COUNT).filter_map(point).collect())
+    Ok((0..POINT_COUNT).filter_map(point_at).collect())
 }
 
 /// Returns the newest interval first. Ages come from the uptime, which clock steps do not affect. The wall clock only determines when an
@@ -72,18 +73,20 @@ fn read_intervals(ring: &Ring, service_id: Option<&str>, now: &Moment) -> io::Re
         samples.push((sample.end, sample.span_ms, value));
     })?;
     let mut intervals: Vec<Interval> = Vec::new();
-    for boot in samples.chunk_by(|a, b| a.0.boot_id == b.0.boot_id).rev() {
-        let Some((last, ..)) = boot.last() else { continue };
-        let (last_age_ms, age_min_ms) = match last.boot_id == now.boot_id {
-            true => (now.uptime_ms.saturating_sub(last.uptime_ms), i64::MIN),
-            false => (now.wall_ms.saturating_sub(last.wall_ms), now.uptime_ms),
+    for boot_samples in samples.chunk_by(|a, b| a.0.boot_id == b.0.boot_id).rev() {
+        let Some((last_moment, ..)) = boot_samples.last() else { continue };
+        let (last_age_ms, age_min_ms) = match last_moment.boot_id == now.boot_id {
+            true => (now.uptime_ms.saturating_sub(last_moment.uptime_ms), i64::MIN),
+            false => (now.wall_ms.saturating_sub(last_moment.wall_ms), now.uptime_ms),
         };
         // A boot cannot have ended after the next one began, so its clock was wrong.
-        if last_age_ms.saturating_add(STEP_MS) < intervals.last().map_or(0, |it| it.start_age_ms).max(age_min_ms) {
+        if last_age_ms.saturating_add(STEP_MS)
+            < intervals.last().map_or(0, |interval| interval.start_age_ms).max(age_min_ms)
+        {
             continue;
         }
-        for (end, span_ms, value) in boot.iter().rev() {
-            let end_age_ms = last_age_ms.saturating_add(last.uptime_ms.saturating_sub(end.uptime_ms));
+        for (end, span_ms, value) in boot_samples.iter().rev() {
+            let end_age_ms = last_age_ms.saturating_add(last_moment.uptime_ms.saturating_sub(end.uptime_ms));
             let start_age_ms = end_age_ms.saturating_add(i64::from(*span_ms));
             if intervals.last().is_none_or(|later| later.start_age_ms <= end_age_ms) {
                 intervals.push(Interval { start_age_ms, end_age_ms, value: *value });

@@ -28,7 +28,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::streams;
 
-/// How often all leases are scanned. A younger lease may belong to a container that is being created or about to start.
+/// How often all leases are scanned. A lease younger than this may belong to a container that is being created or about to start.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The delay before a scan after the agent starts or a container exits, and before a retry when no manager answered.
@@ -53,37 +53,38 @@ enum LeaseState {
     Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
-/// The update for the swarm, and the time of the lease: a renewed lease needs the update again.
+/// The update to send to the swarm, and the time when the lease was taken. The time is included so that the update is sent again for a
+/// renewed lease.
 type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
 /// Reconciles leases for the life of the agent. `changed` is notified whenever containers may have been added or
 /// removed.
 pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, changed: Arc<Notify>) {
-    let (mut changes, mut reported, mut next) =
+    let (mut changes, mut reported, mut next_scan) =
         (watch_container_changes(&runtime).await, BTreeMap::new(), Instant::now() + RESCAN_DELAY);
     loop {
         // Cancel safe: a change is either taken or still in the stream.
         let container_filter = tokio::select! {
-            () = sleep_until(next) => None,
+            () = sleep_until(next_scan) => None,
             Some(change) = changes.next() => match change {
                 ContainerChange::Other(container) => Some(container),
                 // Delayed, so that a container that restarts at once never disappears from other nodes.
                 ContainerChange::Ended => {
                     changed.notify_one();
-                    next = next.min(Instant::now() + RESCAN_DELAY);
+                    next_scan = next_scan.min(Instant::now() + RESCAN_DELAY);
                     continue;
                 }
             },
         };
         changed.notify_one();
         if container_filter.is_none() {
-            next = Instant::now() + SCAN_INTERVAL;
+            next_scan = Instant::now() + SCAN_INTERVAL;
         }
         if let Err(error) = reconcile_leases(&engine, &runtime, container_filter, &mut reported).await {
             tracing::debug!(error = chain_of(&error), "cannot report containers to the swarm; will retry");
             // During a join, the agent runs before the node is in the swarm.
             if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
-                next = next.min(Instant::now() + RESCAN_DELAY);
+                next_scan = next_scan.min(Instant::now() + RESCAN_DELAY);
             }
         }
     }
@@ -114,22 +115,22 @@ async fn watch_container_changes(runtime: &Runtime) -> BoxStream<'static, Contai
     events.fuse().boxed()
 }
 
-/// Reports changes to the swarm, for all containers or `container_filter` one.
+/// Reports changes to the swarm, for all containers or only the one in `container_filter`.
 async fn reconcile_leases(
     engine: &Engine,
     runtime: &Runtime,
     container_filter: Option<String>,
     reported: &mut BTreeMap<Lease, AttachmentUpdate>,
 ) -> Result<()> {
-    let (markers, records, container) = (leases_directory(engine), runtime.clone(), container_filter.clone());
-    let states = run_blocking(move || Ok(scan_leases(&markers, &records, container.as_deref()))).await?;
+    let (marker_dir, scan_runtime, container) = (leases_directory(engine), runtime.clone(), container_filter.clone());
+    let states = run_blocking(move || Ok(scan_leases(&marker_dir, &scan_runtime, container.as_deref()))).await?;
     reported.retain(|lease, _| {
         states.contains_key(lease)
             || container_filter.as_ref().is_some_and(|container_filter| *container_filter != lease.container)
     });
     let mut outcome = Ok(());
     for (lease, state) in states {
-        let done = match state {
+        let result = match state {
             LeaseState::Gone => engine.try_release_leases(&[lease]).await,
             LeaseState::Forgotten(update, address) => {
                 reported.remove(&lease);
@@ -144,9 +145,9 @@ async fn reconcile_leases(
                 response.map(|_| drop(reported.insert(lease, update))).map_err(Into::into)
             }
         };
-        match done {
+        match result {
             Err(error) if error.kind().is_retryable() => return Err(error),
-            done => outcome = outcome.and(done),
+            result => outcome = outcome.and(result),
         }
     }
     outcome
@@ -161,7 +162,7 @@ async fn reacquire_lease(
 ) -> Result<()> {
     let (client, container, network) =
         (engine.connect_to_local_agent().await?, update.container_id.clone(), update.network_id.clone());
-    let request = |address: String| CreateAttachmentRequest {
+    let build_request = |address: String| CreateAttachmentRequest {
         network_ref: network.clone(),
         node_id: String::new(),
         container_id: container.clone(),
@@ -170,16 +171,16 @@ async fn reacquire_lease(
         address,
     };
     let Some(previous_address) = previous_address else {
-        let existing = client.create_attachment(request(String::new())).await?.attachment;
+        let existing = client.create_attachment(build_request(String::new())).await?.attachment;
         if existing.is_none_or(|existing| differs_from_attachment(&update, &existing)) {
             client.update_attachment(update).await?;
         }
         return Ok(());
     };
-    let response = match client.create_attachment(request(previous_address.to_string())).await {
+    let response = match client.create_attachment(build_request(previous_address.to_string())).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             tracing::warn!(container.id = container, address = %previous_address, "the container's address has been taken; allocating a new one");
-            client.create_attachment(request(String::new())).await?
+            client.create_attachment(build_request(String::new())).await?
         }
         response => response?,
     };
@@ -199,16 +200,16 @@ fn differs_from_attachment(update: &UpdateAttachmentRequest, existing: &Attachme
         || update.resting != existing.resting
 }
 
-/// Releases the lease if the container left meanwhile: its own release may have come before the new lease. Its record
-/// changes before it releases anything, so one of the two releases always comes last.
+/// Releases the lease if the container has left the network meanwhile, because the container's own release may have preceded the new lease.
+/// The container's record is updated before its leases are released, so one of the two releases always follows the new lease.
 async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
     let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
-    let is_on_it = run_blocking(move || match runtime.record(&container) {
+    let is_attached = run_blocking(move || match runtime.record(&container) {
         Ok((record, _)) => Ok(find_swarm_endpoint(&record, &network).is_some()),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
     });
-    if is_on_it.await? {
+    if is_attached.await? {
         return Ok(());
     }
     let marker = lease.marker_path(engine);
@@ -226,8 +227,8 @@ fn marker_age(path: &Path, modified: SystemTime) -> Duration {
 }
 
 /// The state of each lease, except those whose container is still being created.
-fn scan_leases(markers: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
-    let lease_state = |entry: std::fs::DirEntry| {
+fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
+    let read_lease_state = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let (container, network) = name
             .split_once('.')
@@ -235,7 +236,7 @@ fn scan_leases(markers: &Path, runtime: &Runtime, container_filter: Option<&str>
         let leased_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
         let age = marker_age(&entry.path(), leased_at);
         let is_past_creation = container_filter.is_some() || age > SCAN_INTERVAL;
-        let lease_state = match runtime.record(container) {
+        let read_lease_state = match runtime.record(container) {
             Ok((record, state)) => match find_swarm_endpoint(&record, network) {
                 Some(endpoint) if is_past_creation || state.started_at.is_some() => {
                     let update = UpdateAttachmentRequest {
@@ -267,9 +268,9 @@ fn scan_leases(markers: &Path, runtime: &Runtime, container_filter: Option<&str>
             Err(error) if error.is_not_found() && is_past_creation => LeaseState::Gone,
             Err(_) => return None,
         };
-        Some((Lease { container: container.to_owned(), network: network.to_owned() }, lease_state))
+        Some((Lease { container: container.to_owned(), network: network.to_owned() }, read_lease_state))
     };
-    std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(lease_state).collect()
+    std::fs::read_dir(marker_dir).into_iter().flatten().flatten().filter_map(read_lease_state).collect()
 }
 
 #[cfg(test)]

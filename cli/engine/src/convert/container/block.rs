@@ -28,19 +28,19 @@ pub(crate) fn parse_block_device_limits(resources: &Resources) -> Result<Vec<Blo
         limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
     }
     for (kind, devices) in throttle_lists_by_kind(resources) {
-        let limit = |device: &ThrottleDevice| BlockLimit { device: (&device.path).into(), kind, value: device.rate };
-        limits.extend(devices.iter().flatten().flatten().map(limit));
+        let to_limit = |device: &ThrottleDevice| BlockLimit { device: (&device.path).into(), kind, value: device.rate };
+        limits.extend(devices.iter().flatten().flatten().map(to_limit));
     }
     Ok(limits)
 }
 
 /// The kinds of limit that the request clears with an empty list.
 pub(crate) fn cleared_limit_kinds(resources: &Resources) -> Vec<BlockLimitKind> {
-    let weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
-    let rates = throttle_lists_by_kind(resources)
+    let clears_weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
+    let cleared_rates = throttle_lists_by_kind(resources)
         .into_iter()
         .filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));
-    weights.then_some(BlockLimitKind::Weight).into_iter().chain(rates.map(|(kind, _)| kind)).collect()
+    clears_weights.then_some(BlockLimitKind::Weight).into_iter().chain(cleared_rates.map(|(kind, _)| kind)).collect()
 }
 
 fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec<ThrottleDevice>>); 4] {
@@ -54,19 +54,21 @@ fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec
 
 /// The block I/O limits as `inspect` shows them, omitting unset ones.
 pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
-    let path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
-    let of_kind = |kind| limits.iter().filter(move |limit| limit.kind == kind);
-    let weights = of_kind(BlockLimitKind::Weight)
-        .map(|limit| WeightDevice { path: path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
-    let rates = |kind| {
-        omit_if_empty(of_kind(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect())
+    let device_path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
+    let limits_of_kind = |kind| limits.iter().filter(move |limit| limit.kind == kind);
+    let weights = limits_of_kind(BlockLimitKind::Weight)
+        .map(|limit| WeightDevice { path: device_path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
+    let throttle_devices = |kind| {
+        omit_if_empty(
+            limits_of_kind(kind).map(|limit| ThrottleDevice { path: device_path(limit), rate: limit.value }).collect(),
+        )
     };
     Resources {
         blkio_weight_device: omit_if_empty(weights.collect()),
-        blkio_device_read_bps: rates(BlockLimitKind::ReadBytes),
-        blkio_device_write_bps: rates(BlockLimitKind::WriteBytes),
-        blkio_device_read_iops: rates(BlockLimitKind::Reads),
-        blkio_device_write_iops: rates(BlockLimitKind::Writes),
+        blkio_device_read_bps: throttle_devices(BlockLimitKind::ReadBytes),
+        blkio_device_write_bps: throttle_devices(BlockLimitKind::WriteBytes),
+        blkio_device_read_iops: throttle_devices(BlockLimitKind::Reads),
+        blkio_device_write_iops: throttle_devices(BlockLimitKind::Writes),
         ..Resources::default()
     }
 }

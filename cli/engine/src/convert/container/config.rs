@@ -76,7 +76,7 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
 /// Parses the request's host configuration.
 fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
     let resources = &host.resources;
-    let listed = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
+    let list_or_empty = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
     let restart = parse_restart_policy(&host.restart_policy)?;
     if host.auto_remove && restart != RestartPolicy::No {
         return Err(Error::bad_argument("can't create 'AutoRemove' container with restart policy"));
@@ -85,34 +85,34 @@ fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
         limits: limits::parse_create_limits(resources)?,
         devices: resources.devices.iter().flatten().flatten().map(parse_device_mapping).collect::<Result<_>>()?,
         device_requests: resources.device_requests.iter().flatten().flatten().map(to_runtime_device_request).collect(),
-        device_rules: listed(&resources.device_cgroup_rules),
+        device_rules: list_or_empty(&resources.device_cgroup_rules),
         ulimits: resources.ulimits.iter().flatten().flatten().map(to_runtime_ulimit).collect(),
         cgroup_parent: resources.cgroup_parent.clone().filter(|parent| !parent.is_empty()),
-        volumes_from: listed(&host.volumes_from),
+        volumes_from: list_or_empty(&host.volumes_from),
         publish_all: host.publish_all_ports,
         restart,
         auto_remove: host.auto_remove,
-        cap_add: listed(&host.cap_add),
-        cap_drop: listed(&host.cap_drop),
+        cap_add: list_or_empty(&host.cap_add),
+        cap_drop: list_or_empty(&host.cap_drop),
         privileged: host.privileged,
         read_only: host.readonly_rootfs,
-        security_opt: listed(&host.security_opt)
+        security_opt: list_or_empty(&host.security_opt)
             .iter()
             .map(|text| parse_security_option(text))
             .collect::<Result<_>>()?,
         masked_paths: validate_system_paths("MaskedPaths", &host.masked_paths)?,
         read_only_paths: validate_system_paths("ReadonlyPaths", &host.readonly_paths)?,
         sysctls: host.sysctls.clone().unwrap_or_default(),
-        extra_hosts: listed(&host.extra_hosts),
-        dns: listed(&host.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
-        dns_search: listed(&host.dns_search),
-        dns_options: listed(&host.dns_options),
+        extra_hosts: list_or_empty(&host.extra_hosts),
+        dns: list_or_empty(&host.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
+        dns_search: list_or_empty(&host.dns_search),
+        dns_options: list_or_empty(&host.dns_options),
         log: to_runtime_log_config(&host.log_config),
         init: host.init.flatten(),
         oom_score_adj: host.oom_score_adj,
         shm_size: host.shm_size.filter(|bytes| *bytes != 0).map(i64::unsigned_abs),
         storage_opt: host.storage_opt.clone().unwrap_or_default(),
-        group_add: listed(&host.group_add),
+        group_add: list_or_empty(&host.group_add),
         pid_mode: host.pid_mode,
         ipc_mode: host.ipc_mode,
         uts_mode: host.uts_mode,
@@ -139,13 +139,13 @@ fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
 fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
     reject_unknown_fields(&host.other)?;
     reject_if_set("Cgroup", &host.cgroup)?;
-    let unless = |name: &str, value: &Option<String>, defaults: &[&str]| {
+    let reject_unless_default = |name: &str, value: &Option<String>, defaults: &[&str]| {
         reject_if_set(name, &value.as_deref().filter(|value| !defaults.contains(value)))
     };
     let not_supported = |reason: String| Error::new(ErrorKind::NotSupported, reason);
     validate_volume_driver(host.volume_driver.as_deref().unwrap_or_default()).map_err(not_supported)?;
-    unless("Isolation", &host.isolation, &["default"])?;
-    unless("Runtime", &host.runtime, &["libcontainer", "runc", "io.containerd.runc.v2"])?;
+    reject_unless_default("Isolation", &host.isolation, &["default"])?;
+    reject_unless_default("Runtime", &host.runtime, &["libcontainer", "runc", "io.containerd.runc.v2"])?;
     Ok(())
 }
 
@@ -220,8 +220,8 @@ fn validate_system_paths(name: &str, requested: &Maybe<Vec<String>>) -> Result<O
 }
 
 fn to_runtime_ulimit(limit: &docker::Ulimit) -> Ulimit {
-    let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
-    Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
+    let to_u64 = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
+    Ulimit { name: limit.name.clone(), soft: to_u64(limit.soft), hard: to_u64(limit.hard) }
 }
 
 fn parse_ip_address(text: &str) -> Result<std::net::IpAddr> {
@@ -252,14 +252,14 @@ pub(crate) fn parse_device_mapping(mapping: &docker::DeviceMapping) -> Result<De
     if !source.starts_with('/') {
         return Err(Error::bad_argument(format!("{source} is not an absolute path")));
     }
-    let or = |text: &str, fallback: &str| if text.is_empty() { fallback } else { text }.to_owned();
-    let permissions = or(&mapping.cgroup_permissions, "rwm");
+    let non_empty_or = |text: &str, fallback: &str| if text.is_empty() { fallback } else { text }.to_owned();
+    let permissions = non_empty_or(&mapping.cgroup_permissions, "rwm");
     if !permissions.bytes().all(|byte| b"rwm".contains(&byte)) {
         return Err(Error::bad_argument(format!(
             "invalid device specification: {source}: invalid device mode: {permissions}"
         )));
     }
-    Ok(Device { source: PathBuf::from(source), target: or(&mapping.path_in_container, source), permissions })
+    Ok(Device { source: PathBuf::from(source), target: non_empty_or(&mapping.path_in_container, source), permissions })
 }
 
 #[cfg(test)]

@@ -38,10 +38,10 @@ pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<Runt
             specs.push(MountSpec { target: target.to_owned(), ..MountSpec::default() });
         }
     }
-    let read = |spec: &MountSpec| {
+    let convert_mount = |spec: &MountSpec| {
         mount::validate_mount(spec).and_then(|()| mount::to_runtime_mount(spec)).map_err(Error::bad_argument)
     };
-    let mounts: Vec<RuntimeMount> = specs.iter().map(read).collect::<Result<_>>()?;
+    let mounts: Vec<RuntimeMount> = specs.iter().map(convert_mount).collect::<Result<_>>()?;
     match mount_point::duplicate(mounts.iter().map(|mount| mount.target.as_str())) {
         Some(target) => Err(Error::bad_argument(format!("Duplicate mount point: {target}"))),
         None => Ok(mounts),
@@ -51,7 +51,7 @@ pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<Runt
 /// An existing container's mounts for `inspect`. Each appears in exactly one field, so that the response can be used to
 /// create another container. Anonymous volumes are in `Volumes`.
 pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
-    let (mut binds, mut others, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
+    let (mut binds, mut other_mounts, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
     for mut spec in mounts.iter().map(mount::from_runtime_mount) {
         if spec.kind == Kind::Tmpfs {
             if spec != MountSpec::tmpfs(&spec.target, &spec.tmpfs_options) {
@@ -64,12 +64,12 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
         match format_as_bind_string(&MountSpec { writable_below: false, ..spec.clone() }) {
             Some(text) if text == spec.target => {}
             Some(text) => binds.push(text),
-            None => others.push(to_docker(&spec)),
+            None => other_mounts.push(to_docker(&spec)),
         }
     }
     HostConfig {
         binds: Some(none_if_empty(&binds)),
-        mounts: (!others.is_empty()).then_some(others),
+        mounts: (!other_mounts.is_empty()).then_some(other_mounts),
         tmpfs: (!tmpfs.is_empty()).then_some(tmpfs),
         ..HostConfig::default()
     }
@@ -77,21 +77,26 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 
 /// A task container's mounts for `inspect`. Services have only `Mounts`, so clients look there.
 pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
-    let one = |runtime_mount: &RuntimeMount| {
+    let convert_mount = |runtime_mount: &RuntimeMount| {
         let spec = mount::from_runtime_mount(runtime_mount);
-        let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
-        let tmpfs_size = option("size=").and_then(|size| size.parse().ok());
-        let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
+        let tmpfs_option =
+            |name: &str| spec.tmpfs_options.split(',').find_map(|tmpfs_option| tmpfs_option.strip_prefix(name));
+        let tmpfs_size = tmpfs_option("size=").and_then(|size| size.parse().ok());
+        let tmpfs_mode = tmpfs_option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
         to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
     };
-    HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..to_host_config(&[]) }
+    HostConfig {
+        mounts: (!mounts.is_empty()).then(|| mounts.iter().map(convert_mount).collect()),
+        ..to_host_config(&[])
+    }
 }
 
 /// The targets for `Volumes`: anonymous volumes that `host` does not list in `Mounts`.
 pub(crate) fn anonymous_volume_targets(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
-    let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
-    let remaining = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
-    remaining.map(|point| point.target.clone()).collect()
+    let is_shown =
+        |target: &str| host.mounts.iter().flatten().any(|mount| mount_point::same_place(&mount.target, target));
+    let unlisted = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
+    unlisted.map(|point| point.target.clone()).collect()
 }
 
 /// The `-v` syntax for a mount, if it can express it.
@@ -244,12 +249,12 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
         [source, target, options] => (source, target, options),
         _ => return Err(format!("invalid volume specification: '{text}'")),
     };
-    let invalid = |reason: &str| format!("invalid volume specification: '{text}': {reason}");
+    let invalid_spec_error = |reason: &str| format!("invalid volume specification: '{text}': {reason}");
     if !target.starts_with('/') {
-        return Err(invalid(&format!("invalid mount path: '{target}' mount path must be absolute")));
+        return Err(invalid_spec_error(&format!("invalid mount path: '{target}' mount path must be absolute")));
     }
     if mount_point::target(target).is_none() {
-        return Err(invalid("invalid specification: destination can't be '/'"));
+        return Err(invalid_spec_error("invalid specification: destination can't be '/'"));
     }
     let source = host_path(source);
     let kind = if source.starts_with('/') { Kind::Bind } else { Kind::Volume };
@@ -263,12 +268,17 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
         create_source: kind == Kind::Bind,
         ..MountSpec::default()
     };
-    let count = |kind: &[&str]| options.split(',').filter(|option| kind.contains(option)).count();
-    if [count(&["ro", "rw"]), count(&["z", "Z"]), count(&PROPAGATIONS), count(&["nocopy"])]
-        .iter()
-        .any(|count| *count > 1)
+    let count_options = |kind: &[&str]| options.split(',').filter(|option| kind.contains(option)).count();
+    if [
+        count_options(&["ro", "rw"]),
+        count_options(&["z", "Z"]),
+        count_options(&PROPAGATIONS),
+        count_options(&["nocopy"]),
+    ]
+    .iter()
+    .any(|count_options| *count_options > 1)
     {
-        return Err(invalid(&format!("invalid mode: {options}")));
+        return Err(invalid_spec_error(&format!("invalid mode: {options}")));
     }
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
@@ -279,7 +289,7 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
             propagation if PROPAGATIONS.contains(&propagation) && kind == Kind::Bind => {
                 spec.propagation = propagation.to_owned();
             }
-            _ => return Err(invalid(&format!("invalid mode: {options}"))),
+            _ => return Err(invalid_spec_error(&format!("invalid mode: {options}"))),
         }
     }
     Ok(spec)

@@ -19,9 +19,9 @@ const DEFAULT_BRIDGE: &str = "bridge";
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
 pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
     let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
-    let none = Named::default();
-    let requested =
-        request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
+    let no_endpoints = Named::default();
+    let requested_endpoints =
+        request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&no_endpoints);
     if request.config.network_disabled == Some(true) {
         return Ok((NetworkMode::None, Vec::new()));
     }
@@ -30,27 +30,31 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
     if let Some(exclusive_mode) = exclusive_network_mode(mode) {
         reject_links_with_shared_network(&exclusive_mode, &links)?;
         // Docker ignores the endpoints of a container that shares another's network.
-        if !matches!(exclusive_mode, NetworkMode::Container(_)) && requested.names().any(|name| name != mode) {
+        if !matches!(exclusive_mode, NetworkMode::Container(_)) && requested_endpoints.names().any(|name| name != mode)
+        {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
             ));
         }
-        if requested.iter().any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty())) {
+        if requested_endpoints
+            .iter()
+            .any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty()))
+        {
             return Err(aliases_unsupported_error());
         }
         return Ok((exclusive_mode, Vec::new()));
     }
     // `inspect` shows this after the container was disconnected from its last network.
-    if requested.names().eq(["none"]) {
+    if requested_endpoints.names().eq(["none"]) {
         return Ok((NetworkMode::None, Vec::new()));
     }
     let mut endpoints = Vec::new();
     let is_default = matches!(mode, "" | "default" | DEFAULT_BRIDGE);
     // As in Docker, the mode only names the network if no endpoints are listed.
-    if requested.is_empty() && !is_default {
+    if requested_endpoints.is_empty() && !is_default {
         endpoints.push(to_endpoint_config(mode, &EndpointSettings::default())?);
     }
-    for (name, settings) in requested.iter() {
+    for (name, settings) in requested_endpoints.iter() {
         if exclusive_network_mode(name).is_some() {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
@@ -64,10 +68,12 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
     if endpoints.is_empty() && (mac.is_some() || !links.is_empty()) {
         endpoints.push(EndpointConfig { network: DEFAULT_BRIDGE.to_owned(), ..EndpointConfig::default() });
     }
-    if let Some(first) = endpoints.first_mut() {
-        first.mac = first.mac.take().or(mac.cloned());
-        // Docker's client sends links in both places.
-        first.links.extend(links.into_iter().filter(|link| !first.links.contains(link)).collect::<Vec<_>>());
+    if let Some(first_endpoint) = endpoints.first_mut() {
+        first_endpoint.mac = first_endpoint.mac.take().or(mac.cloned());
+        // Docker's client sends links both in `HostConfig` and in the endpoint settings.
+        first_endpoint
+            .links
+            .extend(links.into_iter().filter(|link| !first_endpoint.links.contains(link)).collect::<Vec<_>>());
     }
     Ok((NetworkMode::Endpoints, endpoints))
 }
@@ -83,11 +89,11 @@ fn exclusive_network_mode(mode: &str) -> Option<NetworkMode> {
 
 /// `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWN/ALIAS` as `inspect` shows it.
 fn parse_link(text: &str) -> Result<Link> {
-    let malformed = || Error::bad_argument(format!("bad format for links: {text}"));
+    let format_error = || Error::bad_argument(format!("bad format for links: {text}"));
     let (container, alias) = match text.split(':').collect::<Vec<_>>().as_slice() {
         [name] if !name.is_empty() => (*name, *name),
         [name, alias] if !name.is_empty() && !alias.is_empty() => (*name, *alias),
-        _ => return Err(malformed()),
+        _ => return Err(format_error()),
     };
     let alias = if alias.starts_with('/') { alias.rsplit('/').next().unwrap_or_default() } else { alias };
     Ok(Link { container: container.trim_start_matches('/').to_owned(), alias: alias.to_owned() })
@@ -131,11 +137,12 @@ pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Res
             "invalid config for network bridge: user specified IP address is supported on user defined networks only",
         ));
     }
-    let invalid = |family: &str, text: &str| Error::bad_argument(format!("invalid {family} address: {text}"));
+    let invalid_address_error =
+        |family: &str, text: &str| Error::bad_argument(format!("invalid {family} address: {text}"));
     Ok(EndpointConfig {
         network: network.to_owned(),
-        address: ipv4.map(|text| text.parse().map_err(|_| invalid("IPv4", &text))).transpose()?,
-        ipv6_address: ipv6.map(|text| text.parse().map_err(|_| invalid("IPv6", &text))).transpose()?,
+        address: ipv4.map(|text| text.parse().map_err(|_| invalid_address_error("IPv4", &text))).transpose()?,
+        ipv6_address: ipv6.map(|text| text.parse().map_err(|_| invalid_address_error("IPv6", &text))).transpose()?,
         link_local: addresses
             .link_local_ips
             .iter()
@@ -153,8 +160,8 @@ pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Res
     })
 }
 
-/// Whether the settings were copied from `inspect`, with a MAC address that was derived from the IP address. Kept, it would collide
-/// with the next container that gets that address.
+/// Whether the settings were copied from `inspect`, with a MAC address that was derived from the IP address. Reusing that MAC address would
+/// collide with the next container that gets the IP address.
 fn is_generated_mac(settings: &EndpointSettings) -> bool {
     settings.ip_address.parse::<Ipv4Addr>().is_ok_and(|address| {
         let [a, b, c, d] = address.octets();

@@ -68,8 +68,8 @@ fn parse_port_request(key: &str, binding: &PortBinding) -> Result<PortRequest> {
     let address = match binding.host_ip.as_str() {
         "" => None,
         text => {
-            let invalid = || Error::bad_argument(format!("invalid IP address: {text}"));
-            Some(text.parse().map_err(|_| invalid())?)
+            let invalid_ip_error = || Error::bad_argument(format!("invalid IP address: {text}"));
+            Some(text.parse().map_err(|_| invalid_ip_error())?)
         }
     };
     let host = match binding.host_port.as_str() {

@@ -23,7 +23,7 @@ fn validate_host_config(host: &HostConfig) -> Result<(), String> {
     let (ipc, pid) = (host.ipc_mode.as_str(), host.pid_mode.as_str());
     for (name, mode, is_valid) in [
         ("IPC", ipc, matches!(ipc, "" | "none" | "private" | "host" | "shareable") || is_container(ipc)),
-        // `private` is skep's, as in Podman.
+        // The `private` mode is a skep extension, which Podman also has.
         ("PID", pid, matches!(pid, "" | "host" | "private") || is_container(pid)),
         ("UTS", &host.uts_mode, matches!(host.uts_mode.as_str(), "" | "host" | "private")),
         ("cgroup namespace", &host.cgroupns_mode, matches!(host.cgroupns_mode.as_str(), "" | "host" | "private")),
@@ -38,7 +38,7 @@ fn validate_host_config(host: &HostConfig) -> Result<(), String> {
     for key in host.port_bindings.iter().flat_map(|ports| ports.names()) {
         let port = key.split('/').next().unwrap_or_default();
         if !port.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
-            // Docker finds this while it decodes the body.
+            // Docker detects an invalid port while decoding the body, so it reports a JSON error.
             return Err(format!("invalid JSON: invalid port '{port}': invalid syntax"));
         }
     }

@@ -96,9 +96,10 @@ pub(crate) fn merge_spec(spec: &mut ServiceSpec, requested: &docker::ServiceSpec
     set_if_some(&mut annotations.labels, requested.labels.as_ref());
     let task = spec.task.get_or_insert_default();
     merge_task_spec(task, &requested.task_template)?;
-    let in_template = requested.task_template.networks.as_ref();
+    let template_networks = requested.task_template.networks.as_ref();
     // Clients older than API 1.25 send the networks outside the task template.
-    let networks = in_template.filter(|networks| !networks.is_empty()).or(requested.networks.as_ref()).or(in_template);
+    let networks =
+        template_networks.filter(|networks| !networks.is_empty()).or(requested.networks.as_ref()).or(template_networks);
     if let Some(networks) = networks {
         task.networks = networks.iter().map(to_proto_network).collect();
     }
@@ -178,21 +179,21 @@ pub(crate) fn to_proto_backup(requested: &docker::VolumeBackup) -> Result<Backup
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown condition.
 pub(crate) fn to_proto_dependency(requested: &docker::Dependency) -> Result<Dependency> {
-    let mut before = Dependency { service: requested.service.clone(), ..Dependency::default() };
+    let mut dependency = Dependency { service: requested.service.clone(), ..Dependency::default() };
     let condition = parse_enum(requested.condition.as_deref(), |condition| {
         format!("invalid condition {condition:?}, only started, healthy and completed are supported")
     })?;
-    before.set_condition(condition.unwrap_or_default());
-    Ok(before)
+    dependency.set_condition(condition.unwrap_or_default());
+    Ok(dependency)
 }
 
 /// A maximum of 0 disables autoscaling.
 fn merge_autoscale(limits: &mut Option<Autoscale>, requested: &docker::Autoscale) {
-    let set = limits.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
-    set_if_some(&mut set.min_replicas, requested.min_replicas.as_ref());
-    set_if_some(&mut set.max_replicas, requested.max_replicas.as_ref());
-    set_if_some(&mut set.cpu_percent, requested.cpu_percent.as_ref());
-    set_if_some(&mut set.memory_percent, requested.memory_percent.as_ref());
+    let autoscale = limits.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
+    set_if_some(&mut autoscale.min_replicas, requested.min_replicas.as_ref());
+    set_if_some(&mut autoscale.max_replicas, requested.max_replicas.as_ref());
+    set_if_some(&mut autoscale.cpu_percent, requested.cpu_percent.as_ref());
+    set_if_some(&mut autoscale.memory_percent, requested.memory_percent.as_ref());
     if requested.max_replicas == Some(0) {
         *limits = None;
     }
@@ -246,10 +247,10 @@ fn merge_update_config(
     if let Some(ratio) = requested.max_failure_ratio.clone() {
         config.max_failure_ratio = ratio.checked()?.value();
     }
-    let refused = |action: &str| format!("invalid failure action {action:?}");
-    match parse_enum(requested.failure_action.as_deref(), refused)? {
+    let invalid_action_message = |action: &str| format!("invalid failure action {action:?}");
+    match parse_enum(requested.failure_action.as_deref(), invalid_action_message)? {
         Some(UpdateFailureAction::Rollback) if !may_roll_back => {
-            return Err(Error::bad_argument(refused(UpdateFailureAction::Rollback.word())));
+            return Err(Error::bad_argument(invalid_action_message(UpdateFailureAction::Rollback.word())));
         }
         Some(action) => config.set_failure_action(action),
         None => {}
@@ -353,7 +354,7 @@ fn to_blob_reference(
 ) -> Result<BlobReference> {
     let file = requested.file.clone().unwrap_or_default();
     let name = name.cloned().unwrap_or_default();
-    let number = |field: &str, text: Option<String>| match text.as_deref() {
+    let parse_id = |field: &str, text: Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => text
             .parse()
@@ -367,8 +368,8 @@ fn to_blob_reference(
     Ok(BlobReference {
         blob_id: id.cloned().unwrap_or_default(),
         target: file.name.unwrap_or_else(|| name.clone()),
-        uid: number("uid", file.uid)?,
-        gid: number("gid", file.gid)?,
+        uid: parse_id("uid", file.uid)?,
+        gid: parse_id("gid", file.gid)?,
         mode: file.mode.unwrap_or(FILE_MODE_DEFAULT),
         version: requested.content_version.unwrap_or_default(),
         on_change: requested.on_change.clone().unwrap_or_default(),
@@ -569,14 +570,14 @@ fn merge_container(container: &mut ContainerSpec, requested: &docker::ContainerS
 }
 
 fn to_proto_hooks(requested: &[docker::Hook]) -> Vec<Hook> {
-    let hook = |requested: &docker::Hook| Hook {
+    let to_hook = |requested: &docker::Hook| Hook {
         command: requested.cmd.clone(),
         env: requested.env.clone(),
         user: requested.user.clone(),
         dir: requested.working_dir.clone(),
         privileged: requested.privileged,
     };
-    requested.iter().map(hook).collect()
+    requested.iter().map(to_hook).collect()
 }
 
 /// Converts a device, given by its path or name on the task's node.

@@ -1,6 +1,6 @@
 //! The build cache: buildah's storage of base images and of the layers of every step.
 //!
-//! Builds hold a shared lock on it. A process that gets the exclusive lock cleans it up.
+//! Builds hold a shared lock on the cache. A process that gets the exclusive lock cleans the cache up.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,9 +41,9 @@ impl Engine {
         let Some(_lock) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| matches) else {
             return Ok(0);
         };
-        let before = cache.size();
+        let size_before = cache.size();
         cache.clear();
-        Ok(before.saturating_sub(cache.size()))
+        Ok(size_before.saturating_sub(cache.size()))
     }
 
     /// The whole build cache as one record.
@@ -75,8 +75,8 @@ impl Cache {
 
     /// When the last build started. A cache without the marker file counts as very old.
     fn last_used_at(&self) -> Timestamp {
-        let written = fs::metadata(self.last_used_path()).and_then(|mark| mark.modified()).ok();
-        written.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
+        let mtime = fs::metadata(self.last_used_path()).and_then(|marker_metadata| marker_metadata.modified()).ok();
+        mtime.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
     }
 
     fn storage_path(&self) -> PathBuf {
@@ -117,8 +117,8 @@ impl Cache {
         }
         // Remove the containers left by killed builds.
         self.run_buildah(&["rm", "--all"]);
-        let listed = self.run_buildah(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
-        let names: Vec<&str> = mutable_image_names(&listed).collect();
+        let image_list = self.run_buildah(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
+        let names: Vec<&str> = mutable_image_names(&image_list).collect();
         if !names.is_empty() {
             self.run_buildah(&[&["rmi"][..], &names].concat());
         }
@@ -132,8 +132,8 @@ impl Cache {
 
     fn is_under_disk_pressure(&self) -> bool {
         rustix::fs::statvfs(&self.directory).is_ok_and(|disk| {
-            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            should_evict_cache(bytes(disk.f_bavail), bytes(disk.f_blocks), || self.size())
+            let to_bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            should_evict_cache(to_bytes(disk.f_bavail), to_bytes(disk.f_blocks), || self.size())
         })
     }
 
@@ -167,8 +167,8 @@ fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) 
 
 /// The host uid and gid of this process, if rootless.
 fn rootless_ids() -> Option<(u32, u32)> {
-    let users = IdMap::of_users();
-    if users.is_partial() { users.outside(0).zip(IdMap::of_groups().outside(0)) } else { None }
+    let uid_map = IdMap::of_users();
+    if uid_map.is_partial() { uid_map.outside(0).zip(IdMap::of_groups().outside(0)) } else { None }
 }
 
 /// The name in buildah's storage of an image imported from the local store.

@@ -15,27 +15,29 @@ use nix::unistd::Pid;
 /// Runs a command to completion. If the other end of `cancel_fd` is closed, kills its process group.
 pub(super) fn run_cancellable_command(command: &mut Command, cancel_fd: Option<&OwnedFd>) -> io::Result<ExitStatus> {
     let Some(cancel_fd) = cancel_fd else { return command.status() };
-    let (finished, running) = io::pipe()?;
+    let (exit_reader, exit_writer) = io::pipe()?;
     // Use a new process group, so that cancellation can kill all of it.
     let mut child = command.process_group(0).spawn()?;
-    let group = Pid::from_raw(child.id().cast_signed());
+    let process_group = Pid::from_raw(child.id().cast_signed());
     thread::scope(|scope| {
         // If the thread cannot be spawned, the process runs to completion even when cancelled.
-        thread::Builder::new().spawn_scoped(scope, || kill_on_cancel(group, cancel_fd.as_fd(), finished.as_fd())).ok();
+        thread::Builder::new()
+            .spawn_scoped(scope, || kill_on_cancel(process_group, cancel_fd.as_fd(), exit_reader.as_fd()))
+            .ok();
         // Do not reap yet, so that the pid cannot be reused while it may still be killed.
-        while waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
-        drop(running);
+        while waitid(Id::Pid(process_group), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
+        drop(exit_writer);
     });
     child.wait()
 }
 
 /// Waits for a hangup on either descriptor, and kills the process group if it was on `cancel_fd`.
-fn kill_on_cancel(group: Pid, cancel_fd: BorrowedFd<'_>, finished: BorrowedFd<'_>) {
+fn kill_on_cancel(process_group: Pid, cancel_fd: BorrowedFd<'_>, exit_fd: BorrowedFd<'_>) {
     // poll(2) reports a hangup even if no events are requested.
-    let mut ends = [cancel_fd, finished].map(|end| PollFd::new(end, PollFlags::empty()));
-    while poll(&mut ends, PollTimeout::NONE) == Err(Errno::EINTR) {}
-    if ends[0].any().unwrap_or(true)
-        && let Err(errno) = killpg(group, Signal::SIGKILL)
+    let mut poll_fds = [cancel_fd, exit_fd].map(|fd| PollFd::new(fd, PollFlags::empty()));
+    while poll(&mut poll_fds, PollTimeout::NONE) == Err(Errno::EINTR) {}
+    if poll_fds[0].any().unwrap_or(true)
+        && let Err(errno) = killpg(process_group, Signal::SIGKILL)
     {
         tracing::warn!(%errno, "cannot kill a cancelled build");
     }

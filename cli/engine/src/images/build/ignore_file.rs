@@ -9,9 +9,9 @@ use super::BuildImage;
 pub(super) fn normalised_ignore_patterns(request: &BuildImage) -> Option<String> {
     let context = Path::new(&request.context);
     let dockerfile = request.values("file").next().unwrap_or("Dockerfile");
-    let per_dockerfile = [".dockerignore", ".containerignore"].map(|suffix| format!("{dockerfile}{suffix}"));
-    let mut preferred = per_dockerfile.iter().flat_map(|name| [PathBuf::from(name), context.join(name)]);
-    if context.join(".containerignore").exists() || preferred.any(|path| path.exists()) {
+    let per_dockerfile_names = [".dockerignore", ".containerignore"].map(|suffix| format!("{dockerfile}{suffix}"));
+    let mut preferred_files = per_dockerfile_names.iter().flat_map(|name| [PathBuf::from(name), context.join(name)]);
+    if context.join(".containerignore").exists() || preferred_files.any(|path| path.exists()) {
         return None;
     }
     let path = context.join(".dockerignore");

@@ -8,18 +8,19 @@ use crate::error::{Error, Result};
 const KNOWN: &str = "ADD ARG CMD COPY ENTRYPOINT ENV EXPOSE FROM HEALTHCHECK LABEL MAINTAINER ONBUILD RUN SHELL \
                      STOPSIGNAL USER VOLUME WORKDIR";
 
-/// Refuses a local Dockerfile with an unknown instruction, in Docker's words.
+/// Rejects a local Dockerfile that has an unknown instruction, with Docker's error message.
 pub(super) fn reject_unknown(request: &BuildImage) -> Result<()> {
     // buildah runs `*.in` files through the C preprocessor.
     if !Path::new(&request.context).is_dir() || request.values("file").any(|file| file.ends_with(".in")) {
         return Ok(());
     }
     let text = request.read_dockerfile().unwrap_or_default();
-    let Some((line, word)) = first_unknown(&text) else { return Ok(()) };
-    Err(Error::bad_argument(format!("dockerfile parse error on line {line}: unknown instruction: {word}")))
+    let Some((line, instruction)) = first_unknown(&text) else { return Ok(()) };
+    Err(Error::bad_argument(format!("dockerfile parse error on line {line}: unknown instruction: {instruction}")))
 }
 
-/// The line number and the word. Whatever follows a here-document or an `escape` directive is left to buildah.
+/// The line number and name of the first unknown instruction. Text after a here-document or an `escape` directive is left for buildah to
+/// check.
 fn first_unknown(text: &str) -> Option<(usize, &str)> {
     let mut is_continued = false;
     for (index, line) in text.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {

@@ -17,7 +17,7 @@ pub(super) struct AuthFile {
 }
 
 impl AuthFile {
-    /// Holds `text` until it is dropped.
+    /// Creates a memfd that holds `text` until the returned value is dropped.
     pub(super) fn create(text: &str) -> Result<Self> {
         let proc_self = Path::new("/proc/self");
         let create_memfd = || -> io::Result<Self> {

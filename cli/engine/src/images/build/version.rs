@@ -16,8 +16,8 @@ impl Version {
         let text =
             output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         check_exit_status("version check", output.map(|output| output.status))?;
-        let unknown = || format!("cannot find the version in the output of `buildah --version`: {text:?}");
-        Self::parse(&text).ok_or_else(|| Error::new(ErrorKind::NotSupported, unknown()))
+        let parse_error_message = || format!("cannot find the version in the output of `buildah --version`: {text:?}");
+        Self::parse(&text).ok_or_else(|| Error::new(ErrorKind::NotSupported, parse_error_message()))
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -26,7 +26,7 @@ impl Version {
         Some(Self(numbers.next()??, numbers.next()??))
     }
 
-    /// Pulls base images `always`, or only if they are missing. Since 1.35, `--pull=false` means never.
+    /// The flag that pulls base images `always`, or only if they are missing. Since buildah 1.35, `--pull=false` means never.
     pub(super) fn pull_flag(self, always: bool) -> &'static str {
         match always {
             true if self >= Self(1, 24) => "--pull=always",

@@ -12,11 +12,11 @@ use skep_worker::TemplateContext;
 use super::{OneOffOptions, VolumeAccess, require_support};
 use crate::error::{Error, Result};
 
-/// A service, and the state of the swarm around it.
+/// The service that a one-off job is derived from, and the related swarm state.
 #[derive(Default)]
 pub(super) struct Source {
     pub(super) service: Service,
-    /// Whether its spec waits for a dependency.
+    /// Whether the rollout of the service's spec is waiting for a dependency.
     pub(super) is_spec_withheld: bool,
     /// The service's tasks.
     pub(super) tasks: Vec<Task>,
@@ -49,11 +49,13 @@ impl Source {
         &self.service.spec.annotations.name
     }
 
-    /// The spec that a crashed task would be replaced with: not that of an update that waits, has failed or is a canary.
+    /// The spec that a crashed task would be replaced with. This is the previous spec while an update is waiting for a dependency, is
+    /// paused or is in its canary phase.
     fn admitted_task_spec(&self) -> &TaskSpec {
         let state = self.service.update_status.as_ref().map(|status| status.state);
-        let is_held = self.is_spec_withheld || matches!(state, Some(UpdateState::Paused | UpdateState::Canary));
-        &self.service.previous_spec.as_ref().filter(|_| is_held).unwrap_or(&self.service.spec).task
+        let uses_previous_spec =
+            self.is_spec_withheld || matches!(state, Some(UpdateState::Paused | UpdateState::Canary));
+        &self.service.previous_spec.as_ref().filter(|_| uses_previous_spec).unwrap_or(&self.service.spec).task
     }
 
     fn restrict_mounts(&self, task: &mut TaskSpec, access: VolumeAccess) -> Result<Vec<String>> {
@@ -66,11 +68,11 @@ impl Source {
             .for_each(|it| it.source.clear());
         mounts.retain(|mount| access != VolumeAccess::None || !is_persistent(mount));
         let is_in_use = |task: &Task| task.is_on_its_node() || task.is_desired_to_run() && !task.has_completed();
-        let mut restricted = Vec::new();
+        let mut read_only_targets = Vec::new();
         for mount in mounts.iter_mut().filter(|mount| is_persistent(mount) && !mount.read_only) {
             if access == VolumeAccess::ReadOnly {
                 mount.read_only = true;
-                restricted.push(mount.target.clone());
+                read_only_targets.push(mount.target.clone());
             } else if task.single && self.tasks.iter().any(is_in_use) {
                 return Err(Error::conflict(format!(
                     "service {} is --single, so {} must not have a second writer: scale it to 0 first, or use `skep service exec`",
@@ -79,10 +81,10 @@ impl Source {
                 )));
             }
         }
-        Ok(restricted)
+        Ok(read_only_targets)
     }
 
-    /// Keeps the task off old nodes and, if it mounts the service's data, on the node that has that.
+    /// Keeps the task off nodes that are too old for one-off tasks. If it mounts the service's data, pins it to the node with that data.
     fn place_task(&self, task: &mut TaskSpec) -> Result<()> {
         let location = self.data_location().filter(|_| task.container.mounts.iter().any(is_persistent));
         let volume = task.data_mounts().next().map(|mount| mount.source.clone());
@@ -98,8 +100,8 @@ impl Source {
                 )));
             }
             (None, None) => {
-                let old = self.nodes.iter().filter(|node| require_support(node).is_err());
-                task.placement.constraints.extend(old.map(|node| format!("node.id!={}", node.id)));
+                let unsupported_nodes = self.nodes.iter().filter(|node| require_support(node).is_err());
+                task.placement.constraints.extend(unsupported_nodes.map(|node| format!("node.id!={}", node.id)));
             }
         }
         let templates = self.template_context(location);
@@ -114,21 +116,23 @@ impl Source {
 
     /// The node and slot of the first running task, or else of the first recorded volume, or else of the last task that ran.
     fn data_location(&self) -> Option<(&Node, u64)> {
-        let running = self.tasks.iter().filter(|task| task.state() == TaskState::Running && task.is_desired_to_run());
-        let running = running.map(|task| (task.slot, task.node_id.as_str())).min();
-        let recorded = self.volumes.iter().filter_map(|volume| {
+        let running_location =
+            self.tasks.iter().filter(|task| task.state() == TaskState::Running && task.is_desired_to_run());
+        let running_location = running_location.map(|task| (task.slot, task.node_id.as_str())).min();
+        let volume_locations = self.volumes.iter().filter_map(|volume| {
             let slot = volume.users.iter().filter(|user| user.service == self.name()).map(|user| user.slot).min()?;
             Some((slot, volume.copy.as_ref()?.node_id.as_str()))
         });
         let has_run = |task: &&Task| {
             task.status.running_at_ns != 0 || matches!(task.state(), TaskState::Complete | TaskState::Failed)
         };
-        let last = self.tasks.iter().filter(has_run).max_by_key(|task| task.made_at_version);
-        let (slot, id) = running.or(recorded.min()).or(last.map(|task| (task.slot, task.node_id.as_str())))?;
+        let last_task = self.tasks.iter().filter(has_run).max_by_key(|task| task.made_at_version);
+        let (slot, id) =
+            running_location.or(volume_locations.min()).or(last_task.map(|task| (task.slot, task.node_id.as_str())))?;
         Some((self.nodes.iter().find(|node| node.id.as_str() == id)?, slot))
     }
 
-    /// What templates see in a task of the service, rather than of the job.
+    /// The template values of a task of the original service, rather than of the one-off job.
     fn template_context(&self, location: Option<(&Node, u64)>) -> TemplateContext {
         let task = Task {
             service_id: self.service.id.clone(),
@@ -162,7 +166,7 @@ fn escape_template(text: &str) -> String {
     text.replace("{{", r#"{{"{{"}}"#)
 }
 
-/// Removes whatever would send the service's traffic to the task, or run anything but its command, once.
+/// Removes the settings that would send the service's traffic to the task, restart it, or run health checks and hooks in it.
 fn remove_service_duties(task: &mut TaskSpec) {
     task.restart.insert(Default::default()).condition = RestartCondition::None;
     (task.single, task.stop_drain_ns) = (false, Some(0));
@@ -171,7 +175,8 @@ fn remove_service_duties(task: &mut TaskSpec) {
         network.virtual_address = Default::default();
     }
     let container = &mut task.container;
-    // Labels select containers for stacks and proxies. A private SELinux relabel would lock the service's tasks out.
+    // Clear the labels, because stacks and proxies select containers by them, and because a private SELinux relabel would lock the
+    // service's tasks out.
     container.labels.clear();
     container.hostname.clear();
     container.health_check = Some(HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() });

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
 use crate::services::logs::{ReadServiceLogs, ServiceLog};
 
-/// The time for a request with its retries.
+/// The timeout for a request, including its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,9 +47,9 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if there is no leader for a long time.
     pub async fn final_events(&self, ids: &[String]) -> Result<Vec<Event>> {
-        let listed = request_across_elections(|| self.client().list_services(ListServicesRequest {})).await?;
-        let services: Vec<Service> = listed.services.into_iter().map(Service::from).collect();
-        let events = |service: &Service| {
+        let response = request_across_elections(|| self.client().list_services(ListServicesRequest {})).await?;
+        let services: Vec<Service> = response.services.into_iter().map(Service::from).collect();
+        let events_for_service = |service: &Service| {
             let converged = Event::Converged(service.id.to_string());
             match service.update_status.clone().map(|status| (status.state, status.message)) {
                 _ if service.spec.schedule.is_some() => vec![next_run_event(service)],
@@ -59,7 +59,11 @@ impl Swarm {
                 _ => vec![converged],
             }
         };
-        Ok(ids.iter().filter_map(|id| services.iter().find(|it| it.id == id.as_str())).flat_map(events).collect())
+        Ok(ids
+            .iter()
+            .filter_map(|id| services.iter().find(|it| it.id == id.as_str()))
+            .flat_map(events_for_service)
+            .collect())
     }
 
     /// The current state of a release; `None` if it was removed.
@@ -85,9 +89,9 @@ impl Swarm {
             ServiceLog::Line(line) => Ok(String::from_utf8_lossy(&line.line).trim_end().to_owned()),
             ServiceLog::Notice(notice) => Err(Error::new(ErrorKind::Unavailable, notice)),
         };
-        let read =
+        let read_lines =
             async { self.service_logs(task_id, &options).await?.take(count.into()).map(to_text).try_collect().await };
-        timeout(LOG_TIMEOUT, read)
+        timeout(LOG_TIMEOUT, read_lines)
             .await
             .map_err(|_| Error::new(ErrorKind::Timeout, "its node did not answer in time"))?
     }
@@ -103,6 +107,6 @@ where
             response => response,
         }
     };
-    let silence = |_| Error::new(ErrorKind::Unavailable, "the managers do not answer: see `skep node ls`");
-    Ok(timeout(REQUEST_TIMEOUT, attempts).await.map_err(silence)??)
+    let timeout_error = |_| Error::new(ErrorKind::Unavailable, "the managers do not answer: see `skep node ls`");
+    Ok(timeout(REQUEST_TIMEOUT, attempts).await.map_err(timeout_error)??)
 }

@@ -23,7 +23,7 @@ pub(super) struct Observation {
     /// The managers see this node at an address that it does not have.
     pub is_behind_nat: bool,
     pub is_active: bool,
-    /// The keys on disk follow the swarm's autolock setting.
+    /// Whether the encryption of the keys on disk matches the swarm's autolock setting.
     pub has_locked_keys: bool,
     pub agent_error: String,
 }
@@ -37,17 +37,18 @@ impl Observation {
         let probe = &self.probe;
         let mut problems: Vec<Finding> = self.membership_problem().into_iter().collect();
         if let Some(leader) = &probe.leader {
-            let inbound = self.inbound_problem(leader);
-            // A wrong address explains all that follows. If the leader gets through, the address is right.
-            if let Some(cause) = self.address_problem(leader).filter(|_| inbound.is_some()) {
+            let inbound_problem = self.inbound_problem(leader);
+            // A wrong advertised address would explain all the problems checked below. If the leader can reach this node, the address is
+            // correct.
+            if let Some(cause) = self.address_problem(leader).filter(|_| inbound_problem.is_some()) {
                 problems.insert(0, cause);
             }
-            problems.extend(inbound);
+            problems.extend(inbound_problem);
             problems.extend(self.peer_problems(leader, self.receives_udp));
         }
-        let others: Vec<Vec<Finding>> = probe.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
-        let is_isolated_leader = probe.leader.is_none() && others.iter().all(|findings| !findings.is_empty());
-        let mut warnings: Vec<Finding> = others.into_iter().flatten().collect();
+        let peer_findings: Vec<Vec<Finding>> = probe.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
+        let is_isolated_leader = probe.leader.is_none() && peer_findings.iter().all(|findings| !findings.is_empty());
+        let mut warnings: Vec<Finding> = peer_findings.into_iter().flatten().collect();
         if is_isolated_leader {
             problems.append(&mut warnings);
         }
@@ -89,16 +90,18 @@ impl Observation {
         if advertised.is_empty() || advertised == source || source.parse::<Ipv4Addr>().ok()?.is_loopback() {
             return None;
         }
-        let mismatch = format!("it advertises {advertised}, but the managers see it as {source}");
-        let rejoin = format!("leave the swarm and join again with --advertise-addr {source}");
+        let mismatch_message = format!("it advertises {advertised}, but the managers see it as {source}");
+        let rejoin_remedy = format!("leave the swarm and join again with --advertise-addr {source}");
         Some(match self.is_behind_nat {
             true => Finding::new(
-                format!("this node is behind NAT: {mismatch}"),
-                format!("forward the ports below, then {rejoin}; or connect the nodes by a VPN"),
+                format!("this node is behind NAT: {mismatch_message}"),
+                format!("forward the ports below, then {rejoin_remedy}; or connect the nodes by a VPN"),
             ),
             false => Finding::new(
-                format!("this node may use the wrong address: {mismatch}"),
-                format!("if the other nodes have no route to {advertised}, {rejoin} and no other --data-path-addr"),
+                format!("this node may use the wrong address: {mismatch_message}"),
+                format!(
+                    "if the other nodes have no route to {advertised}, {rejoin_remedy} and no other --data-path-addr"
+                ),
             ),
         })
     }
@@ -116,14 +119,14 @@ impl Observation {
                 format!("{}, and check that node's --advertise-addr", open_on(NODE_PORT, &peer.hostname)),
             )
         });
-        let tunnel = self.tunnel_problem(peer, receives_udp).filter(|_| self.probe.has_ingress_network);
-        node_port.into_iter().chain(tunnel).map(|finding| about_peer(finding, peer)).collect()
+        let tunnel_finding = self.tunnel_problem(peer, receives_udp).filter(|_| self.probe.has_ingress_network);
+        node_port.into_iter().chain(tunnel_finding).map(|finding| about_peer(finding, peer)).collect()
     }
 
     fn tunnel_problem(&self, peer: &ProbedNode, receives_udp: Option<bool>) -> Option<Finding> {
         let (name, port) = (label(peer), format!("{}/udp", self.probe.data_path_port));
-        let reported = Some(self.probe.ingress_error.as_str()).filter(|error| !error.is_empty());
-        let (cause, remedy) = match (self.tunnel_to(peer), reported, receives_udp) {
+        let ingress_error = Some(self.probe.ingress_error.as_str()).filter(|error| !error.is_empty());
+        let (cause, remedy) = match (self.tunnel_to(peer), ingress_error, receives_udp) {
             (Some(TunnelState::Silent), None, Some(false)) => {
                 (format!("its packets do not reach {port} on this node"), self.open_here(&port))
             }
@@ -133,7 +136,7 @@ impl Observation {
             ),
             (Some(TunnelState::Silent), None, None) => ("pings get no reply".to_owned(), open_on(&port, "both nodes")),
             (Some(TunnelState::Silent) | None, ..) => (
-                reported
+                ingress_error
                     .or(self.tunnel_error.as_deref())
                     .unwrap_or("the ingress network does not lead there")
                     .to_owned(),

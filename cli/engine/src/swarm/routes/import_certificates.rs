@@ -9,16 +9,16 @@ use crate::error::{Error, Result};
 /// The size limit of the file of [`Swarm::import_certificates`].
 pub const ACME_JSON_BYTES_MAX: usize = acme_json::FILE_BYTES_MAX;
 
-/// What has happened to the certificate of one host.
+/// The result of importing the certificate of one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CertificateOutcome {
     /// The certificate was stored.
     Imported,
-    /// The swarm already has it, or a better one.
+    /// The swarm already has this certificate, or a better one.
     Unchanged,
-    /// Clients would not accept it, for this reason.
+    /// Clients would not accept the certificate, for this reason.
     Skipped(String),
-    /// The swarm cannot serve it, for this reason.
+    /// The swarm cannot serve the certificate, for this reason.
     Refused(String),
 }
 

@@ -12,22 +12,22 @@ use crate::client::Swarm;
 use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long to wait while no host has an outcome. It covers two attempts of an ACME order.
+/// How long to wait without any host's renewal finishing. It covers two attempts of an ACME order.
 const PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// The options of [`Swarm::renew_route_keys`].
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RenewKeys {
-    /// Empty for all hosts, including those of removed routes. Hosts that share a key are renewed together.
+    /// The hosts to renew. Empty means all hosts, including those of removed routes. Hosts that share a key are renewed together.
     pub hosts: Vec<String>,
-    /// First revoke the current ACME certificates. One that cannot be revoked is kept, so that the call can be repeated.
+    /// First revoke the current ACME certificates. A certificate that cannot be revoked is not replaced, so that the call can be repeated.
     pub revoke: bool,
     /// Deactivate the ACME account, and order with a new one.
     pub new_account: bool,
 }
 
-/// What has happened to a host's key, or to the ACME account.
+/// The result of a renewal step for a host's key or for the ACME account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyOutcome {
@@ -43,7 +43,7 @@ pub enum KeyOutcome {
     Discarded,
     /// The key is in this secret, which only the user can replace.
     InSecret(String),
-    /// The cause and the remedy.
+    /// The step failed. The message has the cause and the remedy.
     Failed(String),
 }
 
@@ -72,17 +72,18 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`], or no proxy confirms the keys.
     pub async fn renew_route_keys(&self, options: &RenewKeys, report: Report<'_>) -> Result<()> {
-        let listed = self.client().list_route_keys(ListRouteKeysRequest { hosts: options.hosts.clone() }).await?;
-        let count = listed.keys.len();
-        let mut keys = if options.revoke { self.revoke_certificates(listed.keys, report).await } else { listed.keys };
-        if options.new_account && !listed.acme_account_url.is_empty() {
+        let key_listing = self.client().list_route_keys(ListRouteKeysRequest { hosts: options.hosts.clone() }).await?;
+        let count = key_listing.keys.len();
+        let mut keys =
+            if options.revoke { self.revoke_certificates(key_listing.keys, report).await } else { key_listing.keys };
+        if options.new_account && !key_listing.acme_account_url.is_empty() {
             let outcome = match keys.len() == count {
-                true => self.deactivate_account(&listed.acme_account_url).await,
+                true => self.deactivate_account(&key_listing.acme_account_url).await,
                 false => {
                     KeyOutcome::Failed("the account stays active, because the remaining revocations need it".into())
                 }
             };
-            report(&listed.acme_account_url, outcome);
+            report(&key_listing.acme_account_url, outcome);
         }
         for key in &keys {
             self.client().renew_route_key(request_for(key)).await?;
@@ -121,19 +122,19 @@ impl Swarm {
     async fn wait_for_new_root(&self) -> Result<()> {
         let mut keys = self.client().list_route_keys(ListRouteKeysRequest::default()).await?.keys;
         keys.retain(|key| key.is_served && key.is_internal);
-        // Any certificate of the new root will do, also one that is there already.
+        // Clear the old fingerprints, so that any certificate signed by the new root counts, even one that was already issued.
         keys.iter_mut().for_each(|key| key.fingerprint.clear());
         let mut failures = Vec::new();
-        let mut collect = |host: &str, outcome| {
+        let mut collect_failure = |host: &str, outcome| {
             if let KeyOutcome::Failed(reason) = outcome {
                 failures.push(format!("{host}: {reason}"));
             }
         };
-        self.wait_for_renewals(keys, &mut collect).await?;
+        self.wait_for_renewals(keys, &mut collect_failure).await?;
         if failures.is_empty() { Ok(()) } else { Err(Error::conflict(failures.join("\n"))) }
     }
 
-    /// Returns the keys that may now be replaced.
+    /// Revokes the certificates of `keys`, and returns the keys that may now be replaced.
     async fn revoke_certificates(&self, keys: Vec<RouteKey>, report: Report<'_>) -> Vec<RouteKey> {
         let mut replaceable = Vec::new();
         for key in keys {
@@ -166,14 +167,17 @@ impl Swarm {
         let (mut last_progress, mut has_renewed) = (Instant::now(), false);
         while !pending.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let listed = self.client().list_route_keys(ListRouteKeysRequest::default()).await?;
-            let current: BTreeMap<_, _> = listed.keys.iter().map(|key| (&key.host, key)).collect();
-            let is_late = last_progress.elapsed() > PROGRESS_TIMEOUT;
-            pending.retain(|old| {
-                let Some(outcome) = renewal_outcome(old, current.get(&old.host).copied(), is_late) else { return true };
+            let key_listing = self.client().list_route_keys(ListRouteKeysRequest::default()).await?;
+            let current_keys: BTreeMap<_, _> = key_listing.keys.iter().map(|key| (&key.host, key)).collect();
+            let timed_out = last_progress.elapsed() > PROGRESS_TIMEOUT;
+            pending.retain(|old_key| {
+                let Some(outcome) = renewal_outcome(old_key, current_keys.get(&old_key.host).copied(), timed_out)
+                else {
+                    return true;
+                };
                 last_progress = Instant::now();
                 has_renewed |= outcome == KeyOutcome::Renewed;
-                report(&old.host, outcome);
+                report(&old_key.host, outcome);
                 false
             });
         }
@@ -189,14 +193,17 @@ fn request_for(key: &RouteKey) -> RouteKeyRequest {
 }
 
 /// `None` while the renewal is in progress.
-fn renewal_outcome(old: &RouteKey, current: Option<&RouteKey>, is_late: bool) -> Option<KeyOutcome> {
-    let Some(current) = current else { return Some(KeyOutcome::Discarded) };
-    if !current.fingerprint.is_empty() && current.fingerprint != old.fingerprint && !current.has_former_root {
+fn renewal_outcome(old_key: &RouteKey, current_key: Option<&RouteKey>, timed_out: bool) -> Option<KeyOutcome> {
+    let Some(current_key) = current_key else { return Some(KeyOutcome::Discarded) };
+    if !current_key.fingerprint.is_empty()
+        && current_key.fingerprint != old_key.fingerprint
+        && !current_key.has_former_root
+    {
         return Some(KeyOutcome::Renewed);
     }
-    let reason = match current.error.as_str() {
-        _ if !current.is_served => "its route was removed, or the proxy was turned off: run the command again",
-        "" if is_late => "the leader is still trying: see `skep route ls`",
+    let reason = match current_key.error.as_str() {
+        _ if !current_key.is_served => "its route was removed, or the proxy was turned off: run the command again",
+        "" if timed_out => "the leader is still trying: see `skep route ls`",
         "" => return None,
         error => error,
     };

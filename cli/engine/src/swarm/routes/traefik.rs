@@ -16,10 +16,10 @@ use crate::convert::traefik::{is_traefik_label, mounted_blobs, template_mount, t
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
-/// What a swarm's routes depend on, besides its services. The default stands for a new swarm.
+/// The state that a swarm's routes depend on, besides its services. The default value represents a new swarm.
 #[derive(Clone, Default)]
 pub struct RouteContext {
-    /// What `route import` has stored.
+    /// The configuration that `route import` has stored.
     pub imported: Configuration,
     version: u64,
     context: Context,
@@ -37,14 +37,14 @@ impl RouteContext {
 pub enum ImportMode {
     /// Never store the configuration.
     DryRun,
-    /// If it is complete, and no route would be opened or stop being served.
+    /// Only if the configuration is complete, and no route would be exposed more widely or stop being served.
     IfSafe,
     /// Always store the configuration.
     Force,
 }
 
 impl Swarm {
-    /// What the routes depend on. A leader of an earlier release has nothing imported.
+    /// Fetches the state that the routes depend on. If the leader runs an earlier release, the imported configuration is empty.
     ///
     /// # Errors
     /// The leader is unreachable.
@@ -97,18 +97,18 @@ impl Swarm {
     }
 
     async fn list_oldest_first(&self) -> Result<Vec<(Service, ServiceSpec)>> {
-        let mut listed = self.client().list_services(ListServicesRequest {}).await?.services;
-        listed.sort_by_key(|service| service.meta.map(|meta| meta.created_at_ns));
+        let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
+        services.sort_by_key(|service| service.meta.map(|meta| meta.created_at_ns));
         let convert = |stored: &api::Service| {
             let spec = to_docker_spec(stored.spec.as_ref());
             let mut service = to_checked_service(&spec);
             service.is_on_ingress |= stored.endpoint.as_ref().is_some_and(|endpoint| !endpoint.route_ports.is_empty());
             (service, spec)
         };
-        Ok(listed.iter().map(convert).collect())
+        Ok(services.iter().map(convert).collect())
     }
 
-    /// Replaces the imported configuration, and returns whether it has. Adds the routes that regress to the report.
+    /// Replaces the imported configuration, and returns whether it was replaced. Adds the routes that regress to the report.
     ///
     /// # Errors
     /// The configuration is too large, another import has finished since `observed` was read, or a manager is too old.
@@ -132,8 +132,8 @@ impl Swarm {
         Ok(response.is_stored)
     }
 
-    /// The routes that the swarm will have with these specs, with the services' names as their IDs. `None` unless one of
-    /// them has Traefik's labels, and the swarm reads those. The services in `pruned` stay only if they have a spec.
+    /// The routes that the swarm will have with these specs, with the services' names as their IDs. `None` unless a spec has Traefik labels
+    /// and the swarm is configured to read such labels. The services in `pruned` are included only if they have a spec.
     pub(crate) async fn preview_labels(&self, specs: &[&ServiceSpec], pruned: &[&str]) -> Result<Option<Resolved>> {
         let has_labels = specs.iter().any(|spec| spec.labels.iter().flatten().any(|(key, _)| is_traefik_label(key)));
         if !has_labels || !self.reads_traefik_labels().await? {
@@ -142,10 +142,10 @@ impl Swarm {
         let mut services = Vec::from_iter(self.list_oldest_first().await?.into_iter().map(|(service, _)| service));
         let has_spec = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
         services.retain(|service| !pruned.contains(&service.name.as_str()) || has_spec(&service.name));
-        for changed in specs.iter().map(|spec| to_checked_service(spec)) {
-            match services.iter_mut().find(|service| service.name == changed.name) {
-                Some(service) => *service = changed,
-                None => services.push(changed),
+        for changed_service in specs.iter().map(|spec| to_checked_service(spec)) {
+            match services.iter_mut().find(|service| service.name == changed_service.name) {
+                Some(service) => *service = changed_service,
+                None => services.push(changed_service),
             }
         }
         Ok(Some(skep_traefik::resolve(&services, &self.route_context().await?.context)))
