@@ -36,7 +36,7 @@ pub(crate) fn container_config(
     hostname: &str,
     assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<ContainerConfig, ExecutorError> {
-    let facts = TemplateContext::new(task, hostname);
+    let templates = TemplateContext::new(task, hostname);
     let (spec, container) = (&task.spec, &task.spec.container);
     let (network, endpoints) = build_network_endpoints(task, assigned)?;
     let mut config = ContainerConfig {
@@ -44,16 +44,16 @@ pub(crate) fn container_config(
         name: Some(task_container_name(task)),
         cmd: container.args.clone(),
         entrypoint: (!container.command.is_empty()).then(|| container.command.clone()),
-        env: container.env.iter().map(|variable| facts.expand(variable)).collect::<Result<_, _>>()?,
+        env: container.env.iter().map(|variable| templates.expand(variable)).collect::<Result<_, _>>()?,
         working_dir: non_empty(&container.dir),
         user: non_empty(&container.user),
-        hostname: non_empty(&facts.expand(&container.hostname)?),
+        hostname: non_empty(&templates.expand(&container.hostname)?),
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
         stdin_once: skep_cluster::one_off::is_one_off(&task.service_annotations),
         labels: task_container_labels(task),
-        mounts: build_mount_specs(container, &facts)?,
+        mounts: build_mount_specs(container, &templates)?,
         secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
         memory_files: blob_references(container)
             .filter(|(_, reference)| !reference.is_env)
@@ -114,9 +114,9 @@ pub fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
 
 /// `DOCKER_RESOURCE_KIND` variables, with the names or the count of the units assigned to the task.
 fn generic_resource_env_vars(assigned: &Resources) -> Vec<String> {
-    let variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
-    let named = assigned.named.iter().map(|(kind, units)| variable(kind, units.names.join(",")));
-    named.chain(assigned.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
+    let format_variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
+    let named = assigned.named.iter().map(|(kind, units)| format_variable(kind, units.names.join(",")));
+    named.chain(assigned.generic.iter().map(|(kind, count)| format_variable(kind, count.to_string()))).collect()
 }
 
 fn non_empty(text: &str) -> Option<String> {
@@ -134,11 +134,11 @@ fn build_network_endpoints(
         None => {}
     }
     let mut endpoints = Vec::new();
-    for attached in &task.networks {
-        let id = &attached.network_id;
+    for attachment in &task.networks {
+        let id = &attachment.network_id;
         if *id == "bridge" {
             let local =
-                EndpointConfig { network: id.to_string(), aliases: attached.aliases.clone(), ..Default::default() };
+                EndpointConfig { network: id.to_string(), aliases: attachment.aliases.clone(), ..Default::default() };
             endpoints.push((false, local));
             continue;
         }
@@ -149,22 +149,22 @@ fn build_network_endpoints(
             let local_endpoint = EndpointConfig {
                 network: id.to_string(),
                 network_name: Some(info.name),
-                aliases: attached.aliases.clone(),
+                aliases: attachment.aliases.clone(),
                 ..EndpointConfig::default()
             };
             endpoints.push((false, local_endpoint));
             continue;
         }
-        let address = attached.address.split('/').next().unwrap_or_default();
+        let address = attachment.address.split('/').next().unwrap_or_default();
         let address = address
             .parse()
-            .map_err(|_| ExecutorError::Fatal(format!("the task has an invalid address {:?}", attached.address)))?;
+            .map_err(|_| ExecutorError::Fatal(format!("the task has an invalid address {:?}", attachment.address)))?;
         let endpoint = EndpointConfig {
             network: id.to_string(),
             overlay: true,
             network_name: Some(info.name),
             address: Some(address),
-            aliases: attached.aliases.clone(),
+            aliases: attachment.aliases.clone(),
             published: if info.ingress { ingress_published_ports(task) } else { Vec::new() },
             route_ports: if info.ingress { route_ports(task) } else { Vec::new() },
             ..EndpointConfig::default()
@@ -184,7 +184,7 @@ fn build_network_endpoints(
 
 /// The routing mesh's published ports that forward to the task.
 pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
-    let mapping = |port: &PortConfig| {
+    let to_published_port = |port: &PortConfig| {
         Some(PublishedPort {
             host_ip: None,
             published: to_nonzero_port(port.published_port)?,
@@ -194,7 +194,7 @@ pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
             masquerade: false,
         })
     };
-    task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(mapping).collect()
+    task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(to_published_port).collect()
 }
 
 /// The ports that HTTP proxies dial, each with its container port.
@@ -210,7 +210,7 @@ fn to_nonzero_port(port: u32) -> Option<u16> {
 }
 
 fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
-    let mapping = |port: &PortConfig| {
+    let to_port_mapping = |port: &PortConfig| {
         Some(PortMapping {
             host_ip: port.host_ip.parse().ok(),
             host_port: to_nonzero_port(port.published_port),
@@ -218,31 +218,36 @@ fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
             protocol: ports::to_net_protocol(port.protocol),
         })
     };
-    task.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).filter_map(mapping).collect()
+    task.endpoint
+        .ports
+        .iter()
+        .filter(|port| port.publish_mode == PublishMode::Host)
+        .filter_map(to_port_mapping)
+        .collect()
 }
 
-fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
-    let one = |proto_mount: &Mount| {
+fn build_mount_specs(container: &ContainerSpec, templates: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
+    let to_mount_spec = |proto_mount: &Mount| {
         let mut spec = mount::from_proto_mount(proto_mount);
         if spec.kind == mount::Kind::Bind {
             spec.relabel =
                 mount::relabel::from_container_labels(&container.labels, &spec.source).map_err(ExecutorError::Fatal)?;
         }
-        spec.source = facts.expand(&spec.source)?;
-        spec.target = facts.expand(&spec.target)?;
+        spec.source = templates.expand(&spec.source)?;
+        spec.target = templates.expand(&spec.target)?;
         for value in spec.volume_options.values_mut().chain(spec.volume_labels.values_mut()) {
-            *value = facts.expand(value)?;
+            *value = templates.expand(value)?;
         }
         mount::to_runtime_mount(&spec).map_err(ExecutorError::Fatal)
     };
-    container.mounts.iter().map(one).collect()
+    container.mounts.iter().map(to_mount_spec).collect()
 }
 
 /// The images mounted into a task's container, besides its own.
 pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>, ExecutorError> {
-    let facts = TemplateContext::new(task, hostname);
-    let mounted = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    mounted.map(|mount| facts.expand(&mount.source)).collect()
+    let templates = TemplateContext::new(task, hostname);
+    let image_mounts = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    image_mounts.map(|mount| templates.expand(&mount.source)).collect()
 }
 
 fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
@@ -251,11 +256,11 @@ fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
 
 fn to_container_limits(spec: &TaskSpec) -> Limits {
     let (limits, reserved) = (&spec.resources.limits, &spec.resources.reservations);
-    let positive = |value: i64| (value > 0).then_some(value);
+    let if_positive = |value: i64| (value > 0).then_some(value);
     let cgroup = CgroupLimits {
-        memory: positive(limits.memory_bytes),
-        memory_reservation: positive(reserved.memory_bytes),
-        pids: positive(spec.resources.limit_pids),
+        memory: if_positive(limits.memory_bytes),
+        memory_reservation: if_positive(reserved.memory_bytes),
+        pids: if_positive(spec.resources.limit_pids),
         // A container's swap limit covers memory plus swap.
         memory_swap: spec.resources.swap_bytes.map(|swap| match swap {
             0.. => limits.memory_bytes.saturating_add(swap),
@@ -264,18 +269,18 @@ fn to_container_limits(spec: &TaskSpec) -> Limits {
         memory_swappiness: spec.resources.memory_swappiness,
         ..CgroupLimits::default()
     };
-    Limits { nano_cpus: positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
+    Limits { nano_cpus: if_positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
 }
 
 /// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
 /// maximum.
 pub(crate) fn compute_limits_update(current: &Limits, spec: &TaskSpec) -> Option<Limits> {
     let desired = to_container_limits(spec);
-    let changed = |current: Option<i64>, desired: Option<i64>, none: i64| {
-        let (current, desired) = (current.unwrap_or(none), desired.unwrap_or(none));
+    let new_value_if_changed = |current: Option<i64>, desired: Option<i64>, unset_value: i64| {
+        let (current, desired) = (current.unwrap_or(unset_value), desired.unwrap_or(unset_value));
         (current != desired).then_some(desired)
     };
-    let cpus = changed(current.nano_cpus, desired.nano_cpus, 0);
+    let cpus = new_value_if_changed(current.nano_cpus, desired.nano_cpus, 0);
     // Swap follows memory: without a memory limit there is no swap limit.
     let memory = |limits: &Limits| match limits.cgroup.memory {
         None | Some(i64::MAX) => (i64::MAX, Some(-1)),
@@ -287,7 +292,7 @@ pub(crate) fn compute_limits_update(current: &Limits, spec: &TaskSpec) -> Option
         cgroup: CgroupLimits {
             memory: memory.map(|(memory, _)| memory),
             memory_swap: memory.and_then(|(_, swap)| swap),
-            pids: changed(current.cgroup.pids, desired.cgroup.pids, -1),
+            pids: new_value_if_changed(current.cgroup.pids, desired.cgroup.pids, -1),
             cpu_quota: cpus.filter(|cpus| *cpus == 0).map(|_| -1),
             ..CgroupLimits::default()
         },
@@ -313,8 +318,8 @@ pub(crate) fn stop_grace_period_seconds(container: &ContainerSpec) -> i64 {
 }
 
 fn to_runtime_ulimit(limit: &ModelUlimit) -> Ulimit {
-    let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
-    Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
+    let to_u64 = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
+    Ulimit { name: limit.name.clone(), soft: to_u64(limit.soft), hard: to_u64(limit.hard) }
 }
 
 fn to_runtime_device(device: &ModelDevice) -> Device {
@@ -328,7 +333,7 @@ fn build_cdi_device_request(container: &ContainerSpec) -> Option<DeviceRequest> 
     (!names.is_empty()).then(|| DeviceRequest::of_names(names))
 }
 
-/// `10.0.0.1 db.test db` → `db.test db:10.0.0.1`
+/// Converts a hosts-file line such as `10.0.0.1 db.test db` to `db.test db:10.0.0.1`.
 fn parse_extra_host(line: &str) -> Option<String> {
     let (address, names) = line.trim().split_once(char::is_whitespace)?;
     Some(format!("{}:{address}", names.split_whitespace().collect::<Vec<_>>().join(" ")))

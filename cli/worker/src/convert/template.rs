@@ -66,12 +66,12 @@ impl TemplateContext {
         item: &AssignedBlob,
         all: &[Arc<AssignedBlob>],
     ) -> Result<Vec<u8>, ExecutorError> {
-        let is_public = item.kind() == BlobKind::Config;
-        let failed = |message: Option<&str>| {
-            let message = message.filter(|_| is_public).map(|message| format!(": {message}")).unwrap_or_default();
+        let is_config = item.kind() == BlobKind::Config;
+        let render_error = |message: Option<&str>| {
+            let message = message.filter(|_| is_config).map(|message| format!(": {message}")).unwrap_or_default();
             ExecutorError::Fatal(format!("{} {} cannot be expanded{message}", item.kind(), item.name))
         };
-        let text = std::str::from_utf8(&item.data).map_err(|_| failed(Some("it is not text")))?;
+        let text = std::str::from_utf8(&item.data).map_err(|_| render_error(Some("it is not text")))?;
         let missing = Arc::new(OnceLock::<(&str, String)>::new());
         let lookup = |name: &'static str, entries: Vec<(String, String)>| {
             let missing = Arc::clone(&missing);
@@ -92,13 +92,13 @@ impl TemplateContext {
             lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
             lookup(env, self.expand_env_vars(task)?),
         ];
-        let template = template::compile_with_lookups(text, lookups).map_err(|message| failed(Some(&message)))?;
-        let filled = self.render(&template).map_err(|message| {
-            let costly = message.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
+        let template = template::compile_with_lookups(text, lookups).map_err(|message| render_error(Some(&message)))?;
+        let rendered = self.render(&template).map_err(|message| {
+            let cost_error = message.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
             let missing = missing.get().map(|(kind, target)| target_not_found_message(kind, target, text));
-            failed(missing.as_deref().or(costly))
+            render_error(missing.as_deref().or(cost_error))
         })?;
-        Ok(filled.into_bytes())
+        Ok(rendered.into_bytes())
     }
 
     /// Returns the task's environment variables with their templates expanded.
@@ -122,11 +122,12 @@ fn target_not_found_message(kind: &str, target: &str, template: &str) -> String 
 
 /// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
 fn text_blobs_by_target(task: &Task, assigned: &[Arc<AssignedBlob>], kind_filter: BlobKind) -> Vec<(String, String)> {
-    let all = blob_references(&task.spec.container).zip(assigned).filter(|((kind, _), _)| *kind == kind_filter);
-    let text = |((_, reference), item): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
+    let matching_items =
+        blob_references(&task.spec.container).zip(assigned).filter(|((kind, _), _)| *kind == kind_filter);
+    let to_text_entry = |((_, reference), item): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
         Some((reference.target.clone(), String::from_utf8(item.data.to_vec()).ok()?))
     };
-    all.filter_map(text).collect()
+    matching_items.filter_map(to_text_entry).collect()
 }
 
 /// Template functions that look up a task's secrets, configs and variables by the names that the task uses.

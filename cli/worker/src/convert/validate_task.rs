@@ -35,8 +35,8 @@ pub fn validate_container_spec(spec: &ServiceSpec) -> Result<()> {
 /// Validates the names and settings of the containers' interfaces, regardless of their networks.
 fn check_interfaces(task: &TaskSpec) -> Result<()> {
     let mut sandbox = SandboxIntent::new(SandboxId::new("task")?, "of the service");
-    for attached in &task.networks {
-        let (interface, sysctls) = parse_interface_options(attached.driver_opts.clone())?;
+    for attachment in &task.networks {
+        let (interface, sysctls) = parse_interface_options(attachment.driver_opts.clone())?;
         if let Some(name) = &interface
             && sandbox.endpoints.iter().any(|other| other.interface == interface)
         {

@@ -22,7 +22,7 @@ use skep_http::ClientSettings;
 use self::transport::{Pacer, Transport};
 pub(super) use self::transport::{connection_error, retry_after};
 
-/// In each, instant-acme tries three nonces.
+/// The maximum number of attempts when the server rejects nonces. In each attempt, instant-acme tries three nonces.
 const NONCE_ROUNDS: usize = 10;
 const BAD_NONCE: &str = "badNonce";
 
@@ -49,7 +49,8 @@ impl Client {
         Ok(Account::builder_with_http(Box::new(Transport::new(server, self.settings.clone(), self.pacer.clone())?)))
     }
 
-    /// Runs `requests`, of which only the last may change anything: a rejected nonce repeats them all.
+    /// Runs `requests` with the account's session. Only the last request may change anything, because all are repeated if the server
+    /// rejects a nonce.
     async fn with_account<T, F>(&self, account: &AcmeAccount, requests: impl Fn(Account) -> F) -> Result<T, AcmeError>
     where
         F: Future<Output = Result<T, Error>>,
@@ -151,8 +152,8 @@ impl AcmeClient for Client {
 
     async fn new_order(&self, account: &AcmeAccount, host: &str, replaces: Option<&str>) -> Result<String, AcmeError> {
         if let Some(certificate) = replaces.and_then(certificate_identifier) {
-            // `replaces` only exempts from rate limits. It fails without ARI, for a certificate of a lost account, and if a
-            // previous leader has used it.
+            // Fall back to a plain order, because `replaces` only exempts the order from rate limits. It fails if the server lacks ACME
+            // Renewal Information (ARI), if the certificate belongs to a lost account, or if a previous leader has already used it.
             match self.create_order(account, host, Some(certificate)).await {
                 Err(AcmeError::Protocol(_)) => {}
                 Err(AcmeError::Problem(problem))
@@ -198,7 +199,7 @@ impl AcmeClient for Client {
     async fn finalize(&self, account: &AcmeAccount, order_url: &str, csr_der: &[u8]) -> Result<(), AcmeError> {
         self.with_order(account, order_url, |session| async move {
             let mut order = session.order(order_url.to_owned()).await?;
-            // The leader has seen it ready, so only a lagging replica shows it as pending.
+            // The leader has already seen the order as ready, so `Pending` can only come from a lagging replica of the ACME server.
             let is_ready = matches!(order.state().status, OrderStatus::Ready | OrderStatus::Pending);
             if is_ready { order.finalize_csr(csr_der).await } else { Ok(()) }
         })
@@ -298,9 +299,13 @@ fn certificate_identifier(chain_pem: &str) -> Option<CertificateIdentifier<'stat
 
 fn convert_problem(problem: &Problem) -> AcmeProblem {
     // An order has one name, so there is at most one subproblem.
-    let inner = problem.subproblems.first();
-    let kind = inner.and_then(|inner| inner.r#type.as_deref()).or(problem.r#type.as_deref()).unwrap_or_default();
-    let detail = inner.and_then(|inner| inner.detail.as_deref()).or(problem.detail.as_deref()).unwrap_or(kind);
+    let subproblem = problem.subproblems.first();
+    let kind = subproblem
+        .and_then(|subproblem| subproblem.r#type.as_deref())
+        .or(problem.r#type.as_deref())
+        .unwrap_or_default();
+    let detail =
+        subproblem.and_then(|subproblem| subproblem.detail.as_deref()).or(problem.detail.as_deref()).unwrap_or(kind);
     AcmeProblem {
         kind: kind.strip_prefix("urn:ietf:params:acme:error:").unwrap_or_default().to_owned(),
         detail: detail.to_owned(),

@@ -107,10 +107,10 @@ impl TaskController {
 
     /// Returns when the shim may have exited.
     async fn wait_for_shim_exit(&self) {
-        let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
-        let Shim { observed, ended } = *shim();
-        match observed.filter(|_| observed != ended) {
-            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => shim().ended = observed,
+        let lock_shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
+        let Shim { observed: observed_pid, ended: exited_pid } = *lock_shim();
+        match observed_pid.filter(|_| observed_pid != exited_pid) {
+            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => lock_shim().ended = observed_pid,
             _ => tokio::time::sleep(SHIM_POLL_INTERVAL).await,
         }
     }
@@ -123,9 +123,9 @@ impl TaskController {
             return Ok(None);
         }
         let running = self.with_container(|executor, id| {
-            let runs =
+            let is_running =
                 |id: &String| executor.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
-            Ok(id.filter(runs))
+            Ok(id.filter(is_running))
         });
         match running.await? {
             Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.executor, &id, container).await)),
@@ -133,24 +133,24 @@ impl TaskController {
         }
     }
 
-    /// Waits for the task's networks, which are assigned with it. They appear shortly, or their failure is known, or
-    /// [`task_to_container::container_config`] reports the missing one.
+    /// Waits until the task's networks, which are assigned with it, are configured or have failed. If one is still missing after the
+    /// timeout, [`task_to_container::container_config`] reports it.
     async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
         let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
-        let required = || {
+        let required_ids = || {
             let ids = self.task.networks.iter().map(|network| &network.network_id);
             ids.filter(|id| !PREDEFINED_NETWORKS.contains(&id.as_str()))
         };
         loop {
             let reason = {
                 let networks = self.executor.lock_networks();
-                if let Some(reason) = required().find_map(|id| networks.refused.get(id)) {
+                if let Some(reason) = required_ids().find_map(|id| networks.refused.get(id)) {
                     return Err(ExecutorError::Fatal(reason.clone()));
                 }
-                if required().all(|id| networks.configured.contains_key(id)) {
+                if required_ids().all(|id| networks.configured.contains_key(id)) {
                     return Ok(());
                 }
-                required().find_map(|id| networks.failed.get(id)).or(networks.error.as_ref()).cloned()
+                required_ids().find_map(|id| networks.failed.get(id)).or(networks.error.as_ref()).cloned()
             };
             if tokio::time::Instant::now() >= deadline {
                 return reason.map_or(Ok(()), |reason| Err(ExecutorError::Fatal(reason)));
@@ -248,14 +248,14 @@ impl Controller for TaskController {
             // The container may have been created long ago, even before a reboot.
             probe::check_task_data(&executor.runtime, &task, &set_cause)?;
             // Deduct the time spent waiting on a busy host from the lease.
-            let lease_left = || lease.map(|lease| lease.saturating_sub(called_at.elapsed()));
-            let options = StartOptions { contents: &contents, lease: lease_left() };
-            let started = executor.runtime.start_with(&id, options);
+            let remaining_lease = || lease.map(|lease| lease.saturating_sub(called_at.elapsed()));
+            let options = StartOptions { contents: &contents, lease: remaining_lease() };
+            let start_result = executor.runtime.start_with(&id, options);
             // The shim refuses to start a container whose lease has run out meanwhile.
-            if started.is_err() && lease_left() == Some(Duration::ZERO) {
+            if start_result.is_err() && remaining_lease() == Some(Duration::ZERO) {
                 set_cause(TaskReason::LeaseExpired.into());
             }
-            for warning in started.map_err(from_runtime_error)? {
+            for warning in start_result.map_err(from_runtime_error)? {
                 tracing::warn!(container.id = %id, warning);
             }
             tracing::debug!(container.id = %id, "started");
@@ -292,18 +292,20 @@ impl Controller for TaskController {
 
     async fn refresh(&self, secrets_and_configs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         // A file with a broken template keeps its contents and does not block the other files: a password change may be urgent.
-        let mut broken = None;
+        let mut render_error = None;
         let contents =
             TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
         let (files, _) = split_files_and_variables(&self.task, contents);
         let contents: Vec<_> =
-            files.into_iter().map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
+            files.into_iter().map(|content| content.map_err(|error| render_error = Some(error)).ok()).collect();
         let references =
             blob_references(&self.task.spec.container).zip(secrets_and_configs).filter(|((_, it), _)| !it.is_env);
-        // A signal that reloads the service would kill most other commands.
-        let reloads = !is_one_off(&self.task.service_annotations);
+        // One-off tasks get no reload signal, because the signal that reloads the service would kill most other commands.
+        let sends_reload_signal = !is_one_off(&self.task.service_annotations);
         let signals: Vec<_> = references
-            .map(|((_, reference), new)| reference.reload_signal(new).filter(|_| reloads).map(str::to_owned))
+            .map(|((_, reference), new)| {
+                reference.reload_signal(new).filter(|_| sends_reload_signal).map(str::to_owned)
+            })
             .collect();
         self.with_container(move |executor, id| {
             let Some(id) = id else { return Ok(()) };
@@ -311,7 +313,7 @@ impl Controller for TaskController {
                 // The container exited in the meantime.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
-                changed => broken.map_or_else(|| changed.map_err(from_runtime_error), Err),
+                result => render_error.map_or_else(|| result.map_err(from_runtime_error), Err),
             }
         })
         .await
@@ -336,11 +338,11 @@ impl Controller for TaskController {
             let ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&executor.runtime, &id) };
             let mut observed = to_container_observation(&id, &state, has_health_check, ports);
-            let denial = || executor.runtime.selinux_denials(&record).into_iter().next();
+            let first_denial = || executor.runtime.selinux_denials(&record).into_iter().next();
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
-                observed.error = observed.error.or_else(denial);
+                observed.error = observed.error.or_else(first_denial);
             } else if observed.healthy == Some(false) {
-                observed.health_output.extend(denial().map(|denial| format!(" ({denial})")));
+                observed.health_output.extend(first_denial().map(|first_denial| format!(" ({first_denial})")));
             }
             Ok(ContainerObservation { hooks_left, ..observed })
         });
@@ -352,22 +354,22 @@ impl Controller for TaskController {
     }
 
     async fn changed(&self) {
-        let mut watched = self.watched.lock().await;
-        if let Some(current) = watched.as_ref().map(Arc::clone) {
-            drop(watched);
+        let mut watch_guard = self.watched.lock().await;
+        if let Some(current_watch) = watch_guard.as_ref().map(Arc::clone) {
+            drop(watch_guard);
             let has_client = self.executor.one_off_clients.is_attached(&self.task.id);
             // Cancel safe: all arms only wait.
             return tokio::select! {
-                () = current.wait_for_change() => {}
+                () = current_watch.wait_for_change() => {}
                 () = self.wait_for_shim_exit() => {}
                 () = self.executor.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
             };
         }
         // Return early after creating the first watch, so that the next `observe` picks up any earlier change.
         if let Ok(Some(id)) = self.container_id().await
-            && let Ok(new) = self.executor.watcher.watch_directory(&self.executor.container_directory(&id))
+            && let Ok(new_watch) = self.executor.watcher.watch_directory(&self.executor.container_directory(&id))
         {
-            *watched = Some(Arc::new(new));
+            *watch_guard = Some(Arc::new(new_watch));
             return;
         }
         tokio::time::sleep(UNWATCHED_POLL_INTERVAL).await;
@@ -443,10 +445,10 @@ pub(super) async fn ensure_task_images(
 ) -> Result<(), ExecutorError> {
     let image = &task.spec.container.image;
     executor.pulls.ensure_image(image, registry_auth).await?;
-    let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
-    for mounted in task_to_container::mounted_images(task, &hostname())? {
-        let same_registry = registry(&mounted) == registry(image);
-        executor.pulls.ensure_image(&mounted, if same_registry { registry_auth } else { "" }).await?;
+    let registry_of = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
+    for mounted_image in task_to_container::mounted_images(task, &hostname())? {
+        let same_registry = registry_of(&mounted_image) == registry_of(image);
+        executor.pulls.ensure_image(&mounted_image, if same_registry { registry_auth } else { "" }).await?;
     }
     Ok(())
 }
@@ -466,7 +468,7 @@ fn ignore_if_stopped(result: skep_runtime::Result<()>) -> Result<(), ExecutorErr
     }
 }
 
-/// The characters of a health check's output that a task's error includes.
+/// The maximum number of characters of a health check's output in a task's error.
 const HEALTH_OUTPUT_MAX: usize = 200;
 
 fn to_container_observation(

@@ -5,7 +5,7 @@ use skep_cluster::executor::{DnsClient, DnsTiming};
 use skep_dns01::Solver;
 use skep_http::ClientSettings;
 
-/// Holds no credentials between calls.
+/// The client for DNS providers' APIs. It holds no credentials between calls.
 pub(super) struct Client(ClientSettings);
 
 impl Client {

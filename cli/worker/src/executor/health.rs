@@ -29,8 +29,8 @@ struct Measurement<T>(Option<BoxFuture<'static, Result<T, ExecutorError>>>);
 
 impl<T: Send + 'static> Measurement<T> {
     async fn take(&mut self, limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-        let running = self.0.get_or_insert_with(|| Box::pin(run_on_own_thread(|| Ok(work()))));
-        let result = tokio::time::timeout(limit, running).await;
+        let pending_call = self.0.get_or_insert_with(|| Box::pin(run_on_own_thread(|| Ok(work()))));
+        let result = tokio::time::timeout(limit, pending_call).await;
         let result = result.map_err(|_| format!("no answer within {} seconds", limit.as_secs()))?;
         self.0 = None;
         result.map_err(|error| error.to_string())
@@ -50,24 +50,24 @@ pub(super) struct HealthSampler {
 }
 
 impl HealthSampler {
-    /// Returns within [`TIMEOUT`].
-    pub(super) async fn measure(&mut self, machine: &Arc<ExecutorState>) -> NodeHealth {
-        let roots = machine.runtime.roots();
+    /// Measures the host for a health report. Returns within [`TIMEOUT`].
+    pub(super) async fn measure(&mut self, executor: &Arc<ExecutorState>) -> NodeHealth {
+        let roots = executor.runtime.roots();
         let paths = [roots.root.clone(), roots.root.join("volumes"), roots.run_root.clone()];
         let disks = join_all(self.disks.iter_mut().zip(paths).map(|(measurement, path)| async move {
-            let measured = path.clone();
-            let disk = measurement.take(TIMEOUT, move || measure_disk(&measured)).await;
+            let disk_path = path.clone();
+            let disk = measurement.take(TIMEOUT, move || measure_disk(&disk_path)).await;
             disk.unwrap_or_else(|error| Some(unmeasured_disk(&path, error)))
         }));
-        let proxy = Arc::clone(&machine.proxy);
+        let proxy = Arc::clone(&executor.proxy);
         let routes = self.routes.take(TIMEOUT, move || proxy.route_failures());
-        let peers = machine.lock_endpoint_cache().tunnel_peers();
-        let (targets, machine) = (self.tunnels.next_targets(peers), Arc::clone(machine));
-        let pings = self.pings.take(TIMEOUT, move || ping(&machine, &targets));
+        let peers = executor.lock_endpoint_cache().tunnel_peers();
+        let (targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
+        let pings = self.pings.take(TIMEOUT, move || ping(&executor, &targets));
         let (disks, routes, replies) = tokio::join!(disks, routes, pings);
 
-        let mut devices = BTreeSet::new();
-        let disks = disks.into_iter().flatten().filter(|(device, _)| device.is_none_or(|it| devices.insert(it)));
+        let mut seen_devices = BTreeSet::new();
+        let disks = disks.into_iter().flatten().filter(|(device, _)| device.is_none_or(|it| seen_devices.insert(it)));
         let routes = routes.ok().flatten();
         let to_api = |failure: skep_proxy::RouteFailure| RouteFailure {
             route: failure.route,
@@ -85,9 +85,9 @@ impl HealthSampler {
     }
 }
 
-/// A missing namespace says nothing about the tunnels. Configuring the networks repairs or reports it.
-fn ping(machine: &ExecutorState, targets: &[Ipv4Addr]) -> Replies {
-    let replies = machine.runtime.net().ping_nodes(targets, PING_TIMEOUT);
+/// Pings nodes through the tunnels. A missing network namespace is not a tunnel failure, and network configuration repairs or reports it.
+fn ping(executor: &ExecutorState, targets: &[Ipv4Addr]) -> Replies {
+    let replies = executor.runtime.net().ping_nodes(targets, PING_TIMEOUT);
     replies
         .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot probe the tunnels"))
         .unwrap_or_default()

@@ -25,16 +25,16 @@ const POST_START: &str = "post-start";
 /// The marker file that exists once the `pre_stop` hooks have started.
 const PRE_STOP: &str = "pre-stop";
 
-/// A container that exits kills its hooks, and its exit is reported only after theirs. This delay keeps the hooks from
-/// being blamed.
+/// When a container exits, its hooks are killed, and their exits are reported before the container's. This delay keeps the failure from
+/// being attributed to the hooks.
 const EXIT_REPORT_DELAY: Duration = Duration::from_millis(200);
 
 const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
 /// Whether the `post_start` hooks have yet to succeed in the container with this directory.
 pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec) -> bool {
-    let have_done_well = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
-    !container.post_start.is_empty() && !have_done_well()
+    let hooks_succeeded = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
+    !container.post_start.is_empty() && !hooks_succeeded()
 }
 
 /// Runs the `post_start` hooks, or returns their recorded outcome.
@@ -49,8 +49,9 @@ pub(super) async fn run_post_start_hooks(
         Some(reason) => return Err(ExecutorError::Fatal(reason)),
         None => {}
     }
-    let done = exec_lifecycle_hooks(&executor.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
-    let reason = done.err().map(|error| chain_of(&error)).unwrap_or_default();
+    let hook_result =
+        exec_lifecycle_hooks(&executor.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
+    let reason = hook_result.err().map(|error| chain_of(&error)).unwrap_or_default();
     let outcome = run_on_blocking_pool(move || {
         write_marker_file(&path, &reason)?;
         if reason.is_empty() { Ok(()) } else { Err(ExecutorError::Fatal(reason)) }
@@ -71,14 +72,14 @@ pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, id: &str, conta
         Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
                          agent would run them again"),
     }
-    let since = Instant::now();
-    let running = exec_lifecycle_hooks(&executor.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
-    match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), running).await {
+    let started_at = Instant::now();
+    let hooks_future = exec_lifecycle_hooks(&executor.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
+    match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), hooks_future).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
         Err(_) => tracing::warn!(container.id = %id, "the pre_stop hooks took the whole grace period"),
     }
-    grace.saturating_sub_unsigned(since.elapsed().as_secs()).max(0)
+    grace.saturating_sub_unsigned(started_at.elapsed().as_secs()).max(0)
 }
 
 /// Creates the marker file. Returns its content if it already existed.
@@ -92,13 +93,13 @@ async fn create_marker_if_absent(path: PathBuf, text: &'static str) -> Result<Op
 }
 
 fn write_marker_file(path: &Path, text: &str) -> Result<(), ExecutorError> {
-    let written = replace_with_reserve(path, text.as_bytes(), 0o600, Durability::Volatile);
-    written.map_err(|error| ExecutorError::Temporary(chain_of(&error)))
+    let write_result = replace_with_reserve(path, text.as_bytes(), 0o600, Durability::Volatile);
+    write_result.map_err(|error| ExecutorError::Temporary(chain_of(&error)))
 }
 
 fn to_exec_options(hooks: &[Hook]) -> Vec<ExecOptions> {
     let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let options = |hook: &Hook| ExecOptions {
+    let to_options = |hook: &Hook| ExecOptions {
         args: hook.command.clone(),
         env: hook.env.clone(),
         user: non_empty(&hook.user),
@@ -106,7 +107,7 @@ fn to_exec_options(hooks: &[Hook]) -> Vec<ExecOptions> {
         privileged: hook.privileged,
         ..ExecOptions::default()
     };
-    hooks.iter().map(options).collect()
+    hooks.iter().map(to_options).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Removes least recently used images when the image store's file system is nearly full.
 //!
-//! An image goes only after its registry has confirmed all its names, and then the leader that no service needs it. A copy on
-//! another node never counts, so nodes that collect at the same time need no coordination. Nothing here needs free disk space.
+//! An image is removed only after its registry has confirmed that all its names can be pulled, and the leader has then confirmed that no
+//! service needs it. Copies on other nodes are not considered, so nodes that collect at the same time need no coordination. Collection
+//! itself needs no free disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +40,7 @@ pub(crate) struct ImageCollector {
     sharing: ImageSharing,
     registries: Arc<Registries>,
     policy: OnceLock<ImageGcPolicy>,
-    /// By repository name.
+    /// The state of each repository, keyed by its name.
     repositories: Mutex<BTreeMap<String, RepositoryState>>,
     /// Held during a collection.
     collecting: tokio::sync::Mutex<()>,
@@ -90,7 +91,7 @@ impl ImageCollector {
         }
     }
 
-    /// Returns the usage afterwards.
+    /// Collects images if disk usage is above the high watermark. Returns the resulting usage in percent.
     async fn relieve_pressure(&self, policy: ImageGcPolicy) -> Result<u8> {
         match self.read_used_percent().await? {
             percent if percent <= policy.high_percent => Ok(percent),
@@ -120,10 +121,10 @@ impl ImageCollector {
         });
     }
 
-    /// Removes images until the usage is at the low watermark or no more may go. Returns the usage afterwards.
+    /// Removes images until disk usage is at the low watermark or no removable image is left. Returns the resulting usage in percent.
     pub(super) async fn collect(&self, policy: ImageGcPolicy) -> Result<u8> {
         let _collecting = self.collecting.lock().await;
-        let mut unreachable = BTreeSet::new();
+        let mut unreachable_registries = BTreeSet::new();
         for candidate in self.list_candidates(policy.min_age).await? {
             // Measured each time, because images share layers.
             let percent = self.read_used_percent().await?;
@@ -131,7 +132,7 @@ impl ImageCollector {
                 break;
             }
             // The leader is asked again, as a service may have been created while the registry was answering.
-            if self.is_retrievable(&candidate.image, &mut unreachable).await
+            if self.is_retrievable(&candidate.image, &mut unreachable_registries).await
                 && !self.sharing.fetch_service_images().await?.contains(&candidate.image)
             {
                 let runtime = self.runtime.clone();
@@ -142,7 +143,7 @@ impl ImageCollector {
         self.read_used_percent().await
     }
 
-    /// The larger of the used shares of bytes and of inodes.
+    /// The disk usage in percent, of bytes or of inodes, whichever is higher.
     async fn read_used_percent(&self) -> Result<u8> {
         let path = self.runtime.images().directory().to_owned();
         run_blocking(move || {
@@ -159,20 +160,21 @@ impl ImageCollector {
             let store = runtime.images();
             let candidate = |image: Image| Some(Candidate { last_used: store.last_used_at(&image.id)?, image });
             let images = store.list()?.into_iter().filter_map(candidate).collect();
-            let mut in_containers = BTreeSet::new();
+            let mut used_by_containers = BTreeSet::new();
             for container in runtime.list(true)? {
-                in_containers.insert(container.image_id);
-                in_containers.extend(container.mounts.into_iter().filter_map(|mount| match mount.kind {
+                used_by_containers.insert(container.image_id);
+                used_by_containers.extend(container.mounts.into_iter().filter_map(|mount| match mount.kind {
                     skep_runtime::config::MountType::Image { id, .. } => Some(id),
                     _ => None,
                 }));
             }
-            Ok(choose_candidates(images, &in_containers, &services, min_age, Timestamp::now()))
+            Ok(choose_candidates(images, &used_by_containers, &services, min_age, Timestamp::now()))
         })
         .await
     }
 
-    /// Whether each name of the image would pull it again. Registries that fail are added to `unreachable`, and skipped.
+    /// Whether the image could be pulled again by each of its names. Registries that fail are added to `unreachable` and skipped
+    /// afterwards.
     async fn is_retrievable(&self, image: &Image, unreachable: &mut BTreeSet<String>) -> bool {
         let mut names = [image.references.as_slice(), &image.repo_digests].concat();
         // A registry may keep an index and delete the manifests in it.
@@ -209,11 +211,11 @@ impl ImageCollector {
     async fn resolve_at_registry(&self, name: &Reference) -> Result<Digest> {
         let mut options = (self.registries)()?;
         let registry_auth = self.with_repository(name, |state| state.registry_auth.clone());
-        // A malformed header has failed its task already.
+        // A malformed header can be ignored here, because it has already made its task fail.
         options.credentials = Credentials::from_registry_auth_header(&registry_auth).ok().flatten();
-        let resolving = async {
+        let lookup = async {
             let resolved = resolve_digest(name, &options).await;
-            // A task's credentials may have expired, while the node's own work.
+            // A task's credentials may have expired while the node's own credentials are still valid.
             match resolved {
                 Err(error) if !error.is_retryable() && options.credentials.is_some() => {
                     options.credentials = None;
@@ -222,7 +224,7 @@ impl ImageCollector {
                 resolved => resolved,
             }
         };
-        let resolved = timeout(REGISTRY_TIMEOUT, resolving).await;
+        let resolved = timeout(REGISTRY_TIMEOUT, lookup).await;
         Ok(resolved.map_err(|_| Error::new(ErrorKind::Unavailable, "the registry did not answer in time"))??.digest)
     }
 

@@ -37,7 +37,7 @@ pub(super) struct ImageSharing(Arc<Shared>);
 
 struct Shared {
     images: ImageStore,
-    /// The cached image list, with the edition that it was read from.
+    /// The cached image list, with the version of the image index that it was read from.
     listed: Mutex<Option<(IndexVersion, TellImagesRequest)>>,
     /// Pulls in progress, by digest.
     active_pulls: Mutex<HashMap<Digest, Weak<ActivePull>>>,
@@ -118,17 +118,17 @@ impl ImageSharing {
     ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(peers) = peers else { return Default::default() };
-        let found = peers.sources(&image.to_string(), effort).await;
-        let neighbour = |peer| Arc::new(Peer { peer, active_pull: Arc::clone(active_pull) }) as Arc<dyn Neighbour>;
-        (found.peers.into_iter().map(neighbour).collect(), found.unreachable)
+        let peer_sources = peers.sources(&image.to_string(), effort).await;
+        let to_neighbour = |peer| Arc::new(Peer { peer, active_pull: Arc::clone(active_pull) }) as Arc<dyn Neighbour>;
+        (peer_sources.peers.into_iter().map(to_neighbour).collect(), peer_sources.unreachable)
     }
 
     /// The local images. Called often, so the list is reread only when it has changed.
     fn list_local_images(&self) -> Result<TellImagesRequest, StoreError> {
         // Get the version before reading the index, so that an index replaced meanwhile is read again.
         let version = self.0.images.index_version();
-        let mut listed = self.0.listed.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((cached_version, images)) = &*listed
+        let mut cached_list = self.0.listed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_version, images)) = &*cached_list
             && version == Some(*cached_version)
         {
             return Ok(images.clone());
@@ -143,7 +143,7 @@ impl ImageSharing {
         let images = by_digest.iter().map(|(digest, _)| digest.to_string()).collect();
         let images =
             TellImagesRequest { images, tagged: local_only.into_iter().map(to_image_location).collect(), more: false };
-        *listed = version.map(|version| (version, images.clone()));
+        *cached_list = version.map(|version| (version, images.clone()));
         Ok(images)
     }
 
@@ -154,8 +154,8 @@ impl ImageSharing {
         if file.is_some() || image != digest {
             return Ok(file);
         }
-        let (listed, image_digest) = (self.list_local_images()?, image.to_string());
-        let local = listed.tagged.iter().find(|local| local.digest == image_digest);
+        let (local_images, image_digest) = (self.list_local_images()?, image.to_string());
+        let local = local_images.tagged.iter().find(|local| local.digest == image_digest);
         let Some(tag) = local.and_then(|local| local.name.parse().ok()) else { return Ok(None) };
         pin_tag_to_digest(images, &tag)?;
         open_blob_for_peer(images, image, digest)
@@ -173,8 +173,8 @@ impl ImageSharing {
         loop {
             // Read the progress before checking the disk: once a pull has ended, its blobs are on disk.
             let progress = self.pull_progress(&request.image);
-            let (sharing, part) = (self.clone(), *request);
-            let file = run_on_blocking_pool(move || sharing.open_blob(&part).map_err(from_store_error));
+            let (sharing, blob_request) = (self.clone(), *request);
+            let file = run_on_blocking_pool(move || sharing.open_blob(&blob_request).map_err(from_store_error));
             match (file.await?, progress) {
                 (Some(file), _) => return Ok(BlobStatus::Here(file)),
                 (None, None) => {
@@ -238,8 +238,8 @@ async fn next_blob_chunk(
             Err(error) => (Err(error), TransferState::Over),
         }),
         TransferState::Sending(file) => match run_on_blocking_pool(move || Ok((read_blob_chunk(&file)?, file))).await {
-            Ok((piece, _)) if piece.is_empty() => None,
-            Ok((piece, file)) => Some((Ok(piece), TransferState::Sending(file))),
+            Ok((chunk, _)) if chunk.is_empty() => None,
+            Ok((chunk, file)) => Some((Ok(chunk), TransferState::Sending(file))),
             Err(error) => Some((Err(error), TransferState::Over)),
         },
         TransferState::Over => None,
@@ -248,17 +248,17 @@ async fn next_blob_chunk(
 
 /// Reads the next chunk directly into its send buffer; empty at the end.
 fn read_blob_chunk(file: &File) -> Result<Bytes, ExecutorError> {
-    let mut piece = Vec::with_capacity(CHUNK_BYTES);
-    let read = file.take(CHUNK_BYTES as u64).read_to_end(&mut piece);
-    read.map(|_| piece.into()).map_err(|error| ExecutorError::Temporary(error.to_string()))
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    let read_result = file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+    read_result.map(|_| chunk.into()).map_err(|error| ExecutorError::Temporary(error.to_string()))
 }
 
 #[async_trait]
 impl ImageShelf for ImageSharing {
     async fn images(&self) -> TellImagesRequest {
         let sharing = self.clone();
-        let listed = run_on_blocking_pool(move || sharing.list_local_images().map_err(from_store_error));
-        listed
+        let listing = run_on_blocking_pool(move || sharing.list_local_images().map_err(from_store_error));
+        listing
             .await
             .inspect_err(
                 |error| tracing::warn!(%error, "cannot list local images; they are not offered to other nodes"),
@@ -273,8 +273,8 @@ impl ImageShelf for ImageSharing {
         };
         let (sharing, request) = (self.clone(), BlobRequest { image, digest });
         stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, state)| async move {
-            let (piece, state) = next_blob_chunk(&sharing, &request, state).await?;
-            Some((piece, (sharing, state)))
+            let (chunk, state) = next_blob_chunk(&sharing, &request, state).await?;
+            Some((chunk, (sharing, state)))
         })
         .boxed()
     }

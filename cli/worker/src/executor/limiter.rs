@@ -29,10 +29,10 @@ impl Limiter {
         // The semaphore is never closed.
         let permit = self.0.acquire().await.ok();
         let mut work = pin!(run_on_blocking_pool(work));
-        let in_time = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
+        let early_result = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
         drop(permit);
-        match in_time {
-            Ok(done) => done,
+        match early_result {
+            Ok(result) => result,
             Err(_) => work.await,
         }
     }

@@ -24,13 +24,13 @@ const MAX_REPORTED_PORTS: usize = 200;
 /// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to it and removed
 /// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
-    let before = {
+    let previous_intent = {
         let mut cached = executor.lock_networks();
         // A port left to a local process is retried each time, since the process may have exited.
         cached.reserved_intent.replace(intent.clone()).filter(|_| cached.listened.is_empty())
     };
-    let in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, before.as_ref());
-    // A port published only on loopback would take exactly the clients of a process that listens only there.
+    let in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
+    // A port published only on loopback would take all the clients of a process that listens only on loopback.
     let on_loopback = in_use.iter().filter(|(address, ..)| address.is_loopback());
     let on_loopback: BTreeSet<Port> = on_loopback.map(|(_, port, protocol)| (*protocol, *port)).collect();
     let mut in_use: BTreeSet<Port> = in_use.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
@@ -38,16 +38,16 @@ pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeInte
         let used_by_containers = container_ports(executor);
         in_use.retain(|port| !used_by_containers.contains(port));
     }
-    let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) = in_use
+    let (conflicting_ports, loopback_only_ports): (BTreeSet<Port>, BTreeSet<Port>) = in_use
         .into_iter()
         .partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, on_loopback.contains(it)));
-    remove_conflicting_ports(intent, &listened);
-    let cached = std::mem::replace(&mut executor.lock_networks().listened, listened.clone());
-    for (protocol, port) in listened.difference(&cached) {
+    remove_conflicting_ports(intent, &conflicting_ports);
+    let cached = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
+    for (protocol, port) in conflicting_ports.difference(&cached) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
-    others
+    loopback_only_ports
 }
 
 /// Returns the ports that are already in use. If backends or services have changed since `before`, only the changed
@@ -61,15 +61,17 @@ fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Opti
     let (old, new): (Vec<_>, Vec<_>) = intent.services.diff_against(&before.services).unzip();
     let (old, new) =
         (ingress_host_ports(before, old.into_iter().flatten()), ingress_host_ports(intent, new.into_iter().flatten()));
-    let staying: BTreeSet<&HostPort> = new.iter().collect();
-    old.iter().filter(|port| !staying.contains(port)).for_each(|port| held.release(port));
+    let retained_ports: BTreeSet<&HostPort> = new.iter().collect();
+    old.iter().filter(|port| !retained_ports.contains(port)).for_each(|port| held.release(port));
     held.reserve_ports(&new)
 }
 
-fn remove_conflicting_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
-    let is_left = |port: &PublishedPort| listened.contains(&(port.protocol, port.published));
-    if !listened.is_empty() {
-        intent.services.change(|it| it.ports.iter().any(is_left), |it| it.ports.retain(|port| !is_left(port)));
+fn remove_conflicting_ports(intent: &mut NodeIntent, conflicting_ports: &BTreeSet<Port>) {
+    let is_conflicting = |port: &PublishedPort| conflicting_ports.contains(&(port.protocol, port.published));
+    if !conflicting_ports.is_empty() {
+        intent
+            .services
+            .change(|it| it.ports.iter().any(is_conflicting), |it| it.ports.retain(|port| !is_conflicting(port)));
     }
 }
 
@@ -82,16 +84,16 @@ pub(super) fn listening_ports_to_report(executor: &ExecutorState) -> Vec<Listene
         &networks.listened | &(&networks.displaced & &used_by_containers)
     };
     for protocol in PortProtocol::ALL {
-        let last = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
-        let server_ports = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
-        let foreign = server_ports
+        let max_port = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
+        let server_ports = listened_ports(protocol).into_iter().take_while(|port| *port <= max_port);
+        let host_process_ports = server_ports
             .filter(|port| protocol != PortProtocol::Tcp || !executor.proxy.may_listen_on(*port))
             .filter(|port| {
                 !used_by_containers.contains(&(protocol, *port))
                     && !executor.lock_mesh_ports().holds_port(*port, protocol)
             });
         let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
-        reported.extend(foreign.take(capacity).map(|port| (protocol, port)));
+        reported.extend(host_process_ports.take(capacity).map(|port| (protocol, port)));
     }
     let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
     reported.extend(standalone.into_iter().take(capacity));
@@ -114,9 +116,9 @@ fn standalone_container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
     if !sandboxes.is_empty()
         && let Ok(containers) = executor.lock_task_containers()
     {
-        let of_tasks: BTreeSet<&str> =
+        let task_container_ids: BTreeSet<&str> =
             containers.iter().flat_map(|containers| containers.values()).map(String::as_str).collect();
-        sandboxes.retain(|sandbox| !of_tasks.contains(sandbox.id.as_str()));
+        sandboxes.retain(|sandbox| !task_container_ids.contains(sandbox.id.as_str()));
     }
     // A container's exit is reported before its network is torn down.
     sandboxes.retain(|it| executor.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));

@@ -22,14 +22,14 @@ use super::{ExecutorState, from_runtime_error, run_on_blocking_pool, run_on_own_
 const BATCH_LINES: usize = 256;
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Long lines travel in parts, which the client joins.
+/// Long log lines are sent in parts of this size, which the client joins.
 const PART_BYTES: usize = 16 << 10;
 
 pub(super) type Batch = Result<Vec<LogMessage>, ExecutorError>;
 
 /// See [`skep_cluster::executor::Executor::search_logs`]. Dropping the stream ends the search.
 pub(super) fn search_logs(
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     search: LogSearch,
     tasks: Vec<Arc<Task>>,
     options: LogOptions,
@@ -37,10 +37,10 @@ pub(super) fn search_logs(
     let started = run_on_blocking_pool(move || {
         let query = to_query(&search, &options)?;
         if !options.follow {
-            return Ok(search_files(machine, search, tasks, query));
+            return Ok(search_files(executor, search, tasks, query));
         }
-        let follow = |task| follow_matches(Arc::clone(&machine), task, options.clone(), query.filter.clone());
-        Ok(select_all(tasks.into_iter().map(follow)).boxed())
+        let follow_task = |task| follow_matches(Arc::clone(&executor), task, options.clone(), query.filter.clone());
+        Ok(select_all(tasks.into_iter().map(follow_task)).boxed())
     });
     stream::once(started).try_flatten().boxed()
 }
@@ -63,7 +63,7 @@ fn to_query(search: &LogSearch, options: &LogOptions) -> Result<LogQuery, Execut
     Ok(query)
 }
 
-/// Uses a thread of its own, because a slow client blocks it.
+/// Searches the log files on a dedicated thread, because a slow client blocks the search.
 fn search_files(
     machine: Arc<ExecutorState>,
     search: LogSearch,
@@ -82,7 +82,7 @@ fn search_files(
 }
 
 fn follow_matches(
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     task: Arc<Task>,
     options: LogOptions,
     filter: LogFilter,
@@ -91,8 +91,8 @@ fn follow_matches(
     (owner.task_id, owner.service_id) = (task.id.to_string(), task.service_id.to_string());
     (owner.service_name, owner.slot) = (task.service_annotations.name.clone(), task.slot);
     let mut joiner = LineJoiner::default();
-    // After the end, each of the two streams may have an unfinished line.
-    let entries = stream_task_entries(machine, task, options).map_ok(Some).chain(stream::iter([Ok(None), Ok(None)]));
+    // When the log ends, stdout and stderr may each have an unfinished line.
+    let entries = stream_task_entries(executor, task, options).map_ok(Some).chain(stream::iter([Ok(None), Ok(None)]));
     let matches = entries.try_filter_map(move |entry| {
         let line = match entry {
             Some(entry) => joiner.join(entry),
@@ -132,7 +132,7 @@ struct Batcher {
 
 impl Batcher {
     fn flush(&mut self) {
-        // `proceed` notices a closed channel.
+        // A send error can be ignored here, because `proceed` detects the closed channel.
         self.sender.blocking_send(Ok(mem::take(&mut self.batch))).ok();
         (self.bytes, self.sent) = (0, Instant::now());
     }
@@ -150,8 +150,8 @@ impl LogSink for Batcher {
 
     fn may_select(&self, container_name: &str) -> bool {
         // A task's container is named SERVICE.SLOT.TASK.
-        let mut parts = container_name.rsplitn(3, '.');
-        let (Some(task_id), Some(service)) = (parts.next(), parts.nth(1)) else { return false };
+        let mut name_parts = container_name.rsplitn(3, '.');
+        let (Some(task_id), Some(service)) = (name_parts.next(), name_parts.nth(1)) else { return false };
         let mut owner = LogOwner::default();
         (owner.task_id, owner.service_name) = (task_id.to_owned(), service.to_owned());
         self.tasks.iter().any(|task| task.service_annotations.name == service)

@@ -28,8 +28,8 @@ pub(super) fn stream_task_entries(
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogEntry, ExecutorError>> {
-    let opened = run_on_blocking_pool(move || open_log_reader(&executor, &task, &options));
-    let entries = stream::once(opened)
+    let open_future = run_on_blocking_pool(move || open_log_reader(&executor, &task, &options));
+    let entries = stream::once(open_future)
         .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
     entries.try_flatten().boxed()
 }
@@ -52,7 +52,7 @@ fn open_log_reader(
     match executor.runtime.logs(&id, log_options) {
         // The container was removed meanwhile.
         Err(error) if error.is_not_found() => Ok(None),
-        opened => opened.map(Some).map_err(from_runtime_error),
+        result => result.map(Some).map_err(from_runtime_error),
     }
 }
 

@@ -76,7 +76,7 @@ const MAX_CONCURRENT_REMOVALS: usize = 16;
 /// Concurrent container creations and starts per CPU; they also wait for the disk and the kernel.
 const STARTS_PER_CPU: usize = 4;
 
-/// Concurrent container observations.
+/// The maximum number of containers whose state is read concurrently.
 const MAX_CONCURRENT_OBSERVES: usize = 4;
 
 /// How many failures of networks that are no longer assigned are remembered.
@@ -170,24 +170,25 @@ impl Networks {
     /// the plan.
     fn diagnose_failed_networks(&self) -> Vec<Finding> {
         let failures: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
-        let finding = |(id, reason)| {
+        let to_finding = |(id, reason)| {
             Finding::new(
                 format!("network {id} is not set up as the swarm specifies: {reason}"),
                 format!("change or remove the cause named above; `skep network inspect {id}` lists the affected nodes"),
             )
         };
-        failures.into_iter().map(finding).collect()
+        failures.into_iter().map(to_finding).collect()
     }
 
     /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
     /// will resolve it.
     fn join_errors_by_network(&self, desired: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
-        let outcome = |network: &AssignedNetwork| {
-            let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
+        let join_error_for = |network: &AssignedNetwork| {
+            let managers_will_resolve =
+                self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
             let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
-            (network.id.to_string(), reason.filter(|_| !mends).cloned())
+            (network.id.to_string(), reason.filter(|_| !managers_will_resolve).cloned())
         };
-        desired.iter().map(outcome).collect()
+        desired.iter().map(join_error_for).collect()
     }
 
     /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
@@ -308,11 +309,11 @@ impl ExecutorState {
         if self.tried.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (net, tried) = (self.runtime.net().clone(), Arc::clone(&self.tried));
+        let (net, probe_flag) = (self.runtime.net().clone(), Arc::clone(&self.tried));
         let work = move || {
             let is_conclusive =
                 net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
-            tried.store(is_conclusive.unwrap_or(false), Ordering::Relaxed);
+            probe_flag.store(is_conclusive.unwrap_or(false), Ordering::Relaxed);
         };
         if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
             self.tried.store(false, Ordering::Relaxed);
@@ -338,8 +339,8 @@ impl ExecutorState {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
             // Found by label, since containers can be renamed.
-            let found = self.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
-            *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
+            let task_containers = self.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            *containers = Some(task_containers.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
         Ok(containers)
     }
@@ -398,16 +399,17 @@ fn interrupted_error() -> ExecutorError {
     ExecutorError::Temporary("a background operation on this node panicked or was cancelled".to_owned())
 }
 
-/// Like [`run_on_blocking_pool`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
-/// occupying the runtime's limited pool.
+/// Like [`run_on_blocking_pool`], but on a dedicated thread, for work whose duration depends on a container and is unbounded. That is
+/// cheaper than occupying the runtime's limited pool.
 async fn run_on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
-    let (done, outcome) = tokio::sync::oneshot::channel();
-    let spawned = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let spawned =
+        std::thread::Builder::new().name("waiting".to_owned()).spawn(move || sender.send(span.in_scope(work)));
     spawned.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
-    outcome.await.map_err(|_| interrupted_error())?
+    receiver.await.map_err(|_| interrupted_error())?
 }
 
 #[async_trait]
@@ -417,7 +419,7 @@ impl Executor for NodeExecutor {
         let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
         run_on_blocking_pool(move || {
             let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
-            // If it cannot be read, the managers keep the previous description.
+            // If the advertised settings cannot be read, the managers keep the node's previous description.
             let advertised = engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
             let (engine_labels, generic_resources) = advertised.unwrap_or_default();
             let underlay = state.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
@@ -492,14 +494,14 @@ impl Executor for NodeExecutor {
 
     async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
         let state = Arc::clone(&self.state);
-        let used = move |task: Arc<Task>| {
+        let sample_usage = move |task: Arc<Task>| {
             // A task that exits meanwhile reports no usage.
             let id = state.find_task_container(&task).ok()??;
             let UsageSample { counted, received_bytes, sent_bytes } = state.runtime.usage(&id).ok()??;
             let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = counted;
             Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
         };
-        run_on_blocking_pool(move || Ok(tasks.into_iter().filter_map(used).collect())).await.unwrap_or_default()
+        run_on_blocking_pool(move || Ok(tasks.into_iter().filter_map(sample_usage).collect())).await.unwrap_or_default()
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
@@ -509,8 +511,8 @@ impl Executor for NodeExecutor {
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
         let state = Arc::clone(&self.state);
         run_on_blocking_pool(move || {
-            let found = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
-            Ok(found.into_iter().map(|(task, _)| task.into()).collect())
+            let task_containers = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            Ok(task_containers.into_iter().map(|(task, _)| task.into()).collect())
         })
         .await
     }
@@ -540,8 +542,8 @@ impl Executor for NodeExecutor {
     }
 
     async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
-        let refused = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
-        let engine = self.engine.as_ref().ok_or_else(refused)?;
+        let unsupported_error = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
+        let engine = self.engine.as_ref().ok_or_else(unsupported_error)?;
         let response = engine.maintain(&request, Box::pin(self.state.pulls.sharing.fetch_service_images())).await;
         response.map_err(|error| ExecutorError::Fatal(chain_of(&error)))
     }
@@ -566,11 +568,11 @@ impl Executor for NodeExecutor {
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         run_on_blocking_pool(move || {
-            let mut found = state.runtime.examine_network(repair).map_err(from_runtime_error)?;
-            found.extend(state.lock_networks().diagnose_failed_networks());
-            found.extend(state.proxy.diagnose_firewall());
-            found.extend(engine.iter().flat_map(|engine| engine.diagnose()));
-            serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
+            let mut findings = state.runtime.examine_network(repair).map_err(from_runtime_error)?;
+            findings.extend(state.lock_networks().diagnose_failed_networks());
+            findings.extend(state.proxy.diagnose_firewall());
+            findings.extend(engine.iter().flat_map(|engine| engine.diagnose()));
+            serde_json::to_vec(&findings).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await
     }
@@ -589,25 +591,25 @@ impl Executor for NodeExecutor {
                 engine.update_firewall(None);
             }
             crate::volume_data::marks::end_prune_protection(&state.runtime);
-            let stopped = state.proxy.stop();
+            let proxy_stop_result = state.proxy.stop();
             state.runtime.net().drain_local_tasks();
             // A container that cannot be removed does not block the removal of the others or of the networks.
             let containers = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
-            let mut removed = Vec::with_capacity(containers.len());
+            let mut removal_results = Vec::with_capacity(containers.len());
             parallel::each(
                 &containers,
                 MAX_CONCURRENT_REMOVALS,
                 |(_, id)| remove_container(&state.runtime, id),
-                |one| removed.push(one),
+                |result| removal_results.push(result),
             );
-            // No agent would expire them, and the next swarm must not read them.
-            removed.push(state.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
+            // Delete the archived logs, because no agent would expire them and the next swarm must not read them.
+            removal_results.push(state.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
             *state.lock_networks() = Networks::default();
             state.lock_mesh_ports().retain(&[]);
             network::reconcile_node_local_networks(state.runtime.net(), &[]);
             state.runtime.net().teardown_node().map_err(from_net_error)?;
-            stopped.map_err(|error| ExecutorError::Temporary(format!("cannot stop the proxy: {error}")))?;
-            removed.into_iter().collect()
+            proxy_stop_result.map_err(|error| ExecutorError::Temporary(format!("cannot stop the proxy: {error}")))?;
+            removal_results.into_iter().collect()
         })
         .await
     }

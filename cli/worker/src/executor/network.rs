@@ -22,7 +22,7 @@ use crate::ports::to_net_protocol;
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// Nanoseconds per second.
 const NANOSECONDS: i64 = 1_000_000_000;
-/// The minimum interval between checks of all containers' namespaces, so that a change costs only what it changes.
+/// The minimum interval between checks of all containers' namespaces, so that a small change does not pay for a full scan.
 const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Configures the data plane to match the assignment.
@@ -78,14 +78,14 @@ pub(super) fn configure_data_plane(
         failed.retain(|id, _| !network_state.configured.contains_key(id));
         let is_configured = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
         let configured = tables.networks.iter().filter(|network| is_configured(&network.id));
-        let assigned = |assignment: &AssignedNetwork| AssignedNetworkInfo {
+        let to_network_info = |assignment: &AssignedNetwork| AssignedNetworkInfo {
             name: assignment.name.clone(),
             ingress: assignment.ingress,
             is_local: !assignment.driver.is_empty(),
         };
-        let configured = configured.map(|assignment| (assignment.id.clone(), assigned(assignment))).collect();
-        let before = std::mem::take(&mut *network_state);
-        let incomplete = collect_incomplete_network_reasons(&report.left_out, &before.incomplete);
+        let configured = configured.map(|assignment| (assignment.id.clone(), to_network_info(assignment))).collect();
+        let previous_state = std::mem::take(&mut *network_state);
+        let incomplete = collect_incomplete_network_reasons(&report.left_out, &previous_state.incomplete);
         let displaced = report.displaced.iter().map(|conflict| (conflict.protocol, conflict.port)).collect();
         *network_state = Networks {
             configured,
@@ -95,7 +95,7 @@ pub(super) fn configure_data_plane(
             error: None,
             clashing,
             displaced,
-            ..before
+            ..previous_state
         };
         failed.into_iter().collect()
     };
@@ -114,7 +114,7 @@ pub(super) fn configure_data_plane(
     } else {
         executor.spawn_checksum_probe();
     }
-    // Include all of them: the text is compared to detect that the errors are unchanged.
+    // Include every error, because the summary is compared to detect whether the errors have changed.
     let error_summary = (!errors.is_empty()).then(|| errors.join("; "));
     Ok(NetworkConfigResult { missing, trouble: error_summary, changes: report.operations })
 }
@@ -145,8 +145,8 @@ pub(super) fn reconcile_node_local_networks(
     assigned: &[AssignedNetwork],
 ) -> HashMap<model::NetworkId, String> {
     let node_local: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
-    let present = net.networks().list().unwrap_or_default();
-    for existing in present.iter().filter(|network| network.is_swarms) {
+    let local_networks = net.networks().list().unwrap_or_default();
+    for existing in local_networks.iter().filter(|network| network.is_swarms) {
         // A network that still has a container is removed on the next pass.
         if !node_local.iter().any(|network| network.id.as_str() == existing.id.as_str())
             && let Err(error) = net.remove_network(existing.id.as_str())
@@ -156,7 +156,7 @@ pub(super) fn reconcile_node_local_networks(
     }
     let missing = node_local
         .into_iter()
-        .filter(|node_local| !present.iter().any(|network| network.id.as_str() == node_local.id.as_str()));
+        .filter(|node_local| !local_networks.iter().any(|network| network.id.as_str() == node_local.id.as_str()));
     let create = |network: &AssignedNetwork| -> Result<(), String> {
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()
@@ -248,23 +248,24 @@ impl EndpointCache {
     pub(super) fn tunnel_peers(&self) -> Option<Vec<(model::NodeId, Ipv4Addr)>> {
         let local_id = self.node_id.as_ref()?;
         let balancers = self.endpoints.0.iter().filter(|it| it.task_id.is_empty() && it.names.is_empty());
-        let others = balancers.filter(|it| it.node_id != *local_id);
-        let peers: BTreeSet<_> = others.map(|it| (it.node_id < *local_id, &it.node_id, &it.node_addr)).collect();
+        let remote_balancers = balancers.filter(|it| it.node_id != *local_id);
+        let peers: BTreeSet<_> =
+            remote_balancers.map(|it| (it.node_id < *local_id, &it.node_id, &it.node_addr)).collect();
         Some(peers.into_iter().filter_map(|(_, id, address)| Some((id.clone(), address.parse().ok()?))).collect())
     }
 
     fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
         self.node_id = Some(network.node_id.clone());
-        let ((cached, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
+        let ((cached, parsed), assigned) = (&mut self.endpoints, &network.tables.endpoints);
         // This node's load balancer endpoints are set up with their networks.
         let is_local_balancer =
             |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
         for (old, new) in assigned.diff_against(cached) {
             if let Some(old) = old.and_then(|old| to_overlay_endpoint(old).ok()) {
-                read.remove(&old.key());
+                parsed.remove(&old.key());
             }
             match new.filter(|new| !is_local_balancer(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
-                Some((Ok(new), _)) => read.insert(new),
+                Some((Ok(new), _)) => parsed.insert(new),
                 Some((Err(error), address)) => {
                     tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
                 }
@@ -272,17 +273,17 @@ impl EndpointCache {
             }
         }
         cached.clone_from(assigned);
-        read.clone()
+        parsed.clone()
     }
 
     fn refresh_services(&mut self, network: &NodeNetwork) -> Services {
-        let ((cached, read), assigned) = (&mut self.services, &network.tables.services);
+        let ((cached, parsed), assigned) = (&mut self.services, &network.tables.services);
         for (old, new) in assigned.diff_against(cached) {
             if let Some(old) = old.and_then(|old| to_service_intent(old).ok()) {
-                read.remove(&old.key());
+                parsed.remove(&old.key());
             }
             match new.map(|new| (to_service_intent(new), &new.service_id)) {
-                Some((Ok(new), _)) => _ = read.insert(new),
+                Some((Ok(new), _)) => _ = parsed.insert(new),
                 Some((Err(error), id)) => {
                     tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
                 }
@@ -290,32 +291,33 @@ impl EndpointCache {
             }
         }
         cached.clone_from(assigned);
-        read.clone()
+        parsed.clone()
     }
 }
 
 /// The peers on encrypted overlays, with the keys between each and this node. `None` if the keys are currently unknown.
 fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
     let local_address = intent.data_path_address;
-    let sending = keys.get(keys.len().saturating_sub(2))?;
+    let outbound_key = keys.get(keys.len().saturating_sub(2))?;
     let esp_key =
         |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
     let encrypted = intent.networks.iter().filter(|network| network.encrypted);
     let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> =
         on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != local_address).collect();
-    let peer = |node| EncryptedPeer {
+    let to_peer = |node| EncryptedPeer {
         node,
-        outgoing: esp_key(sending, local_address, node),
+        outgoing: esp_key(outbound_key, local_address, node),
         incoming: keys.iter().map(|key| esp_key(key, node, local_address)).collect(),
     };
-    Some(nodes.into_iter().map(peer).collect())
+    Some(nodes.into_iter().map(to_peer).collect())
 }
 
 fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
-    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
-    let subnet = net(&assigned.subnet)?;
-    let extra_subnets = assigned.more_subnets.iter().map(net);
+    let parse_subnet =
+        |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
+    let subnet = parse_subnet(&assigned.subnet)?;
+    let extra_subnets = assigned.more_subnets.iter().map(parse_subnet);
     let mtu = match assigned.driver_options.get(MTU_OPTION) {
         Some(text) => Some(text.parse().map_err(|_| invalid_assignment_error("the MTU", text))?),
         None => None,

@@ -81,7 +81,7 @@ impl Attended for Attachment {
     }
 }
 
-/// Attaches the client to the task's created container, and waits until the task's controller has started that.
+/// Attaches the client to the task's created container, and waits until the task's controller has started the container.
 pub(super) async fn attach_and_start(
     machine: &Arc<ExecutorState>,
     task: &TaskId,
@@ -97,18 +97,19 @@ pub(super) async fn attach_and_start(
     Err(TunnelOpenError { message: chain_of(&error), exit_code: exit_code.unwrap_or(1).max(1) })
 }
 
-async fn open_tunnel(machine: &ExecutorState, task: &TaskId, container: String, stdin: bool) -> Result<OpenedTunnel> {
-    let (runtime, clients) = (machine.runtime.clone(), &machine.one_off_clients);
+async fn open_tunnel(executor: &ExecutorState, task: &TaskId, container: String, stdin: bool) -> Result<OpenedTunnel> {
+    let (runtime, clients) = (executor.runtime.clone(), &executor.one_off_clients);
     let attach = Attach { stdin, stdout: true, stderr: true };
-    let Ahead::Awaited(awaited) = run_blocking(move || Ok(runtime.attach_ahead(&container, attach)?)).await? else {
+    let Ahead::Awaited(pending_attach) = run_blocking(move || Ok(runtime.attach_ahead(&container, attach)?)).await?
+    else {
         return Err(Error::conflict("the one-off task has lost its client, and is stopping"));
     };
     clients.0.send_modify(|clients| drop(clients.insert(task.clone(), None)));
     let attachment = Attachment { clients: clients.clone(), task: task.clone(), peer: None };
-    let not_started = || Error::conflict("the node did not start the task in time");
+    let start_timeout_error = || Error::conflict("the node did not start the task in time");
     let outcome = tokio::time::timeout(START_TIMEOUT, clients.wait_for_start(task)).await;
-    outcome.ok().flatten().ok_or_else(not_started)?.map_err(Error::conflict)?;
-    to_tunnel(awaited.accept()?.ok_or_else(not_started)?, attachment)
+    outcome.ok().flatten().ok_or_else(start_timeout_error)?.map_err(Error::conflict)?;
+    to_tunnel(pending_attach.accept()?.ok_or_else(start_timeout_error)?, attachment)
 }
 
 fn to_tunnel(session: Session, mut attachment: Attachment) -> Result<OpenedTunnel> {
@@ -121,7 +122,7 @@ fn to_tunnel(session: Session, mut attachment: Attachment) -> Result<OpenedTunne
     Ok(OpenedTunnel { stream, program: Some(Arc::new(attachment)), terminal, takes_input, warnings })
 }
 
-/// Refuses to create a volume: it would be an empty stand-in for the service's data.
+/// Fails if one of the task's volumes is missing. Creating it would give the task an empty volume instead of the service's data.
 pub(super) fn require_existing_volumes(runtime: &Runtime, task: &Task) -> Result<(), ExecutorError> {
     task.spec.data_mounts().try_for_each(|mount| {
         runtime.volumes().get(&mount.source).map(drop).map_err(|error| {

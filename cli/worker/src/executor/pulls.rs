@@ -112,10 +112,10 @@ impl Default for PullMetrics {
 impl PullMetrics {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
-        let took = "Time taken to pull the image of a task";
-        registry.register("skep_image_pull_seconds", took, self.took.clone());
-        let failures = "Task images that could not be pulled";
-        registry.register("skep_image_pull_failures", failures, self.failures.clone());
+        let duration_help = "Time taken to pull the image of a task";
+        registry.register("skep_image_pull_seconds", duration_help, self.took.clone());
+        let failures_help = "Task images that could not be pulled";
+        registry.register("skep_image_pull_failures", failures_help, self.failures.clone());
     }
 }
 
@@ -150,10 +150,10 @@ impl Pulls {
         if self.settling.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (images, settling) = (self.runtime.images().clone(), Arc::clone(&self.settling));
+        let (images, sync_scheduled) = (self.runtime.images().clone(), Arc::clone(&self.settling));
         let work = move || {
             thread::sleep(SYNC_DELAY);
-            settling.store(false, Ordering::Relaxed);
+            sync_scheduled.store(false, Ordering::Relaxed);
             if let Err(error) = images.make_durable() {
                 tracing::warn!(error = chain_of(&error), "cannot sync images to disk; a power cut could lose them");
             }
@@ -178,8 +178,8 @@ impl Pulls {
     async fn find_or_pull_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
         if ImageId::from_full_id(image).is_some() {
             let remedy = "load it on this node, or give the service the image's name instead of its id";
-            let missing = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
-            return self.is_image_local(image).await?.then_some(()).ok_or_else(missing);
+            let missing_error = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
+            return self.is_image_local(image).await?.then_some(()).ok_or_else(missing_error);
         }
         let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
         self.collector.remember_credentials(&reference, registry_auth);
@@ -190,26 +190,26 @@ impl Pulls {
         }
         let requested_at = Instant::now();
         let slot = self.get_or_create_pull_slot(image, registry_auth);
-        let mut last = slot.lock().await;
-        let outcome = match last.as_ref().and_then(|last| last.cached_outcome(requested_at)) {
+        let mut last_attempt = slot.lock().await;
+        let outcome = match last_attempt.as_ref().and_then(|last_attempt| last_attempt.cached_outcome(requested_at)) {
             Some(outcome) => outcome,
             None => {
                 let started = Instant::now();
                 let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
                 let outcome = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
                 self.pulled.took.observe(started.elapsed().as_secs_f64());
-                *last = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
+                *last_attempt = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
                 outcome
             }
         };
-        drop(last);
+        drop(last_attempt);
         match outcome {
             Ok(()) => Ok(()),
-            Err(refusal) if self.is_image_local(image).await? => {
-                tracing::warn!(image, error = refusal.reason, "cannot pull the image; using the local copy");
+            Err(failure) if self.is_image_local(image).await? => {
+                tracing::warn!(image, error = failure.reason, "cannot pull the image; using the local copy");
                 Ok(())
             }
-            Err(refusal) => Err(refusal.into()),
+            Err(failure) => Err(failure.into()),
         }
     }
 
@@ -240,7 +240,9 @@ impl Pulls {
         // Drop entries that have no waiters and no cached failure.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
-                || slot.try_lock().map_or(true, |last| last.as_ref().is_some_and(PullAttempt::is_cached_failure))
+                || slot
+                    .try_lock()
+                    .map_or(true, |last_attempt| last_attempt.as_ref().is_some_and(PullAttempt::is_cached_failure))
         });
         let key = PullKey { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
         Arc::clone(slots.entry(key).or_default())
@@ -260,20 +262,20 @@ impl Pulls {
         let mut unreachable;
         (options.neighbours, unreachable) =
             self.sharing.find_peers_with_image(digest, &active_pull, Effort::Quick).await;
-        let mut pulled = self.pull_with_options(reference, &options, &*active_pull).await;
-        if pulled.is_err() && !unreachable.is_empty() {
+        let mut pull_result = self.pull_with_options(reference, &options, &*active_pull).await;
+        if pull_result.is_err() && !unreachable.is_empty() {
             // A node that was skipped may have the only copy.
             (options.neighbours, unreachable) =
                 self.sharing.find_peers_with_image(digest, &active_pull, Effort::LastResort).await;
             if !options.neighbours.is_empty() {
-                pulled = self.pull_with_options(reference, &options, &*active_pull).await;
+                pull_result = self.pull_with_options(reference, &options, &*active_pull).await;
             }
         }
-        pulled.map_err(|refusal| match unreachable.is_empty() {
-            true => refusal,
+        pull_result.map_err(|failure| match unreachable.is_empty() {
+            true => failure,
             false => {
-                let reason = format!("cannot get the image: {}; the registry: {refusal}", unreachable.join("; "));
-                PullFailure { reason, ..refusal }
+                let reason = format!("cannot get the image: {}; the registry: {failure}", unreachable.join("; "));
+                PullFailure { reason, ..failure }
             }
         })
     }
@@ -286,25 +288,25 @@ impl Pulls {
     ) -> Result<(), PullFailure> {
         let pull = || pull_and_log_event(&self.runtime, reference, options, progress);
         let mut removals = self.collector.removal_count();
-        let mut pulled = pull().await;
+        let mut pull_result = pull().await;
         for policy in self.collector.policies_for_failed_pull() {
-            if !pulled.as_ref().is_err_and(is_disk_full) {
+            if !pull_result.as_ref().is_err_and(is_disk_full) {
                 break;
             }
             if let Err(error) = self.collector.collect(policy).await {
                 tracing::warn!(error = chain_of(&error), "cannot remove unused images to make room for a pull");
                 break;
             }
-            // Another collection may have made the room.
+            // A concurrent image collection may have freed the disk space.
             if removals != self.collector.removal_count() {
                 removals = self.collector.removal_count();
-                pulled = pull().await;
+                pull_result = pull().await;
             }
         }
         if !options.neighbours.is_empty() {
             self.schedule_disk_sync();
         }
-        pulled.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
+        pull_result.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
     }
 }
 

@@ -100,9 +100,9 @@ impl TunnelTarget {
             Self::Port(socket, warnings) => {
                 OpenedTunnel { warnings, ..tunnel_without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)) }
             }
-            Self::Copy(socket, copying) => tunnel_without_process(Box::new(CopyStream {
+            Self::Copy(socket, copy_result) => tunnel_without_process(Box::new(CopyStream {
                 socket: tokio::net::UnixStream::from_std(socket)?,
-                copying: Some(copying),
+                copying: Some(copy_result),
             })),
             Self::Nothing => tunnel_without_process(Box::new(tokio::io::empty())),
         })
@@ -116,14 +116,15 @@ type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
 fn spawn_copy_thread(
     work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send + 'static,
 ) -> Result<TunnelTarget, TunnelOpenError> {
-    let failed = |error: io::Error| tunnel_open_error(&format!("socketpair: {error}"), 1);
-    let (tunnel_socket, thread_socket) = StdUnixStream::pair().map_err(failed)?;
-    tunnel_socket.set_nonblocking(true).map_err(failed)?;
-    let (done, copied) = oneshot::channel();
+    let socketpair_error = |error: io::Error| tunnel_open_error(&format!("socketpair: {error}"), 1);
+    let (tunnel_socket, thread_socket) = StdUnixStream::pair().map_err(socketpair_error)?;
+    tunnel_socket.set_nonblocking(true).map_err(socketpair_error)?;
+    let (result_sender, result_receiver) = oneshot::channel();
     // The thread exits once the other end of its socket is closed.
-    let spawned = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(thread_socket)));
+    let spawned =
+        std::thread::Builder::new().name("copying".to_owned()).spawn(move || result_sender.send(work(thread_socket)));
     spawned.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
-    Ok(TunnelTarget::Copy(tunnel_socket, copied))
+    Ok(TunnelTarget::Copy(tunnel_socket, result_receiver))
 }
 
 /// An archive stream. If the copy failed, it ends with that error.
@@ -135,12 +136,12 @@ struct CopyStream {
 
 impl AsyncRead for CopyStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, buffer)).ok();
-        let Some(copying) = self.copying.as_mut().filter(|_| buffer.filled().len() == before) else {
+        let Some(copy_result) = self.copying.as_mut().filter(|_| buffer.filled().len() == filled_before) else {
             return Poll::Ready(Ok(()));
         };
-        let outcome = ready!(Pin::new(copying).poll(cx));
+        let outcome = ready!(Pin::new(copy_result).poll(cx));
         self.copying = None;
         Poll::Ready(match outcome {
             Ok(Ok(())) => Ok(()),
@@ -215,26 +216,27 @@ fn connect_to_container_port(executor: &ExecutorState, id: &str, port: u16) -> R
         .filter(|_| state.status.is_active())
         .ok_or_else(|| from_runtime_error(&Error::NotRunning(id.into())))?;
     let namespace = format!("/proc/{}/ns/net", init.pid);
-    let to = |address: IpAddr| TcpStream::connect_timeout(&SocketAddr::from((address, port)), CONNECT_TIMEOUT);
-    let connecting = || {
-        let routed = route_target.map(|address| connect_from_loopback(address, port));
-        let is_refused = matches!(&routed, Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
-        let stream = match routed {
+    let connect_to = |address: IpAddr| TcpStream::connect_timeout(&SocketAddr::from((address, port)), CONNECT_TIMEOUT);
+    let try_connect = || {
+        let route_attempt = route_target.map(|address| connect_from_loopback(address, port));
+        let is_refused = matches!(&route_attempt, Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        let stream = match route_attempt {
             Some(Ok(stream)) => stream,
-            routed => to(Ipv4Addr::LOCALHOST.into()).or_else(|error| {
-                to(Ipv6Addr::LOCALHOST.into()).map_err(|_| routed.and_then(Result::err).unwrap_or(error))
+            route_attempt => connect_to(Ipv4Addr::LOCALHOST.into()).or_else(|error| {
+                connect_to(Ipv6Addr::LOCALHOST.into()).map_err(|_| route_attempt.and_then(Result::err).unwrap_or(error))
             })?,
         };
         stream.set_nonblocking(true)?;
         let warnings = Vec::from_iter(is_refused.then(|| LOOPBACK_ONLY.to_owned()));
         stream.set_nodelay(true).map(|()| TunnelTarget::Port(stream, warnings))
     };
-    let connected = skep_net::in_namespace(Path::new(&namespace), connecting);
-    let connected = connected.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
-    connected.map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
+    let connect_result = skep_net::in_namespace(Path::new(&namespace), try_connect);
+    let connect_result = connect_result.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
+    connect_result
+        .map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
 }
 
-/// Connects to a local address as 127.0.0.1, the client that a server expects from a forwarded port.
+/// Connects to a local address from 127.0.0.1, the client address that a server expects for a forwarded port.
 fn connect_from_loopback(address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
     let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(CONNECT_TIMEOUT))?;

@@ -39,7 +39,7 @@ use crate::installation::{self, BINARY_BYTES_MAX};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a program may take to start, to print its version, or to exit.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
-/// The length of a trial if the manager names none, as in 0.2.0.
+/// How long the new agent has to connect before a rollback, if the manager specifies no limit (as in 0.2.0).
 const DEFAULT_TRIAL_LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a program's output an error quotes. It travels in a gRPC header.
@@ -83,7 +83,7 @@ impl AgentBinary {
         }
     }
 
-    /// If an upgrade has started this agent, calls off the rollback once the node works.
+    /// If an upgrade has started this agent, cancels the pending rollback once the node is healthy.
     pub fn confirm_upgrade(self: Arc<Self>, health: Vitals) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.trials.clone().end_when_ready(health).await;
@@ -137,7 +137,7 @@ impl Upgrader for AgentBinary {
         if self.is_on_trial() {
             return Ok(Rollback::Armed);
         }
-        // The record of another version may have another format.
+        // A rollback record written by another skep version may have a different format.
         Ok(match self.trials.load_failed() {
             Ok(Some(trial)) if trial.old_sha256 == running_sha256 && !self.is_restart_pending() => {
                 Rollback::Performed(trial.failure.unwrap_or_else(|| "the new agent did not come up".to_owned()))
@@ -157,9 +157,9 @@ impl Upgrader for AgentBinary {
         }
         let staged = StagedFile::sibling_of(&path, ".skep.upgrade").map_err(to_executor_error)?;
         let received = receive_binary_file(&staged.0, content).await;
-        let actual = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
-        if actual != sha256 {
-            return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual}, expected {sha256}")));
+        let actual_sha256 = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
+        if actual_sha256 != sha256 {
+            return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual_sha256}, expected {sha256}")));
         }
         run_without_retry(move || {
             let _guard = guard;
@@ -214,11 +214,11 @@ fn process_arguments() -> Result<Vec<OsString>> {
     Ok(arguments.skip(1).map(|argument| OsStr::from_bytes(argument).to_owned()).collect())
 }
 
-/// The watchdog runs before the new binary changes any unit.
+/// Starts the trial of a new binary. The watchdog is started before the new binary changes any systemd unit.
 fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
     let (store, previous) = (TrialStore::new(&roots.root), installation::previous_binary(&trial.binary));
     binaries::keep_running(&trial.binary)?;
-    // systemd would not say why it cannot execute the copy.
+    // Run the saved old binary once, because systemd would not report why it cannot execute it.
     program::run(&previous, &["--version"], PROGRAM_TIMEOUT)?;
     store.begin(trial)?;
     Supervisor::of_this_process().start_watchdog(&previous, roots)?;
@@ -231,16 +231,17 @@ fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
 
 /// Undoes [`begin_trial`], and adds the node's state to its error.
 fn abort_trial(trial: &Trial, roots: &Roots, error: Error) -> Error {
-    let restored = match binaries::is_packaged(&trial.binary) {
+    let restore_result = match binaries::is_packaged(&trial.binary) {
         true => skep_common::files::remove_file(&installation::previous_binary(&trial.binary)).map_err(Error::from),
         false => binaries::restore_running(&trial.binary),
     };
-    let cancelled = cancel_upgrade_rollback(&roots.root);
-    match restored.and(cancelled).and(Supervisor::of_this_process().remove_watchdog()) {
+    let cancel_result = cancel_upgrade_rollback(&roots.root);
+    match restore_result.and(cancel_result).and(Supervisor::of_this_process().remove_watchdog()) {
         Ok(()) => error.because("the old agent keeps running"),
-        Err(undo) => {
-            error.because(format!("the old agent keeps running, but its files were not restored ({})", chain_of(&undo)))
-        }
+        Err(restore_error) => error.because(format!(
+            "the old agent keeps running, but its files were not restored ({})",
+            chain_of(&restore_error)
+        )),
     }
 }
 

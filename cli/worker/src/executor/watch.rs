@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 /// Bytes of events read at once.
 const BUFFER: usize = 16 * 1024;
 
-/// How long the reading thread outlives the watcher at most, milliseconds.
+/// The maximum time, in milliseconds, by which the reader thread outlives the watcher.
 const POLL_TIMEOUT_MS: u16 = 5000;
 
 /// The inotify watcher that all watched directories share.
@@ -52,11 +52,11 @@ impl Watcher {
 
     /// Watches for files that are replaced in a directory.
     pub(super) fn watch_directory(&self, directory: &Path) -> io::Result<DirectoryWatch> {
-        let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiters = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let flags = WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF | WatchFlags::ONLYDIR;
         let descriptor = inotify::add_watch(&self.shared.inotify, directory, flags)?;
-        let notify = waiting.get(&descriptor).and_then(Weak::upgrade).unwrap_or_default();
-        waiting.insert(descriptor, Arc::downgrade(&notify));
+        let notify = waiters.get(&descriptor).and_then(Weak::upgrade).unwrap_or_default();
+        waiters.insert(descriptor, Arc::downgrade(&notify));
         Ok(DirectoryWatch { shared: Arc::clone(&self.shared), descriptor, notify })
     }
 }
@@ -70,10 +70,10 @@ impl DirectoryWatch {
 
 impl Drop for DirectoryWatch {
     fn drop(&mut self) {
-        let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiters = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         // Another waiter may be watching the same directory.
         if Arc::strong_count(&self.notify) == 1 {
-            waiting.remove(&self.descriptor);
+            waiters.remove(&self.descriptor);
             inotify::remove_watch(&self.shared.inotify, self.descriptor).ok();
         }
     }
@@ -97,26 +97,26 @@ pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
 fn spawn_event_reader(shared: &Arc<Shared>) -> io::Result<()> {
     let inotify = shared.inotify.try_clone()?;
     let shared = Arc::downgrade(shared);
-    let read = move || {
+    let read_events = move || {
         while shared.strong_count() > 0 {
-            let mut ready = [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)];
+            let mut poll_fds = [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)];
             // Interrupted or timed out: check again whether the watcher still exists.
-            if !matches!(poll(&mut ready, PollTimeout::from(POLL_TIMEOUT_MS)), Ok(1..)) {
+            if !matches!(poll(&mut poll_fds, PollTimeout::from(POLL_TIMEOUT_MS)), Ok(1..)) {
                 continue;
             }
             let Some(shared) = shared.upgrade() else { return };
             let mut buffer = [MaybeUninit::uninit(); BUFFER];
             let mut events = inotify::Reader::new(&inotify, &mut buffer);
             while let Ok(event) = events.next() {
-                let waiting = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                if let Some(notify) = waiting.get(&event.wd()).and_then(Weak::upgrade) {
+                let waiters = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                if let Some(notify) = waiters.get(&event.wd()).and_then(Weak::upgrade) {
                     // `notify_one` stores the notification for a waiter that arrives later.
                     notify.notify_one();
                 }
             }
         }
     };
-    std::thread::Builder::new().name("watcher".to_owned()).spawn(read)?;
+    std::thread::Builder::new().name("watcher".to_owned()).spawn(read_events)?;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use super::acme::{connection_error, retry_after};
 
 const ERROR_CHARS_MAX: usize = 300;
 
-/// Keeps no connection between requests, which are rare.
+/// Sends webhook requests. It keeps no connection open between requests, because they are rare.
 pub(super) struct Sender(ClientSettings);
 
 impl Sender {

@@ -47,8 +47,8 @@ pub(crate) struct Candidate {
     pub(crate) last_used: Timestamp,
 }
 
-/// The images that may be removed once their registries confirm having them, least recently used first. `in_containers` has
-/// image IDs.
+/// The images that may be removed once their registries confirm having them, least recently used first. `in_containers` holds the IDs of
+/// the images that containers use.
 pub(crate) fn choose_candidates(
     mut images: Vec<Candidate>,
     in_containers: &BTreeSet<String>,
@@ -57,7 +57,7 @@ pub(crate) fn choose_candidates(
     now: Timestamp,
 ) -> Vec<Candidate> {
     images.retain(|Candidate { image, last_used }| {
-        // A use that a wrong clock has dated in the future must not protect the image until then.
+        // Use the absolute difference, so that a last-use time that a wrong clock set in the future does not protect the image until then.
         now.duration_since(*last_used).unsigned_abs() >= min_age
             && !in_containers.contains(&image.id.to_string())
             && !services.contains(image)
@@ -67,7 +67,8 @@ pub(crate) fn choose_candidates(
     images
 }
 
-/// Pulls and pushes record a digest in the repository. So does sharing between nodes, which is why a digest proves nothing.
+/// Whether the image may exist in a registry. Pulls and pushes record a repository digest, but so does sharing between nodes, so a digest
+/// is not proof.
 fn may_be_in_registry(image: &Image) -> bool {
     let has_digest = |tag: &Reference| image.repo_digests.iter().any(|digest| digest.name() == tag.name());
     !image.repo_digests.is_empty() && image.references.iter().all(has_digest)

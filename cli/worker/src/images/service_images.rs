@@ -8,9 +8,9 @@ use skep_image::{Digest, Image, Reference};
 #[derive(Debug, Default)]
 pub struct ServiceImages {
     digests: BTreeSet<Digest>,
-    /// Also those of pinned names: a loaded image has no digest until a task on its node needs it.
+    /// The tags, including those of names pinned to a digest, because a loaded image has no digest until a task on its node needs it.
     tags: BTreeSet<Reference>,
-    /// Image IDs or their beginnings, without the algorithm.
+    /// Image IDs or ID prefixes, without the algorithm.
     id_prefixes: Vec<String>,
 }
 

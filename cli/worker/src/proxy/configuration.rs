@@ -51,57 +51,57 @@ impl Configuration {
     }
 
     pub(super) fn update(&mut self, assigned: &ProxyEntries, endpoints: &KeyedSet<NetworkEndpoint>) {
-        let mut changed = self.update_tasks(endpoints);
-        let before = std::mem::replace(&mut self.assigned, assigned.clone());
-        for difference in before.diff(assigned) {
+        let mut changed_targets = self.update_tasks(endpoints);
+        let previous = std::mem::replace(&mut self.assigned, assigned.clone());
+        for difference in previous.diff(assigned) {
             if let DiffItem::Remove(key, old) | DiffItem::Update { old: (key, old), .. } = difference {
-                self.count_uses(old, -1, &mut changed);
+                self.count_uses(old, -1, &mut changed_targets);
                 self.entries.remove(key);
             }
             if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = difference {
-                self.count_uses(new, 1, &mut changed);
+                self.count_uses(new, 1, &mut changed_targets);
                 self.put(Arc::clone(new));
             }
         }
         for (url, _) in self.external_urls.extract_if(.., |_, uses| *uses == 0) {
             self.entries.remove(&Entry::ExternalServer(ExternalServer { url, ..ExternalServer::default() }).key());
         }
-        for target in changed {
+        for target in changed_targets {
             self.update_backends(&target);
         }
     }
 
     /// Returns the targets whose tasks may have changed.
     fn update_tasks(&mut self, endpoints: &KeyedSet<NetworkEndpoint>) -> BTreeSet<TargetKey> {
-        let mut changed = BTreeSet::new();
-        let before = std::mem::replace(&mut self.endpoints, endpoints.clone());
-        let (old, new): (Vec<_>, Vec<_>) = endpoints.diff_against(&before).unzip();
+        let mut changed_targets = BTreeSet::new();
+        let previous = std::mem::replace(&mut self.endpoints, endpoints.clone());
+        let (old, new): (Vec<_>, Vec<_>) = endpoints.diff_against(&previous).unzip();
         for (target, task) in old.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
             self.tasks.entry(target.clone()).or_default().remove(&task.address);
-            changed.insert(target);
+            changed_targets.insert(target);
         }
         for (target, task) in new.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
             self.tasks.entry(target.clone()).or_default().insert(task.address, task.id);
-            changed.insert(target);
+            changed_targets.insert(target);
         }
-        changed
+        changed_targets
     }
 
-    fn count_uses(&mut self, entry: &Entry, step: isize, changed: &mut BTreeSet<TargetKey>) {
+    fn count_uses(&mut self, entry: &Entry, delta: isize, changed_targets: &mut BTreeSet<TargetKey>) {
         let Entry::Routes(service) = entry else { return };
         let mut targets: Vec<&Target> = service.routes.iter().filter_map(|route| route.target.as_ref()).collect();
         for middleware in service.routes.iter().flat_map(|route| &route.middlewares) {
             match middleware {
                 Middleware::ForwardAuth(ForwardAuth { target: Some(target), .. }) => targets.push(target),
-                Middleware::ForwardAuth(auth) => *self.external_urls.entry(auth.url.clone()).or_default() += step,
+                Middleware::ForwardAuth(auth) => *self.external_urls.entry(auth.url.clone()).or_default() += delta,
                 Middleware::ErrorPages(pages) => targets.extend(&pages.target),
                 _ => {}
             }
         }
         for target in targets {
             let key = (target.service_id.clone(), target.port);
-            *self.targets.entry(key.clone()).or_default() += step;
-            changed.insert(key);
+            *self.targets.entry(key.clone()).or_default() += delta;
+            changed_targets.insert(key);
         }
     }
 
@@ -130,7 +130,8 @@ fn served_targets(endpoint: &NetworkEndpoint) -> impl Iterator<Item = (TargetKey
     })
 }
 
-/// The update for a proxy that has `before`, or unknown entries.
+/// The update that takes a proxy from the entries in `before` to `entries`. If `before` is `None`, the proxy's entries are unknown and the
+/// update is complete.
 pub(super) fn update_between(before: Option<&ProxyEntries>, entries: &ProxyEntries) -> Update {
     let Some(before) = before else {
         return Update { complete: true, put: entries.values().cloned().collect(), remove: Vec::new() };

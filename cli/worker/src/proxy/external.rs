@@ -15,7 +15,7 @@ use skep_routes::config::{Entry, ExternalServer};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// How long new names are waited for, so that their routes work at once and stay working when the agent restarts.
+/// How long to wait for the first DNS result for a new server, so that its routes work at once and keep working when the agent restarts.
 const FIRST_RESULT_WAIT: Duration = Duration::from_secs(1);
 /// Where distributions keep their root certificates.
 const SYSTEM_BUNDLES: [&str; 4] = [
@@ -25,7 +25,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// The servers that routes name, by URL.
+/// The external authentication servers that routes refer to, by URL.
 pub(super) struct ExternalServers {
     /// Replaces the system's root certificates.
     bundle: Option<PathBuf>,
@@ -33,7 +33,7 @@ pub(super) struct ExternalServers {
 }
 
 struct Lookup {
-    /// Dropping it ends the thread.
+    /// Dropping this receiver ends the lookup thread.
     results: Receiver<Result<ExternalServer, String>>,
     error: Option<String>,
 }
@@ -46,8 +46,8 @@ impl ExternalServers {
     /// Returns the new results for `urls`. A failure yields none, so the last addresses stay in use.
     pub(super) fn poll(&mut self, urls: &BTreeSet<&str>) -> Vec<Arc<Entry>> {
         self.lookups.retain(|url, _| urls.contains(url.as_str()));
-        let new: BTreeSet<&str> = urls.iter().copied().filter(|url| !self.lookups.contains_key(*url)).collect();
-        for url in &new {
+        let new_urls: BTreeSet<&str> = urls.iter().copied().filter(|url| !self.lookups.contains_key(*url)).collect();
+        for url in &new_urls {
             match spawn_lookup((*url).to_owned(), self.bundle.clone()) {
                 Ok(lookup) => _ = self.lookups.insert((*url).to_owned(), lookup),
                 Err(error) => {
@@ -57,7 +57,7 @@ impl ExternalServers {
         }
         let (started, mut entries) = (Instant::now(), Vec::new());
         for (url, lookup) in &mut self.lookups {
-            let result = match new.contains(url.as_str()) {
+            let result = match new_urls.contains(url.as_str()) {
                 true => lookup.results.recv_timeout(FIRST_RESULT_WAIT.saturating_sub(started.elapsed())).ok(),
                 false => lookup.results.try_recv().ok(),
             };
@@ -98,7 +98,7 @@ fn resolve(url: &str, bundle: Option<&Path>) -> Result<ExternalServer, String> {
             format!("cannot resolve the forward-auth server {host}: {error}; name a service, or a host in DNS")
         })?,
     };
-    // Name servers rotate their answers, which is no change.
+    // Sort the addresses, so that a name server that rotates its answers does not cause a configuration change.
     addresses.sort();
     Ok(ExternalServer {
         url: url.to_owned(),

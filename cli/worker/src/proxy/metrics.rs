@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 use skep_proxy::metrics::{DURATION_BUCKETS, Metrics, RouteMetrics};
 
-/// The counters at one time.
+/// A snapshot of the proxy's counters.
 #[derive(Debug)]
 pub struct ProxyMetrics(pub(super) Metrics);
 
@@ -57,12 +57,12 @@ fn count(mut encoder: MetricEncoder<'_>, value: u64) -> fmt::Result {
 /// The buckets add up to the number of requests, whatever the proxy has sent.
 fn encode_durations(mut encoder: MetricEncoder<'_>, route: &RouteMetrics) -> fmt::Result {
     let total = route.requests.values().copied().fold(0, u64::saturating_add);
-    let (mut buckets, mut left) = (Vec::new(), total);
+    let (mut buckets, mut remaining) = (Vec::new(), total);
     for (bound, requests) in DURATION_BUCKETS.into_iter().zip(route.duration_buckets) {
-        buckets.push((bound, requests.min(left)));
-        left = left.saturating_sub(requests);
+        buckets.push((bound, requests.min(remaining)));
+        remaining = remaining.saturating_sub(requests);
     }
-    buckets.push((f64::INFINITY, left));
+    buckets.push((f64::INFINITY, remaining));
     encoder.encode_histogram::<NoLabelSet>(route.duration_seconds, total, &buckets, None)
 }
 

@@ -41,14 +41,14 @@ pub(super) struct Process {
     pub(super) id: ProcessId,
     pub(super) client: Client,
     pub(super) status: Status,
-    /// From the kernel, not from the proxy.
+    /// The executable that the process runs, as reported by the kernel rather than by the proxy.
     pub(super) binary: Option<FileId>,
     pub(super) namespace: Option<FileId>,
     /// When this agent started or adopted it.
     pub(super) known_since: Instant,
-    /// When it is killed, even if it still has connections.
+    /// When the process is killed, even if it still has connections.
     pub(super) deadline: Option<Instant>,
-    /// Why it cannot use some of its entries.
+    /// The reasons why the proxy cannot use some of its configuration entries.
     pub(super) problems: Vec<String>,
     entries: Option<ProxyEntries>,
     is_watched: bool,
@@ -72,22 +72,22 @@ impl Process {
 
     /// Starts a process, which waits for [`Client::start`].
     pub(super) fn spawn(roots: &Roots, namespace: &Path, timeout: Duration) -> io::Result<Self> {
-        let (near, far) = UnixStream::pair()?;
-        let client = Client::new(near, timeout)?;
+        let (agent_end, proxy_end) = UnixStream::pair()?;
+        let client = Client::new(agent_end, timeout)?;
         let mut command = Command::new(OWN_BINARY);
         command.arg0("skep").arg(COMMAND).arg(&roots.root).arg(&roots.run_root).arg(namespace).env_clear();
-        command.stdin(OwnedFd::from(far)).stdout(Stdio::null()).stderr(Stdio::null());
+        command.stdin(OwnedFd::from(proxy_end)).stdout(Stdio::null()).stderr(Stdio::null());
         let id = ProcessId::new(&roots.run_root, command.spawn()?.id().cast_signed());
         Ok(Self { binary: file_id(OWN_BINARY), namespace: file_id(namespace), ..Self::new(id, client) })
     }
 
     /// Connects to the running processes, and removes the sockets of dead ones.
     pub(super) fn find_all(run_root: &Path, timeout: Duration) -> io::Result<Vec<Self>> {
-        let mut found = Vec::new();
+        let mut processes = Vec::new();
         for pid in list_sockets(run_root)? {
             let id = ProcessId::new(run_root, pid);
             match Client::connect(&id.socket, timeout) {
-                Ok(client) => found.push(Self::new(id, client)),
+                Ok(client) => processes.push(Self::new(id, client)),
                 Err(error) => match error.kind() {
                     ErrorKind::ConnectionRefused | ErrorKind::NotFound => _ = fs::remove_file(&id.socket),
                     ErrorKind::WouldBlock => id.kill(),
@@ -95,15 +95,15 @@ impl Process {
                 },
             }
         }
-        Ok(found)
+        Ok(processes)
     }
 
-    /// Sends what it lacks of `entries`.
+    /// Sends the process the changes that bring its configuration to `entries`.
     pub(super) fn configure(&mut self, entries: &ProxyEntries) -> io::Result<()> {
         if self.entries.as_ref() != Some(entries) {
             // Only a complete update shows which problems remain.
-            let before = self.entries.as_ref().filter(|_| self.problems.is_empty());
-            self.problems = self.client.update(&update_between(before, entries))?;
+            let base_entries = self.entries.as_ref().filter(|_| self.problems.is_empty());
+            self.problems = self.client.update(&update_between(base_entries, entries))?;
         }
         self.entries = Some(entries.clone());
         Ok(())
@@ -158,8 +158,8 @@ pub(super) fn list_sockets(run_root: &Path) -> io::Result<Vec<i32>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let pid = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_suffix(".sock")?.parse().ok();
-    Ok(entries.flatten().filter_map(pid).collect())
+    let parse_pid = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_suffix(".sock")?.parse().ok();
+    Ok(entries.flatten().filter_map(parse_pid).collect())
 }
 
 /// Kills all proxy processes of a node.

@@ -1,7 +1,7 @@
 //! Makes the node's proxy processes match the configuration: adopts, updates, starts, replaces and stops them.
 //!
-//! A process is retired only after its successor has the listeners and the whole configuration. So wherever the agent is killed,
-//! at least one process accepts, and the next agent retires the others.
+//! A process is retired only after its successor has the listeners and the whole configuration. So whenever the agent is killed, at least
+//! one process still accepts connections, and the next agent retires the others.
 
 use std::io::{self, ErrorKind};
 use std::net::TcpListener;
@@ -24,7 +24,7 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// A process that has run for this long is restarted without delay.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// Every manager stores the error text.
+/// The maximum length of the error text, limited because every manager stores it.
 const MAX_ERROR_CHARS: usize = 1000;
 
 /// The node's proxy processes.
@@ -32,12 +32,12 @@ pub(super) struct Processes {
     runtime: Runtime,
     pub(super) timeout: Duration,
     pub(super) running: Vec<Process>,
-    /// Held here too, so that clients wait while no process accepts.
+    /// The agent also holds the listening sockets, so that connections queue while no proxy process accepts them.
     listeners: Vec<TcpListener>,
     has_adopted: bool,
     desired_ports: Option<Ports>,
     pub(super) backoff: Backoff,
-    /// Why the wanted process is not running.
+    /// Why the desired proxy process is not running.
     error: Option<String>,
 }
 
@@ -118,12 +118,13 @@ impl Processes {
     }
 
     pub(super) fn errors(&self) -> impl Iterator<Item = &String> {
-        let accepting = self.running.iter().filter(|process| !process.status.retired);
-        let reported = accepting.flat_map(|process| process.problems.iter().chain([&process.status.warning]));
-        self.error.iter().chain(reported).filter(|error| !error.is_empty())
+        let active_processes = self.running.iter().filter(|process| !process.status.retired);
+        let reported_errors =
+            active_processes.flat_map(|process| process.problems.iter().chain([&process.status.warning]));
+        self.error.iter().chain(reported_errors).filter(|error| !error.is_empty())
     }
 
-    /// Asks the process that accepts; `None` if there is none, or its release does not know the request.
+    /// Queries the process that accepts connections; `None` if there is none, or its release does not support the request.
     pub(super) fn query<T>(&mut self, request: fn(&mut Client) -> io::Result<T>) -> Option<T> {
         let mut response = None;
         self.call_each(|process| {
@@ -168,7 +169,7 @@ impl Processes {
         }
         let desired = (file_id(OWN_BINARY), namespace, ports);
         let is_current = |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == desired;
-        let current = match self.running.iter().find(is_current) {
+        let current_pid = match self.running.iter().find(is_current) {
             Some(process) => process.id.pid,
             None if self.backoff.retry_at.is_some_and(|at| Instant::now() < at) => return,
             None => match self.start(ports, entries) {
@@ -179,7 +180,7 @@ impl Processes {
                 }
             },
         };
-        self.call_each(|process| if process.id.pid == current { Ok(()) } else { retire(process) });
+        self.call_each(|process| if process.id.pid == current_pid { Ok(()) } else { retire(process) });
         (self.backoff.retry_at, self.error) = (None, None);
         self.listeners.retain(|it| it.local_addr().is_ok_and(|at| [ports.http, ports.https].contains(&at.port())));
     }
@@ -188,13 +189,14 @@ impl Processes {
         let mut listeners = self.listen_on(ports.http, "--proxy-http-port")?;
         listeners.extend(self.listen_on(ports.https, "--proxy-https-port")?);
         let (roots, namespace) = (self.runtime.roots(), self.runtime.net().paths().ingress_namespace_file());
-        let failed = |error| format!("cannot start the proxy: {error}; see {}", error_log_path(&roots.root).display());
-        let mut process = Process::spawn(roots, &namespace, self.timeout).map_err(failed)?;
-        let started = process.client.start(ports, &listeners).and_then(|_| {
+        let start_error =
+            |error| format!("cannot start the proxy: {error}; see {}", error_log_path(&roots.root).display());
+        let mut process = Process::spawn(roots, &namespace, self.timeout).map_err(start_error)?;
+        let start_result = process.client.start(ports, &listeners).and_then(|_| {
             process.configure(entries)?;
             process.client.status()
         });
-        process.status = started.inspect_err(|_| process.id.kill()).map_err(failed)?;
+        process.status = start_result.inspect_err(|_| process.id.kill()).map_err(start_error)?;
         let pid = process.id.pid;
         tracing::info!(pid, ports.http, ports.https, "started the proxy");
         for finding in skep_net::diagnose_proxy_ports(&[ports.http, ports.https]) {
@@ -206,21 +208,21 @@ impl Processes {
     }
 
     fn listen_on(&self, port: u16, flag: &str) -> Result<Vec<TcpListener>, String> {
-        let in_use = |user: &str| {
+        let port_in_use_error = |user: &str| {
             format!(
                 "port {port} is in use by {user}: stop that, or choose another port with `skep swarm update {flag}`"
             )
         };
-        // A container's rules take the traffic even if its shim could not reserve the port.
+        // A container's port forwarding rules capture the traffic even if its shim could not reserve the port.
         for sandbox in self.runtime.net().sandboxes().unwrap_or_default() {
             if sandbox.ports.iter().any(|bound| (bound.protocol, bound.host_port) == (PortProtocol::Tcp, port))
                 && let Ok((record, _)) = self.runtime.record(sandbox.id.as_str())
             {
-                return Err(in_use(&format!("container {}", record.name)));
+                return Err(port_in_use_error(&format!("container {}", record.name)));
             }
         }
         listen(port, &self.listeners).map_err(|error| match error.kind() {
-            ErrorKind::AddrInUse => in_use("another process (see `ss -ltnp`)"),
+            ErrorKind::AddrInUse => port_in_use_error("another process (see `ss -ltnp`)"),
             _ => format!("cannot listen on port {port}: {error}"),
         })
     }
@@ -262,7 +264,7 @@ impl Processes {
 }
 
 fn retire(process: &mut Process) -> io::Result<()> {
-    // Marked first: without connections it may exit before it responds.
+    // Mark the process as retired before sending the request, because a process without connections may exit before it responds.
     match std::mem::replace(&mut process.status.retired, true) {
         true => Ok(()),
         false => process.client.retire(),

@@ -24,12 +24,12 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps this node's proxy running and configured. Dropping it leaves the proxy running.
 pub struct Supervisor {
-    /// Held while a proxy is called.
+    /// This lock is held during calls to a proxy process.
     state: Mutex<State>,
-    /// Apart from the state, so that heartbeats never wait for a proxy. `None` before the first reconciliation.
+    /// Separate from `state`, so that heartbeats never wait for a proxy. `None` before the first reconciliation.
     report: Mutex<Option<Report>>,
     report_changed: Notify,
-    /// Lets only one scrape compete with assignments for the state.
+    /// Serializes metrics scrapes, so that at most one competes with assignments for the `state` lock.
     scrape: Mutex<()>,
     run_root: PathBuf,
 }
@@ -85,9 +85,9 @@ impl Supervisor {
     pub(crate) fn stop(self: &Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.configuration = None;
-        let killed = state.processes.kill_all();
+        let kill_result = state.processes.kill_all();
         self.reconcile(&mut state);
-        killed
+        kill_result
     }
 
     /// The proxy's current error; empty if there is none.
@@ -95,7 +95,7 @@ impl Supervisor {
         lock(&self.report).as_ref().map(|report| report.error.clone()).unwrap_or_default()
     }
 
-    /// Whether a TCP port may be the proxy's. Any may, while a running proxy is not yet adopted.
+    /// Whether the proxy may be listening on a TCP port. True for every port while a running proxy has not been adopted yet.
     pub(crate) fn may_listen_on(&self, port: u16) -> bool {
         match &*lock(&self.report) {
             Some(report) => report.ports.contains(&port),
@@ -117,7 +117,7 @@ impl Supervisor {
     /// Fetches the proxy's metrics, if one is running. Blocks.
     pub fn metrics(&self) -> Option<ProxyMetrics> {
         let _scrape = lock(&self.scrape);
-        // A sum with retired processes would fall when they exit, which looks like a reset.
+        // Query only the active process. A sum that included retired processes would drop when they exit, which looks like a counter reset.
         lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
     }
 
@@ -160,11 +160,11 @@ impl Supervisor {
     }
 
     fn publish(&self, report: &Report) {
-        let before = lock(&self.report).replace(report.clone()).unwrap_or_default();
-        if before.error != report.error && !report.error.is_empty() {
+        let previous = lock(&self.report).replace(report.clone()).unwrap_or_default();
+        if previous.error != report.error && !report.error.is_empty() {
             tracing::warn!(error = report.error, "the proxy is not working as configured");
         }
-        if before != *report {
+        if previous != *report {
             self.report_changed.notify_one();
         }
     }
@@ -180,10 +180,10 @@ fn run_monitor(supervisor: &Weak<Supervisor>) {
             state.monitor = None;
             return;
         }
-        let retry = state.processes.backoff.retry_at.map(|at| at.saturating_duration_since(Instant::now()));
+        let retry_delay = state.processes.backoff.retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         drop(state);
         drop(supervisor);
-        thread::park_timeout(retry.unwrap_or(Duration::MAX).min(HEALTH_CHECK_INTERVAL));
+        thread::park_timeout(retry_delay.unwrap_or(Duration::MAX).min(HEALTH_CHECK_INTERVAL));
     }
 }
 

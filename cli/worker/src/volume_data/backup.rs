@@ -25,19 +25,19 @@ const CONTAINER_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// The post-hook also runs after a cancellation, so it needs a limit of its own.
 const POST_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
-/// A longer freeze is reported.
+/// A container freeze longer than this is reported to the user.
 const SHORT_FREEZE: Duration = Duration::from_secs(2);
 
-/// How far a backup has come. It is in the run root, so that a full disk can be backed up.
+/// The progress of a backup. It is stored in the run root, so that a full disk can be backed up.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct BackupState {
     is_pre_hook_done: bool,
     is_post_hook_due: bool,
     post_hook_error: Option<String>,
-    /// The container of the pre-hook.
+    /// The container in which the pre-hook ran.
     container: Option<String>,
-    /// The staging volumes are exact. They are not synced, so this holds until the next boot.
+    /// Whether the staging volumes are exact copies. They are not synced to disk, so this holds only until the next boot.
     is_staged: bool,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Backup<'a> {
     pub(crate) runtime: &'a Runtime,
     pub(crate) operation: &'a VolumeOperation,
     pub(crate) volumes: &'a [String],
-    /// The data that the swarm has recorded for them.
+    /// The data identity that the swarm has recorded for each volume.
     pub(crate) expected: &'a BTreeMap<String, DataIdentity>,
     pub(crate) policy: &'a BackupPolicy,
     pub(crate) hook_target: HookTarget<'a>,
@@ -66,7 +66,7 @@ impl Backup<'_> {
             clone::copy_stopped(&self.cloners()?)?;
             return self.update_state(|state| state.is_staged = true);
         }
-        // Refused before the tasks are stopped in vain.
+        // Fail now if a standalone container can write to a volume, so that the tasks are not stopped needlessly.
         for name in self.volumes {
             self.runtime.volumes().check_stopped(name, |user| user.can_write && !user.record.is_task())?;
         }
@@ -93,7 +93,8 @@ impl Backup<'_> {
         Ok(pins)
     }
 
-    /// Saves the set, unless an earlier attempt has. Returns it, and how many snapshots the retention removed.
+    /// Saves the backup set, unless an earlier attempt already did. Returns the set and the number of snapshots that the retention policy
+    /// removed.
     pub(crate) fn save(
         &self,
         repository: &mut RepositoryClient,
@@ -149,7 +150,8 @@ impl Backup<'_> {
             let mut plan = None;
             let stored =
                 identity::update(&volumes, volume, |identity| plan = Some(request.plan(entries, volume, identity)));
-            // A full or read-only disk needs its backup most. The caller reports if the identity stays unwritable.
+            // Continue if the identity cannot be written, because a full or read-only disk needs its backup most. The caller reports an
+            // identity that stays unwritable.
             let mut plan = match stored.ok().and(plan) {
                 Some(plan) => plan,
                 None => request.plan(entries, volume, &mut identity::get(&volumes, volume)?),
@@ -204,7 +206,7 @@ impl Backup<'_> {
         if self.policy.pre_hook.is_empty() && self.policy.post_hook.is_empty() {
             return Ok(());
         }
-        // Hooks run in pairs, also if an attempt was killed.
+        // Every pre-hook is followed by a post-hook, so first run the post-hook of an attempt that was killed.
         if let Err(error) = self.run_post_hook_if_due() {
             tracing::warn!(
                 volume = self.volumes.join(","),
@@ -254,7 +256,7 @@ impl Backup<'_> {
             .collect()
     }
 
-    /// Named after the boot, because a run root need not be a tmpfs.
+    /// The state file's name includes the boot ID, because the run root need not be a tmpfs.
     fn state_file(&self) -> std::path::PathBuf {
         self.operation.run_directory().join(format!("backup-{}.json", boot_id()))
     }

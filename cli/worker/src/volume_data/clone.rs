@@ -17,7 +17,8 @@ use super::{check_not_cancelled, from_volumes_error, thread_error};
 const FREEZE_LIMIT: Duration = Duration::from_secs(120);
 /// How often the copy is attempted if containers are thawed or restarted during it.
 const FREEZE_ATTEMPTS: usize = 3;
-/// A live copy that took longer is repeated once, so that what changed during it is not copied in the freeze.
+/// A live copy that takes longer than this is repeated once, so that the files changed meanwhile need not be copied while the containers
+/// are frozen.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -72,9 +73,9 @@ pub(super) fn copy_paused(cloners: &[VolumeCloner<'_>]) -> Result<Duration> {
         if started.elapsed() > CATCH_UP_AFTER {
             cloners.iter().try_for_each(VolumeCloner::copy_live)?;
         }
-        let (frozen, since) = copy.freeze()?;
-        if copy.copy_and_thaw(frozen, since)? {
-            return Ok(since.elapsed());
+        let (frozen, frozen_at) = copy.freeze()?;
+        if copy.copy_and_thaw(frozen, frozen_at)? {
+            return Ok(frozen_at.elapsed());
         }
     }
     Err(copy.unstable_error())
@@ -93,7 +94,7 @@ impl PausedCopy<'_> {
         let started = Instant::now();
         while started.elapsed() < FREEZE_LIMIT {
             check_not_cancelled(self.progress)?;
-            let since = Instant::now();
+            let frozen_at = Instant::now();
             let frozen = self.runtime.freeze_volumes(&self.volumes, FREEZE_LIMIT).map_err(|error| {
                 Error::from(error).because(format!(
                     "cannot pause the containers of {} (try consistency stop or none)",
@@ -101,7 +102,7 @@ impl PausedCopy<'_> {
                 ))
             })?;
             match frozen {
-                Some(frozen) => return Ok((frozen, since)),
+                Some(frozen) => return Ok((frozen, frozen_at)),
                 None => thread::sleep(POLL_INTERVAL),
             }
         }
@@ -109,18 +110,19 @@ impl PausedCopy<'_> {
     }
 
     /// Returns whether the writers stayed frozen. The copy has its own thread, so that a stalled disk cannot delay the thaw.
-    fn copy_and_thaw(&self, frozen: FrozenVolume, since: Instant) -> Result<bool> {
-        let pass = &Progress::default();
+    fn copy_and_thaw(&self, frozen: FrozenVolume, frozen_at: Instant) -> Result<bool> {
+        let pass_progress = &Progress::default();
         thread::scope(|scope| {
-            let (sender, copied) = mpsc::channel();
-            let copy =
-                move || drop(sender.send(self.cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, pass))));
+            let (sender, result_rx) = mpsc::channel();
+            let copy = move || {
+                drop(sender.send(self.cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, pass_progress))))
+            };
             thread::Builder::new().spawn_scoped(scope, copy).map_err(thread_error)?;
             let result = loop {
-                match copied.recv_timeout(POLL_INTERVAL) {
+                match result_rx.recv_timeout(POLL_INTERVAL) {
                     Ok(result) if frozen.is_intact() => break result.map(|()| true),
                     _ if frozen.has_expired() => break Err(self.suspended_error()),
-                    _ if since.elapsed() >= FREEZE_LIMIT => break Err(self.limit_error()),
+                    _ if frozen_at.elapsed() >= FREEZE_LIMIT => break Err(self.limit_error()),
                     Ok(_) => break Ok(false),
                     Err(RecvTimeoutError::Disconnected) => break Err(panic_error()),
                     Err(RecvTimeoutError::Timeout) => {}
@@ -130,7 +132,7 @@ impl PausedCopy<'_> {
                 }
             };
             drop(frozen);
-            pass.cancelled.store(true, Ordering::Relaxed);
+            pass_progress.cancelled.store(true, Ordering::Relaxed);
             result
         })
     }

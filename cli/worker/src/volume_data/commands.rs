@@ -55,7 +55,7 @@ impl RepositoryFiles {
 pub struct RestoreOptions {
     /// The name of the volume in the snapshots.
     pub volume: String,
-    /// Restore only that volume, as new data under this name.
+    /// Restore only `volume`, as new data under this name.
     pub restore_as: String,
     /// "latest", an ID prefix or a time.
     pub at: String,
@@ -63,7 +63,7 @@ pub struct RestoreOptions {
     pub origin: String,
     /// The host that made the snapshot.
     pub from_host: String,
-    /// Leave out the volumes that were saved with it.
+    /// Do not restore the other volumes that were saved together with `volume`.
     pub is_single_volume: bool,
     /// Only choose the snapshots.
     pub is_dry_run: bool,
@@ -98,7 +98,7 @@ pub struct VerifyOptions {
 pub struct Verification {
     /// The snapshots that were restored.
     pub items: Vec<RestoreItem>,
-    /// For the user.
+    /// Notes to show to the user.
     pub notes: Vec<String>,
     /// The end of the command's output.
     pub output: String,
@@ -106,7 +106,8 @@ pub struct Verification {
     pub exit_code: i32,
 }
 
-/// Completes `query` with what this host knows, and chooses the snapshots. Also returns the notes.
+/// Adds the volume's current identity and this host's writer identity to `query`, and chooses the snapshots. Also returns notes for the
+/// user.
 fn choose_items(
     volumes: &Volumes,
     repository: &mut RepositoryClient,
@@ -131,10 +132,10 @@ pub fn export_volume(runtime: &Runtime, name: &str, output: impl Write) -> Resul
     let _pin = volumes.pin(name)?;
     let writers = volumes.users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
     export_tree(&volumes.data(name), output).map_err(from_volumes_error)?;
-    let warning = |container: String| {
+    let format_warning = |container: String| {
         format!("running container {container} can write to volume {name}: stop it for a consistent archive")
     };
-    Ok(writers.map(|user| warning(user.record.name)).collect())
+    Ok(writers.map(|user| format_warning(user.record.name)).collect())
 }
 
 /// Creates a volume from a tar archive, completely or not at all. Returns a note on where replaced files were kept, or "".
@@ -159,8 +160,8 @@ pub fn back_up_volumes(
     let (operation, hook_target) = (&volumes.start_local_operation()?, HookTarget::OnlyContainer);
     let backup = Backup { runtime, operation, volumes: names, expected, policy, hook_target, progress };
     let _pins = backup.pin()?;
-    let is_stopped = policy.consistency() == BackupConsistency::Stop;
-    for name in names.iter().filter(|_| is_stopped) {
+    let requires_stop = policy.consistency() == BackupConsistency::Stop;
+    for name in names.iter().filter(|_| requires_stop) {
         let context = "consistency stop does not stop containers without a swarm backup target";
         volumes.exclude_writers(name).map_err(|error| Error::from(error).because(context))?;
     }
@@ -177,8 +178,9 @@ pub fn back_up_volumes(
     };
     let last_backups = LastBackups::new(runtime, &repository.url);
     let mut repository = RepositoryClient::open_or_create(&repository.read()?, progress)?;
-    let staged = if is_stopped { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
-    let saved = staged.and_then(|()| backup.save(&mut repository, &request));
+    let stage_result =
+        if requires_stop { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
+    let saved = stage_result.and_then(|()| backup.save(&mut repository, &request));
     let (mut saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
     if let Err(error) = last_backups.record(&saved.entries) {
         saved.notes.push(format!("a check will not notice if this backup is deleted: {}", chain_of(&error)));
@@ -189,7 +191,7 @@ pub fn back_up_volumes(
     Ok(saved)
 }
 
-/// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
+/// Atomically restores a volume and the volumes that were saved with it. Returns the snapshots that were used.
 pub fn restore_volumes(
     runtime: &Runtime,
     options: &RestoreOptions,
@@ -209,11 +211,11 @@ pub fn restore_volumes(
     let names = Vec::from_iter(items.iter().map(|item| item.volume.clone()));
     let destinations = names.iter().map(|name| Destination::new(volumes.clone(), &operation, name, true));
     let destinations = destinations.collect::<Result<Vec<_>>>()?;
-    let unused = destinations.iter().try_for_each(Destination::check_unused);
+    let unused_check = destinations.iter().try_for_each(Destination::check_unused);
     if options.is_dry_run {
-        notes.extend(unused.err().map(|error| format!("the restore would be refused now: {error}")));
+        notes.extend(unused_check.err().map(|error| format!("the restore would be refused now: {error}")));
     } else {
-        unused?;
+        unused_check?;
         for (destination, item) in destinations.iter().zip(&items) {
             destination.download(&mut repository, &listing.entries, item)?;
         }
@@ -273,15 +275,16 @@ pub fn check_backups(runtime: &Runtime, repository: &RepositoryFiles, reads_data
     Ok(report)
 }
 
-/// Removes snapshots with the others of their sets, and returns them all. Their data stays until it is pruned.
+/// Removes the given snapshots and all other snapshots of their backup sets, and returns the removed ones. Their data stays until it is
+/// pruned.
 pub fn remove_backups(
     runtime: &Runtime,
     repository: &RepositoryFiles,
     removal: &SnapshotRemoval,
 ) -> Result<Vec<CatalogEntry>> {
     let removed = repository.open()?.remove(&identity::host_writer(&runtime.volumes()), removal)?;
-    let recorded = LastBackups::new(runtime, &repository.url).forget(&removed);
-    recorded.map_err(|error| error.because("the snapshots were removed, but this host cannot record that"))?;
+    let forget_result = LastBackups::new(runtime, &repository.url).forget(&removed);
+    forget_result.map_err(|error| error.because("the snapshots were removed, but this host cannot record that"))?;
     Ok(removed)
 }
 

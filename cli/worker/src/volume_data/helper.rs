@@ -22,7 +22,7 @@ pub const HELPER_COMMAND: &str = "__backup";
 
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `Open` comes first. Paths are `OsString`s, which need not be UTF-8 in JSON.
+/// A request to the backup helper. `Open` must be the first. Paths are `OsString`s, so that non-UTF-8 paths can be sent as JSON.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Open { access: Access, create: bool },
@@ -61,7 +61,7 @@ pub(super) fn send_message(mut socket: &UnixStream, message: &impl Serialize) ->
 
 /// Runs the backup helper until its parent is gone, and returns the exit code. Call it before starting any thread.
 pub fn run_helper(stdin: impl AsFd, environment: Environment) -> i32 {
-    // None of these is required: a parent's exit also closes the socket.
+    // Errors are ignored because these settings are optional. Even without the death signal, the parent's exit closes the socket.
     set_parent_process_death_signal(Some(Signal::KILL)).ok();
     nix::sys::prctl::set_name(c"skep-backup").ok();
     fs::write("/proc/self/oom_score_adj", "1000").ok();
@@ -118,12 +118,12 @@ fn execute(
         }
         (Request::BackUp { source, is_live, name, parent, tags, time }, Some(repository)) => {
             let pass = if is_live { Pass::Live } else { Pass::Final };
-            let new = NewSnapshot { name, hostname: skep_base::host::hostname(), tags, time };
+            let new_snapshot = NewSnapshot { name, hostname: skep_base::host::hostname(), tags, time };
             outcome.snapshots.push(repository.back_up_after(
                 parent.as_deref(),
                 Path::new(&source),
                 pass,
-                &new,
+                &new_snapshot,
                 progress,
             )?);
         }

@@ -42,11 +42,13 @@ impl HookTarget<'_> {
                     users.len()
                 )));
             }
-            let is_late = Instant::now() >= deadline;
-            match users.into_iter().find(|user| user.state.status == Status::Running && (is_late || !is_starting(user)))
+            let has_timed_out = Instant::now() >= deadline;
+            match users
+                .into_iter()
+                .find(|user| user.state.status == Status::Running && (has_timed_out || !is_starting(user)))
             {
                 Some(user) => return Ok(user.record.id),
-                None if is_late => {
+                None if has_timed_out => {
                     return Err(Error::conflict(format!(
                         "no running container for the backup hooks of volume {volume}: start or unpause it, or back up without hooks"
                     )));
@@ -58,15 +60,17 @@ impl HookTarget<'_> {
 
     fn includes(self, user: &VolumeUser) -> bool {
         let Self::Service(service) = self else { return true };
-        let has = |label: &str| user.record.config.labels.get(label).is_some_and(|value| value == service);
+        let label_matches = |label: &str| user.record.config.labels.get(label).is_some_and(|value| value == service);
         user.record.is_task()
-            && (service.is_empty() || has("com.docker.swarm.service.name") || has("com.docker.swarm.service.id"))
+            && (service.is_empty()
+                || label_matches("com.docker.swarm.service.name")
+                || label_matches("com.docker.swarm.service.id"))
     }
 }
 
 /// One hook of a backup.
 pub(super) struct Hook<'a> {
-    /// For messages. They do not repeat the command, which may contain a password.
+    /// The hook's name, for messages. Messages do not include the command, which may contain a password.
     pub(super) name: &'static str,
     pub(super) command: &'a [String],
     pub(super) timeout: Duration,
@@ -96,9 +100,12 @@ impl Hook<'_> {
     }
 
     fn wait_for_exit(&self, session: &Session, tail: &mut Vec<u8>, progress: &Progress) -> Result<i32> {
-        let failed = |error: io::Error| Error::conflict(format!("cannot read its output: {error}"));
+        let read_error = |error: io::Error| Error::conflict(format!("cannot read its output: {error}"));
         let mut socket = session.socket();
-        socket.set_nonblocking(false).and_then(|()| socket.set_read_timeout(Some(POLL_INTERVAL))).map_err(failed)?;
+        socket
+            .set_nonblocking(false)
+            .and_then(|()| socket.set_read_timeout(Some(POLL_INTERVAL)))
+            .map_err(read_error)?;
         let (started, mut decoder, mut buffer) = (Instant::now(), OutputDecoder::default(), [0; 8192]);
         while started.elapsed() < self.timeout {
             check_not_cancelled(progress)?;
@@ -106,7 +113,7 @@ impl Hook<'_> {
                 Ok(0) => return Ok(session.peer().after_hang_up()?),
                 Ok(length) => decoder.push(&buffer[..length]),
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-                Err(error) => return Err(failed(error)),
+                Err(error) => return Err(read_error(error)),
             }
             while let Some(output) = decoder.decode()? {
                 match output {

@@ -47,8 +47,9 @@ impl From<IdentityRecord> for DataIdentity {
 }
 
 fn from_stored(stored: StoredIdentity<IdentityRecord>) -> DataIdentity {
-    let first = DataIdentity { id: stored.first_id, predates_ids: stored.predates_ids, ..DataIdentity::default() };
-    stored.value.map_or(first, DataIdentity::from)
+    let initial_identity =
+        DataIdentity { id: stored.first_id, predates_ids: stored.predates_ids, ..DataIdentity::default() };
+    stored.value.map_or(initial_identity, DataIdentity::from)
 }
 
 fn apply(stored: StoredIdentity<IdentityRecord>, change: impl FnOnce(&mut DataIdentity)) -> IdentityRecord {
@@ -93,9 +94,9 @@ pub(crate) fn update_staged(staging: &StagingVolume<'_>, change: impl FnOnce(&mu
     Ok(staging.update_identity(|stored| apply(stored, change))?)
 }
 
-/// This host as a writer of snapshots. The name is part of the ID, because a cloned machine usually gets a new one.
+/// This host's identity as a writer of snapshots. The hostname is part of the ID, because a cloned host usually gets a new hostname.
 pub(crate) fn host_writer(volumes: &Volumes) -> BackupWriter {
-    // A full or read-only disk can still be backed up, by a new writer, which removes nothing.
+    // If the host ID is unavailable, as on a full or read-only disk, back up as a new writer, which removes no snapshots.
     let id = volumes.host_id().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot store this host's ID, so its backups start new origins");
         new_id()

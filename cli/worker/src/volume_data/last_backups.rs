@@ -12,7 +12,7 @@ use skep_runtime::Runtime;
 use super::identity;
 use super::repository::{from_entry, to_entry};
 
-/// By URL and volume.
+/// The last saved snapshots, by repository URL and then by volume name.
 type Records = BTreeMap<String, BTreeMap<String, skep_volumes::Snapshot>>;
 
 pub(super) struct LastBackups<'a> {
@@ -27,24 +27,27 @@ impl<'a> LastBackups<'a> {
 
     pub(super) fn record(&self, saved: &[CatalogEntry]) -> Result<()> {
         let by_volume = saved.iter().map(|it| (Snapshot::parse(it).volume().to_owned(), from_entry(it.clone())));
-        self.update(|last| last.extend(by_volume))
+        self.update(|last_snapshots| last_snapshots.extend(by_volume))
     }
 
     pub(super) fn forget(&self, removed: &[CatalogEntry]) -> Result<()> {
-        self.update(|last| last.retain(|_, snapshot| removed.iter().all(|entry| entry.id != snapshot.id)))
+        self.update(|last_snapshots| {
+            last_snapshots.retain(|_, snapshot| removed.iter().all(|entry| entry.id != snapshot.id))
+        })
     }
 
-    /// Describes the lost backups of data that this host still has. `list` is called late, because backups may be running.
-    pub(super) fn find_lost(&self, list: impl FnOnce() -> Result<Vec<CatalogEntry>>) -> Result<Vec<String>> {
-        let Some(last) = self.load()?.remove(self.url) else { return Ok(Vec::new()) };
-        let (entries, mut problems) = (list()?, Vec::new());
-        let listed = Vec::from_iter(entries.iter().map(Snapshot::parse));
-        for (volume, snapshot) in last {
+    /// Describes the lost backups of data that this host still has. `list_entries` is called only after the records are loaded, because
+    /// backups may be running.
+    pub(super) fn find_lost(&self, list_entries: impl FnOnce() -> Result<Vec<CatalogEntry>>) -> Result<Vec<String>> {
+        let Some(last_snapshots) = self.load()?.remove(self.url) else { return Ok(Vec::new()) };
+        let (entries, mut problems) = (list_entries()?, Vec::new());
+        let repo_snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse));
+        for (volume, snapshot) in last_snapshots {
             let entry = to_entry(snapshot);
             let saved = Snapshot::parse(&entry);
             let current = identity::read_unless_damaged(&self.runtime.volumes(), &volume)?;
             if current.is_some_and(|data| data.id == saved.data_id())
-                && !listed.iter().any(|it| it.origin() == saved.origin() && it.sequence() >= saved.sequence())
+                && !repo_snapshots.iter().any(|it| it.origin() == saved.origin() && it.sequence() >= saved.sequence())
             {
                 problems.push(format!("snapshot {:.8}, the last backup of volume {volume}, is missing", entry.id));
             }

@@ -42,7 +42,7 @@ impl Mark {
         if self.read(volume).is_ok_and(|stored| stored == value) {
             return;
         }
-        let written = match value {
+        let write_result = match value {
             "" => files::remove_file(&self.path(volume)),
             _ => files::replace(
                 &self.path(volume),
@@ -51,7 +51,7 @@ impl Mark {
                 Durability::Whole,
             ),
         };
-        if let Err(error) = written {
+        if let Err(error) = write_result {
             tracing::warn!(
                 volume = volume.name,
                 error = chain_of(&error),

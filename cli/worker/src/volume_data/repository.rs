@@ -21,7 +21,7 @@ use super::{check_not_cancelled, to_error};
 /// The snapshots that skep has saved, oldest first.
 pub(crate) struct Listing {
     pub(crate) entries: Vec<CatalogEntry>,
-    /// Says so if some snapshots cannot be read.
+    /// A note for the user if some snapshots cannot be read.
     pub(crate) note: Option<String>,
 }
 
@@ -58,13 +58,13 @@ impl RepositoryClient {
 
     fn start(access: &Access, create: bool, progress: &Progress) -> Result<Self> {
         let spawn = || -> io::Result<Self> {
-            let (ours, theirs) = UnixStream::pair()?;
-            ours.set_read_timeout(Some(PROGRESS_INTERVAL))?;
+            let (parent_end, helper_end) = UnixStream::pair()?;
+            parent_end.set_read_timeout(Some(PROGRESS_INTERVAL))?;
             let mut command = Command::new("/proc/self/exe");
-            command.arg0("skep-backup").arg(HELPER_COMMAND).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
+            command.arg0("skep-backup").arg(HELPER_COMMAND).stdin(OwnedFd::from(helper_end)).stdout(Stdio::null());
             Ok(Self {
                 helper: command.spawn()?,
-                socket: BufReader::new(ours),
+                socket: BufReader::new(parent_end),
                 progress: progress.clone(),
                 repairs: true,
             })
@@ -132,11 +132,11 @@ impl RepositoryClient {
     }
 
     pub(super) fn restore(&mut self, id: &str, target: &Path) -> Result<()> {
-        let restored = self.call(&Request::Restore { id: id.to_owned(), target: target.into() });
-        self.repair_after(restored).map(drop)
+        let result = self.call(&Request::Restore { id: id.to_owned(), target: target.into() });
+        self.repair_after(result).map(drop)
     }
 
-    /// Takes the damaged packs that a call has met out of use, so that neither a later backup nor restic relies on them.
+    /// Takes the damaged packs that a call encountered out of use, so that neither a later backup nor restic relies on them.
     fn repair_after(&mut self, result: Result<Outcome>) -> Result<Outcome> {
         let will_be_repeated = result.as_ref().is_err_and(|error| error.kind().is_retryable());
         if self.repairs
@@ -205,7 +205,7 @@ impl RepositoryClient {
         send_message(self.socket.get_ref(), request).map_err(|_| self.lost_helper_error())?;
         let mut line = Vec::new();
         loop {
-            // Killed at once: the caller is about to delete the files that it reads or writes.
+            // On cancellation, kill the helper at once, because the caller is about to delete the files that the helper reads or writes.
             check_not_cancelled(&self.progress).inspect_err(|_| drop(self.kill_helper()))?;
             if self.socket.read_until(b'\n', &mut line).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 continue;
@@ -221,7 +221,7 @@ impl RepositoryClient {
 
     fn lost_helper_error(&mut self) -> Error {
         let status = self.kill_helper();
-        // A panic would only happen again.
+        // A panic is not retryable, because it would only happen again.
         let has_panicked = status.as_ref().is_ok_and(|it| it.signal() == Some(nix::libc::SIGABRT));
         let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
         let message =

@@ -31,7 +31,7 @@ impl<'a> Destination<'a> {
         Ok(self.volumes.check_stopped(self.name, |_| true)?)
     }
 
-    /// Has `write` fill an empty staging volume, which gets the labels and the size limit of the volume that it replaces.
+    /// Calls `write` to fill an empty staging volume, which gets the labels and the size limit of the volume that it replaces.
     fn fill(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         self.staging.remove()?;
         match self.volumes.get(self.name) {
@@ -43,11 +43,11 @@ impl<'a> Destination<'a> {
         Ok(self.staging.mark_complete()?)
     }
 
-    /// Has `write` fill the staging volume with data of unknown origin.
+    /// Calls `write` to fill the staging volume with data of unknown origin.
     pub(super) fn import(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         self.fill(write)?;
         let Some(previous) = identity::read_unless_damaged(&self.volumes, self.name)? else { return Ok(()) };
-        identity::update_staged(&self.staging, |new| *new = catalog::replacement_identity(&new.id, &previous))
+        identity::update_staged(&self.staging, |staged| *staged = catalog::replacement_identity(&staged.id, &previous))
     }
 
     /// The snapshot that an earlier attempt has restored.
@@ -68,11 +68,11 @@ impl<'a> Destination<'a> {
         let snapshot = item.snapshot.clone();
         let snapshot =
             snapshot.ok_or_else(|| Error::bad_argument(format!("no snapshot for volume {}", item.volume)))?;
-        let local = identity::read_unless_damaged(&self.volumes, self.name)?;
+        let local_identity = identity::read_unless_damaged(&self.volumes, self.name)?;
         self.fill(|data| {
             files::store(&self.staging.state(), &from_entry(snapshot.clone()), Durability::Durable)?;
-            identity::update_staged(&self.staging, |new| {
-                *new = catalog::restored_identity(item, entries, local.as_ref(), &new.id);
+            identity::update_staged(&self.staging, |staged| {
+                *staged = catalog::restored_identity(item, entries, local_identity.as_ref(), &staged.id);
             })?;
             repository.restore(&snapshot.id, data)
         })?;
@@ -93,8 +93,8 @@ pub(crate) fn install(
         if staging.is_complete()?
             && let Some(previous) = identity::read_unless_damaged(volumes, name)?
         {
-            let floor = catalog::moved_identity(&previous).generation;
-            identity::update_staged(&staging, |new| new.generation = new.generation.max(floor))?;
+            let min_generation = catalog::moved_identity(&previous).generation;
+            identity::update_staged(&staging, |staged| staged.generation = staged.generation.max(min_generation))?;
         }
     }
     let retained = names.iter().zip(operation.install_all(names, replace)?);

@@ -25,7 +25,8 @@ pub(crate) struct SwarmState {
 }
 
 impl SwarmState {
-    /// Saves it, unless an earlier attempt has. Returns the snapshot, and how many snapshots the retention removed.
+    /// Saves the swarm's state, unless an earlier attempt already saved it. Returns the snapshot, and how many snapshots the retention
+    /// policy removed.
     pub(crate) fn save(
         &self,
         volumes: &Volumes,
@@ -35,7 +36,7 @@ impl SwarmState {
         let entries = repository.list()?.entries;
         let mut identity = catalog::swarm_identity(&entries, request.writer);
         catalog::adopt_legacy_states(&mut identity, &entries, &self.nodes);
-        let saved = match request.find_saved(&entries, &identity) {
+        let saved_snapshot = match request.find_saved(&entries, &identity) {
             Some(entries) => Selection { entries, notes: Vec::new() },
             None => {
                 let operation = volumes.start_local_operation()?;
@@ -49,8 +50,8 @@ impl SwarmState {
                 Selection { entries: vec![entry], notes }
             }
         };
-        let forgotten = repository.apply_retention(request, &saved.entries)?;
-        Ok((saved, forgotten))
+        let removed_count = repository.apply_retention(request, &saved_snapshot.entries)?;
+        Ok((saved_snapshot, removed_count))
     }
 }
 
@@ -68,7 +69,7 @@ pub(super) fn fetch(
     // A subdirectory, because a restore sets the mode of its target.
     let directory = operation.run_directory().join("swarm");
     files::make_directory(&directory)?;
-    // This may be the start of a drill.
+    // Do not repair the repository, because this fetch may only be the start of a restore drill.
     let mut repository = RepositoryClient::open(access, &Progress::default())?.with_repairs(false);
     let listing = repository.list()?;
     let selection = repository.select(&listing, &RestoreQuery { is_single_volume: true, ..*query })?;
@@ -94,9 +95,9 @@ pub(super) fn fetch(
 fn copy_to_new_file(source: &Path, target: &Path) -> io::Result<()> {
     let target = std::path::absolute(target)?;
     let parent = target.parent().unwrap_or(&target);
-    let mut temporary = NamedTempFile::new_in(parent)?;
-    io::copy(&mut File::open(source)?, &mut temporary)?;
-    temporary.as_file().sync_all()?;
-    temporary.persist_noclobber(&target)?;
+    let mut temp_file = NamedTempFile::new_in(parent)?;
+    io::copy(&mut File::open(source)?, &mut temp_file)?;
+    temp_file.as_file().sync_all()?;
+    temp_file.persist_noclobber(&target)?;
     File::open(parent)?.sync_all()
 }

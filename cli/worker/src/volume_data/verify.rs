@@ -1,6 +1,6 @@
 //! Verifies a backup: restores it into scratch volumes, and runs a command on them in a container that reaches nothing else.
 //!
-//! The container and the volumes belong to the operation, whose end removes them.
+//! The container and the scratch volumes belong to the volume operation, and are removed when it ends.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use super::repository::RepositoryClient;
 use super::restore::Destination;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The swarm stores the output.
+/// The size limit of the command's output. It is small because the output is stored in the swarm's state.
 const OUTPUT_BYTES_MAX: usize = 4000;
 
 /// One verification.
@@ -40,11 +40,12 @@ impl Verifier<'_> {
             return Err(Error::bad_argument("a verification needs a command: pass it after --"));
         }
         let names = Vec::from_iter((0..self.items.len()).map(|index| self.operation.scratch_volume_name(index)));
-        let scratch =
+        let scratch_volumes =
             self.items.iter().map(|item| item.volume.as_str()).zip(names.iter().map(String::as_str)).collect();
-        let config = isolate(self.template.clone(), &scratch, self.command)?;
+        let config = isolate(self.template.clone(), &scratch_volumes, self.command)?;
         let id = self.operation.start_scratch()?;
-        // First, so that a wrong image fails before the download. The container also keeps a prune from the volumes.
+        // Create the container first, so that a wrong image fails before the download. The container also protects the scratch volumes from
+        // being pruned.
         self.runtime.create(&ContainerConfig {
             id: Some(id.clone()),
             name: Some(format!("verify-{id:.12}")),
@@ -86,7 +87,8 @@ impl Verifier<'_> {
     }
 }
 
-/// A writable mount. Only an anonymous volume is filled from the image, whose files must not pass for restored ones.
+/// A writable volume mount. Only an anonymous volume is filled from the image, so that the image's files are not mistaken for restored
+/// files.
 pub(super) fn volume_mount(name: &str, subpath: &str, target: &str) -> MountSpec {
     let (name, subpath) = (name.to_owned(), subpath.to_owned());
     let no_copy = !name.is_empty();
@@ -95,14 +97,18 @@ pub(super) fn volume_mount(name: &str, subpath: &str, target: &str) -> MountSpec
 }
 
 /// Takes from `template` only what cannot reach the host, the network or live data. Volumes without a snapshot become anonymous.
-fn isolate(template: ContainerConfig, scratch: &BTreeMap<&str, &str>, command: &[String]) -> Result<ContainerConfig> {
-    let is_restored = |mount: &MountSpec| matches!(&mount.kind, MountType::Volume { name, .. } if scratch.contains_key(name.as_str()));
+fn isolate(
+    template: ContainerConfig,
+    scratch_volumes: &BTreeMap<&str, &str>,
+    command: &[String],
+) -> Result<ContainerConfig> {
+    let is_restored = |mount: &MountSpec| matches!(&mount.kind, MountType::Volume { name, .. } if scratch_volumes.contains_key(name.as_str()));
     if !template.mounts.iter().any(is_restored) {
         return Err(Error::bad_argument("the container would mount none of the restored volumes"));
     }
     let mounts = template.mounts.into_iter().filter_map(|mount| match &mount.kind {
         MountType::Bind { .. } => None,
-        MountType::Volume { name, subpath, .. } => Some(match scratch.get(name.as_str()) {
+        MountType::Volume { name, subpath, .. } => Some(match scratch_volumes.get(name.as_str()) {
             Some(name) => volume_mount(name, subpath, &mount.target),
             None => volume_mount("", "", &mount.target),
         }),

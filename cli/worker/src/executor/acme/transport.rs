@@ -23,23 +23,23 @@ use super::{BAD_NONCE, convert_problem, lock};
 /// The largest response is a certificate chain, which goes into the store.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"), " instant-acme");
-/// Let's Encrypt gives an address 20 nonces a second.
+/// Let's Encrypt allows each IP address 20 nonce requests per second.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REPLAY_NONCE: &str = "replay-nonce";
 const NONCES_MAX: usize = 16;
 const NONCE_AGE_MAX: Duration = Duration::from_mins(1);
 
-/// Spaces requests evenly. It holds the time of the next free turn.
+/// Spaces requests evenly. It holds the earliest time at which the next request may be sent.
 #[derive(Default)]
 pub(super) struct Pacer(Mutex<Option<Instant>>);
 
 impl Pacer {
-    /// Takes a turn, and returns the time until then.
+    /// Reserves the next time slot for a request, and returns how long to wait for it.
     fn reserve(&self, now: Instant) -> Duration {
-        let mut next = lock(&self.0);
-        let turn = next.map_or(now, |next| next.max(now));
-        *next = Some(turn + REQUEST_INTERVAL);
-        turn - now
+        let mut next_slot = lock(&self.0);
+        let slot = next_slot.map_or(now, |next_slot| next_slot.max(now));
+        *next_slot = Some(slot + REQUEST_INTERVAL);
+        slot - now
     }
 }
 
@@ -151,15 +151,15 @@ fn check_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Resul
     Err(AcmeError::Problem(AcmeProblem { status: status.as_u16(), retry_after: retry_after(headers), ..problem }))
 }
 
-/// A date counts from the response's `Date`, so the clocks need not agree.
+/// Parses `Retry-After`. A date is measured from the response's `Date` header, so the two clocks need not agree.
 pub(in crate::executor) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));
     }
     let parser = jiff::fmt::rfc2822::DateTimeParser::new();
-    let sent = parser.parse_timestamp(headers.get(DATE)?.as_bytes()).ok()?;
-    parser.parse_timestamp(value).ok()?.duration_since(sent).try_into().ok()
+    let response_time = parser.parse_timestamp(headers.get(DATE)?.as_bytes()).ok()?;
+    parser.parse_timestamp(value).ok()?.duration_since(response_time).try_into().ok()
 }
 
 /// Classifies an error by its innermost cause.

@@ -9,7 +9,7 @@ use skep_net::TunnelState;
 
 /// How many nodes are pinged in a round, apart from those that failed their last ping.
 const ROUTINE_MAX: usize = 16;
-/// How many of those are.
+/// How many nodes that failed their last ping are pinged in a round.
 const FAILING_MAX: usize = 48;
 /// A tunnel is reported after this many failed rounds in a row.
 const FAILURES_MIN: u8 = 3;
@@ -27,9 +27,9 @@ pub(super) struct TunnelTracker {
 struct Tunnel {
     node: NodeId,
     address: Ipv4Addr,
-    /// The last round that chose it.
+    /// The last round in which this tunnel was chosen for a ping.
     round: u64,
-    /// The last result, and how often it came in a row.
+    /// The last ping result, and the number of consecutive rounds with that result.
     result: Option<(TunnelState, u8)>,
 }
 
@@ -44,21 +44,23 @@ impl Tunnel {
 }
 
 impl TunnelTracker {
-    /// Starts a round among `peers`. Those that have waited longest come first, and otherwise the order is kept.
+    /// Starts a ping round and returns its targets among `peers`. The peers that were pinged least recently come first, and ties keep their
+    /// order.
     pub(super) fn next_targets(&mut self, peers: Option<Vec<(NodeId, Ipv4Addr)>>) -> Vec<Ipv4Addr> {
-        let known = self.tunnels.take().into_iter().flatten();
-        let known: BTreeMap<_, _> = known.map(|it| ((it.node, it.address), (it.round, it.result))).collect();
+        let previous_state = self.tunnels.take().into_iter().flatten();
+        let previous_state: BTreeMap<_, _> =
+            previous_state.map(|it| ((it.node, it.address), (it.round, it.result))).collect();
         let to_tunnel = |peer: (NodeId, Ipv4Addr)| {
-            let (round, result) = known.get(&peer).copied().unwrap_or_default();
+            let (round, result) = previous_state.get(&peer).copied().unwrap_or_default();
             Tunnel { node: peer.0, address: peer.1, round, result }
         };
         self.tunnels = peers.map(|peers| peers.into_iter().map(to_tunnel).collect());
         self.round += 1;
         let mut queue: Vec<&mut Tunnel> = self.tunnels.iter_mut().flatten().collect();
         queue.sort_by_key(|tunnel| tunnel.round);
-        let (failing, others): (Vec<_>, Vec<_>) = queue.into_iter().partition(|tunnel| tunnel.is_failing());
+        let (failing, routine): (Vec<_>, Vec<_>) = queue.into_iter().partition(|tunnel| tunnel.is_failing());
         let mut targets = Vec::new();
-        for tunnel in failing.into_iter().take(FAILING_MAX).chain(others.into_iter().take(ROUTINE_MAX)) {
+        for tunnel in failing.into_iter().take(FAILING_MAX).chain(routine.into_iter().take(ROUTINE_MAX)) {
             tunnel.round = self.round;
             targets.push(tunnel.address);
         }
@@ -68,20 +70,31 @@ impl TunnelTracker {
     pub(super) fn record(&mut self, replies: &Replies) {
         for tunnel in self.tunnels.iter_mut().flatten() {
             let Some(state) = replies.get(&tunnel.address) else { continue };
-            let count = tunnel.result.filter(|(last, _)| last == state).map_or(0, |(_, count)| count);
-            tunnel.result = Some((*state, count.saturating_add(1)));
+            let repeat_count =
+                tunnel.result.filter(|(last_state, _)| last_state == state).map_or(0, |(_, repeat_count)| repeat_count);
+            tunnel.result = Some((*state, repeat_count.saturating_add(1)));
         }
     }
 
     /// The tunnels' part of a report.
     pub(super) fn report(&self) -> NodeHealth {
-        let with = |verdict| self.tunnels.iter().flatten().filter(move |tunnel| tunnel.verdict() == verdict);
-        let narrow: Vec<String> = with(Some(TunnelState::SmallPacketsOnly)).map(|it| it.address.to_string()).collect();
-        let error = format!("large packets are lost (see `skep network doctor`) in tunnels to {}", narrow.join(", "));
+        let tunnels_with_verdict =
+            |verdict| self.tunnels.iter().flatten().filter(move |tunnel| tunnel.verdict() == verdict);
+        let small_packet_peers: Vec<String> =
+            tunnels_with_verdict(Some(TunnelState::SmallPacketsOnly)).map(|it| it.address.to_string()).collect();
+        let error = format!(
+            "large packets are lost (see `skep network doctor`) in tunnels to {}",
+            small_packet_peers.join(", ")
+        );
         NodeHealth {
-            dead_tunnels: with(Some(TunnelState::Silent)).map(|tunnel| tunnel.node.to_string()).collect(),
-            tunnels_incomplete: self.tunnels.is_none() || with(None).next().is_some(),
-            failed_features: (!narrow.is_empty()).then(|| ("overlay MTU".to_owned(), error)).into_iter().collect(),
+            dead_tunnels: tunnels_with_verdict(Some(TunnelState::Silent))
+                .map(|tunnel| tunnel.node.to_string())
+                .collect(),
+            tunnels_incomplete: self.tunnels.is_none() || tunnels_with_verdict(None).next().is_some(),
+            failed_features: (!small_packet_peers.is_empty())
+                .then(|| ("overlay MTU".to_owned(), error))
+                .into_iter()
+                .collect(),
             ..NodeHealth::default()
         }
     }

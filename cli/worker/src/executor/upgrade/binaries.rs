@@ -42,8 +42,8 @@ impl Drop for StagedFile {
 }
 
 pub(super) fn is_running(path: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    identity(path) == identity(Path::new(RUNNING))
+    let device_and_inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    device_and_inode(path) == device_and_inode(Path::new(RUNNING))
 }
 
 pub(super) fn is_packaged(binary: &Path) -> bool {
@@ -65,7 +65,7 @@ pub(super) fn restore_running(binary: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Each version brings its units and manual pages, and the file needs its SELinux label.
+/// Runs the binary's installer, because each version has its own systemd units and manual pages, and the file needs its SELinux label.
 pub(super) fn refresh_installation(binary: &Path, limit: Duration) -> Result<()> {
     if !is_packaged(binary) && installation::prefix_of(binary).is_some() {
         program::run(binary, &["system", "install", "--no-start"], limit)?;
@@ -73,7 +73,7 @@ pub(super) fn refresh_installation(binary: &Path, limit: Duration) -> Result<()>
     Ok(())
 }
 
-/// Replaces `target` with the running binary. If `candidate` is that file, a hard link does it without disk space.
+/// Replaces `target` with the running binary. If `candidate` is the running binary's file, it is hard-linked, which needs no disk space.
 fn write_running(target: &Path, candidate: &Path) -> Result<()> {
     let staged = StagedFile::sibling_of(target, ".skep.copy")?;
     if !is_running(candidate) || fs::hard_link(candidate, &staged.0).is_err() {
@@ -87,9 +87,9 @@ fn copy_running(target: &Path) -> io::Result<()> {
     let mut label = [0; 1024];
     if let Ok(length) = getxattr(RUNNING, SELINUX_LABEL, &mut label[..]) {
         match setxattr(target, SELINUX_LABEL, &label[..length], XattrFlags::empty()) {
-            // The file system has one label for all files.
+            // This file system uses a single SELinux label for all files.
             Err(rustix::io::Errno::OPNOTSUPP) => {}
-            labelled => labelled?,
+            label_result => label_result?,
         }
     }
     File::open(target)?.sync_all()

@@ -20,12 +20,12 @@ pub(super) fn run(program: &Path, arguments: &[&str], limit: Duration) -> Result
     let mut command = Command::new(program);
     command.args(arguments).env_remove("NOTIFY_SOCKET").stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = spawn(command.process_group(0))?;
-    let (group, (sender, receiver)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
-    let waiting = thread::Builder::new().spawn(move || sender.send(child.wait_with_output()).ok());
+    let (process_group, (sender, receiver)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
+    let wait_thread = thread::Builder::new().spawn(move || sender.send(child.wait_with_output()).ok());
     let name = format!("`{} {}`", program.display(), arguments.join(" "));
     let Ok(output) = receiver.recv_timeout(limit) else {
-        killpg(group, Signal::SIGKILL).ok();
-        waiting.map_err(Error::file("wait for", program))?;
+        killpg(process_group, Signal::SIGKILL).ok();
+        wait_thread.map_err(Error::file("wait for", program))?;
         return Err(failure(format!("{name} did not finish within {} s", limit.as_secs())));
     };
     let output = output.map_err(Error::file("wait for", program))?;

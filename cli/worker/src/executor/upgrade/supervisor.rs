@@ -18,7 +18,8 @@ use super::{PROGRAM_TIMEOUT, program, wait_until, watchdog};
 use crate::agent_lock::agent_pid;
 
 const AGENT_UNIT: &str = "skep-agent.service";
-/// It exists only during a trial. It is not one of the installed units, which the new binary replaces.
+/// The watchdog's systemd unit, which exists only during an upgrade trial. It is not one of the installed units, which the new binary
+/// replaces.
 const WATCHDOG_UNIT: &str = "skep-upgrade-watchdog.service";
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,7 +28,7 @@ const RESPAWN_TIME: Duration = Duration::from_secs(3);
 /// How much of the end of a log file is read.
 const LOG_TAIL_BYTES: u64 = 4096;
 
-/// What has started the agent.
+/// The service manager that started the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Supervisor {
     /// `skep-agent.service`. systemd starts the watchdog again after a kill or a reboot.
@@ -67,7 +68,7 @@ impl Supervisor {
     /// Kills the agent, which may hang, and starts the installed binary.
     pub(super) fn restart_agent(self, trial: &Trial, roots: &Roots) -> Result<()> {
         if self == Self::Systemd {
-            // These two fail if there is nothing to do.
+            // Errors are ignored, because both `systemctl` calls fail if there is nothing to do.
             systemctl(&["kill", "--kill-who=main", "--signal=KILL", AGENT_UNIT]).ok();
             systemctl(&["reset-failed", AGENT_UNIT]).ok();
             return systemctl(&["restart", "--no-block", AGENT_UNIT]);

@@ -34,7 +34,7 @@ pub(super) struct Trial {
     pub start_ticks: u64,
     pub boot_id: String,
     pub arguments: Vec<OsString>,
-    /// Why it was rolled back.
+    /// Why the upgrade was rolled back.
     pub failure: Option<String>,
 }
 
@@ -98,11 +98,11 @@ impl TrialStore {
         Ok(())
     }
 
-    /// Decides for a rollback, unless the trial has just ended.
+    /// Marks the trial as failed so that it is rolled back, unless the trial has just ended.
     pub(super) fn fail(&self, trial: Trial, reason: String) -> Result<()> {
         match fs::rename(self.trial_path(), self.rollback_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            renamed => renamed.map_err(Error::file("rename", &self.trial_path()))?,
+            rename_result => rename_result.map_err(Error::file("rename", &self.trial_path()))?,
         }
         tracing::error!("returning to the old binary: {reason}");
         // A full disk must not prevent the rollback.
@@ -112,13 +112,13 @@ impl TrialStore {
 
     /// The new agent's part: ends the trial once the node works.
     pub(super) async fn end_when_ready(self, health: Vitals) {
-        let (mut last_unready, mut logged) = (Instant::now(), String::new());
+        let (mut last_unready, mut last_logged) = (Instant::now(), String::new());
         while self.is_undecided() {
             if let Some(reason) = health.unready_reason() {
-                if reason != logged {
+                if reason != last_logged {
                     tracing::info!("the upgrade is not complete: {reason}");
                 }
-                (last_unready, logged) = (Instant::now(), reason);
+                (last_unready, last_logged) = (Instant::now(), reason);
             } else if last_unready.elapsed() >= SETTLE_TIME {
                 if let Err(error) = run_blocking(move || self.end()).await {
                     tracing::error!(error = chain_of(&error), "cannot record that the upgrade is complete");

@@ -19,7 +19,7 @@ use super::{MESSAGE_CHARS_MAX, binaries, program, wait_until};
 use crate::installation;
 
 pub(super) const COMMAND: &str = "__watchdog";
-/// The mode under systemd.
+/// The `MODE` argument when the watchdog runs as a systemd unit.
 pub(super) const UNIT: &str = "unit";
 /// The mode that only starts a detached watchdog. The new agent would never reap a child of the old one.
 pub(super) const LAUNCH: &str = "launch";
@@ -36,8 +36,8 @@ pub(super) fn command(binary: &Path, mode: &str, roots: &Roots) -> Command {
 /// # Errors
 /// The arguments are not those that the agent passes, or the rollback fails.
 pub fn run_process(arguments: &[OsString]) -> Result<()> {
-    let usage = || Error::bad_argument("only the agent starts this command");
-    let [mode, root, run_root] = arguments else { return Err(usage()) };
+    let usage_error = || Error::bad_argument("only the agent starts this command");
+    let [mode, root, run_root] = arguments else { return Err(usage_error()) };
     let roots = Roots { root: root.into(), run_root: run_root.into(), ..Roots::default() };
     match mode.to_str() {
         Some(UNIT) => run(Supervisor::Systemd, &roots),
@@ -47,7 +47,7 @@ pub fn run_process(arguments: &[OsString]) -> Result<()> {
             cgroup::leave_callers_unit();
             run(Supervisor::Other, &roots)
         }
-        _ => Err(usage()),
+        _ => Err(usage_error()),
     }
 }
 
@@ -70,7 +70,7 @@ fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
         binary = Some(trial.binary);
     }
     supervisor.remove_watchdog()?;
-    // A package's directory keeps no file that the package does not list.
+    // Remove the saved binary, because a package's directory must contain only files that the package lists.
     if let Some(binary) = binary.filter(|binary| binaries::is_packaged(binary)) {
         files::remove_file(&installation::previous_binary(&binary))?;
     }

@@ -1,7 +1,7 @@
 //! Runs the steps of volume moves, backups and restores on this node, one at a time for each operation.
 //!
-//! A deposed leader's step can arrive at any time. It waits for the operation's current step, and the state on disk then makes it
-//! a repetition, a no-op or a refusal.
+//! A step from a deposed leader can arrive at any time. It waits for the operation's current step. Depending on the state on disk, it then
+//! repeats earlier work, does nothing, or is rejected.
 
 pub(super) mod probe;
 mod steps;
@@ -37,7 +37,7 @@ pub(super) struct NodeVolumes {
     operations: Mutex<HashMap<String, Arc<ActiveOperation>>>,
 }
 
-/// An operation that has a step in progress or an offer.
+/// An operation that has a step in progress, or has offered its volumes to another node for transfer.
 #[derive(Default)]
 struct ActiveOperation {
     /// Held until a step's last thread has finished, which can be after its future was dropped.
@@ -51,7 +51,7 @@ impl ActiveOperation {
         self.offer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Cancels its steps and transfers.
+    /// Cancels the operation's steps and transfers.
     fn cancel(&self) {
         self.ended.cancel();
         *self.lock_offer() = None;
@@ -67,7 +67,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Unlike for a task, a file error is fatal: retrying on a full disk would keep the tasks stopped.
+/// Converts an error for a volume step. A file error is fatal here, although it is not for a task, because retrying on a full disk would
+/// keep the tasks stopped.
 fn to_step_error(error: Error) -> ExecutorError {
     match error.kind().is_retryable() {
         true => ExecutorError::Temporary(chain_of(&error)),
@@ -79,7 +80,7 @@ impl NodeVolumes {
     pub(super) fn new(machine: Arc<ExecutorState>) -> Self {
         let volumes = machine.runtime.volumes();
         volumes.reserve_space();
-        // Without a thread, the end of the next operation does it.
+        // If the thread cannot be spawned, the leftovers are removed when the next operation ends.
         std::thread::Builder::new()
             .name("volume-cleanup".to_owned())
             .spawn(move || volumes.remove_operation_leftovers())
@@ -89,19 +90,19 @@ impl NodeVolumes {
 
     /// Releases every operation, because this node is leaving the swarm. Failures are logged.
     pub(super) async fn release_all(&self) {
-        let active = self.lock_operations().clone();
-        active.values().for_each(|operation| operation.cancel());
-        let idle = join_all(active.values().map(|operation| operation.step_lock.lock()));
+        let active_operations = self.lock_operations().clone();
+        active_operations.values().for_each(|operation| operation.cancel());
+        let step_locks = join_all(active_operations.values().map(|operation| operation.step_lock.lock()));
         // The tombstones keep a step that is stuck from locking or installing anything later.
-        let _idle = tokio::time::timeout(LEAVE_TIMEOUT, idle).await;
-        let (volumes, active_ids) = (self.machine.runtime.volumes(), Vec::from_iter(active.keys().cloned()));
-        let released = run_on_own_thread(move || {
+        let _idle = tokio::time::timeout(LEAVE_TIMEOUT, step_locks).await;
+        let (volumes, active_ids) = (self.machine.runtime.volumes(), Vec::from_iter(active_operations.keys().cloned()));
+        let release_task = run_on_own_thread(move || {
             let mut ids = volumes.unfinished_operations().map_err(from_runtime_error)?;
             ids.extend(active_ids);
             let results: Vec<_> = ids.iter().map(|id| volumes.operation(id)?.end(OperationEnd::Release)).collect();
             results.into_iter().try_for_each(|result| result.map(drop)).map_err(from_runtime_error)
         });
-        if let Err(error) = released.await {
+        if let Err(error) = release_task.await {
             tracing::warn!(%error, "cannot release all volumes; use `skep volume unlock` on those that stay locked");
         }
     }
@@ -221,9 +222,9 @@ impl VolumeHost for NodeVolumes {
             let operation = self.machine.runtime.volumes().operation(id).map_err(from_runtime_error)?;
             active.cancel();
             let step = self.begin_step(&active, &request, &progress.0).await;
-            // Always worth repeating: a volume may still be locked.
-            let ended = step.run_on_thread(move |step| step.end(&operation, end)).await;
-            return ended.map_err(|error| ExecutorError::Temporary(error.to_string()));
+            // A failure to end the operation is always retryable, because a volume may still be locked.
+            let end_result = step.run_on_thread(move |step| step.end(&operation, end)).await;
+            return end_result.map_err(|error| ExecutorError::Temporary(error.to_string()));
         }
         let work = async {
             let machine = Arc::clone(&self.machine);

@@ -18,7 +18,7 @@ use skep_runtime::{Runtime, Volume};
 use crate::volume_data::identity;
 use crate::volume_data::marks::Mark;
 
-/// Of a container whose end was noticed only after a reboot.
+/// The exit code of a container whose exit was noticed only after a reboot.
 const EXIT_CODE_LOST: i32 = 255;
 
 /// The PROBE step. A volume that cannot be examined gets no finding.
@@ -63,7 +63,7 @@ fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<
     if let Some(volume) = find_volume(runtime, name)? {
         Mark::KeptFor.write_or_log(&volume, &request.kept_for);
     }
-    // A full disk can still report its data.
+    // On failure, retry without raising the generation, so that a node with a full disk can still report its data.
     examine(runtime, name, request)
         .or_else(|_| examine(runtime, name, &VolumeProbe { raises_generation: false, ..request.clone() }))
 }
@@ -89,7 +89,8 @@ pub(in crate::executor) fn check_task_data(
     Ok(())
 }
 
-/// Refuses volumes whose files have vanished. Their snapshots would displace those of the data, whose ID they still have.
+/// Rejects volumes whose files have vanished. They still have the ID of the lost data, so their snapshots would displace the snapshots of
+/// that data.
 pub(super) fn check_not_emptied(runtime: &Runtime, names: &[String]) -> Result<()> {
     for name in names {
         if read_local_data(runtime, name)?.is_some_and(|local| local.is_emptied) {
@@ -110,17 +111,17 @@ pub(in crate::executor) fn record_files_after_exit(runtime: &Runtime, mount: &Mo
     }
 }
 
-/// Any change of the identity is on disk when this returns.
+/// Compares a volume with the probe's expectations. Any change to the volume's identity is on disk when this returns.
 fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
-    let Some(before) = read_local_data(runtime, name)? else {
+    let Some(initial) = read_local_data(runtime, name)? else {
         return Ok(DataFinding { identity: None, problem: DataProblem::Missing.into() });
     };
-    let (mut local, new_id) = (before.clone(), identity::new_id());
+    let (mut local, new_id) = (initial.clone(), identity::new_id());
     let mut problem = data_guard::probe(request, Some(&mut local), &new_id);
-    if local.identity != before.identity {
-        // Again under the lock: a backup or a restore may have changed it.
+    if local.identity != initial.identity {
+        // Repeat the comparison under the lock, because a backup or a restore may have changed the identity.
         local.identity = identity::update(&runtime.volumes(), name, |stored| {
-            let mut current = LocalData::new(stored.clone(), before.is_emptied && *stored == before.identity);
+            let mut current = LocalData::new(stored.clone(), initial.is_emptied && *stored == initial.identity);
             problem = data_guard::probe(request, Some(&mut current), &new_id);
             *stored = current.identity;
         })?;
@@ -163,17 +164,19 @@ fn has_files(volume: &Volume) -> Result<bool> {
 /// Whether the directory last changed during the life of a container that mounts it. Programs may empty a queue or remove a socket.
 fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> {
     let modified = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
-    let Some(changed) = modified.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
+    let Some(modified_at) = modified.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
     let is_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
-    let mut users = runtime.list(true)?.into_iter().filter(|it| it.mounts.iter().any(|mount| is_volume(&mount.kind)));
+    let mut users =
+        runtime.list(true)?.into_iter().filter(|summary| summary.mounts.iter().any(|mount| is_volume(&mount.kind)));
     Ok(users.any(|container| {
         let state = &container.state;
         // After a reboot or the loss of the shim, `finished_at` is only the time at which the end was noticed.
         let end = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST && state.error.is_empty());
-        // Such a container is listed as active while another thread or process repairs it.
+        // Check the boot ID and the shim too: a container lost to a reboot or a dead shim is still listed as active while another thread or
+        // process repairs its state.
         let is_running = state.status.is_active()
             && state.boot_id == skep_common::procfs::boot_id()
             && state.shim.is_some_and(|shim| shim.is_alive());
-        container.created <= changed && (is_running || end.is_some_and(|end| changed <= end))
+        container.created <= modified_at && (is_running || end.is_some_and(|end| modified_at <= end))
     }))
 }

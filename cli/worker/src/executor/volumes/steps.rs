@@ -89,10 +89,10 @@ impl Step {
     pub(super) fn end(&self, operation: &VolumeOperation, end: OperationEnd) -> Result<VolumeStepResult> {
         let mut notes = Vec::new();
         if !self.policy.post_hook.is_empty() {
-            // First, because the copy may have filled the disk on which the hook's task has to start.
+            // Remove the staging volumes first, because they may have filled the disk on which the hook's task has to start.
             self.operation.volumes.iter().try_for_each(|name| operation.staging(name)?.remove())?;
-            let hook = self.backup(operation).run_post_hook_if_due();
-            notes.extend(hook.err().map(|error| chain_of(&error)));
+            let hook_result = self.backup(operation).run_post_hook_if_due();
+            notes.extend(hook_result.err().map(|error| chain_of(&error)));
         }
         notes.extend(operation.end(end)?.iter().map(|name| format!("the source is kept as volume {name}")));
         self.runtime.volumes().remove_operation_leftovers();
@@ -140,7 +140,7 @@ impl Step {
         Ok(VolumeStepResult { note: notes.join("; "), ..to_entries_result(entries) })
     }
 
-    /// Chooses the snapshot for a leader that has not, because a manager runs release 0.2.0.
+    /// Chooses the snapshot if the leader has not done so, which happens while a manager runs release 0.2.0.
     fn choose_item(
         &self,
         repository: &mut RepositoryClient,
@@ -209,10 +209,10 @@ impl Step {
         let nodes = client.list_nodes(api::ListNodesRequest {}).await?.nodes.into_iter();
         let nodes = nodes.filter_map(|node| Some((node.description?.hostname, node.meta?.created_at_ns))).collect();
         let key = backup::new_key();
-        let parts = client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
-        let content = parts.map_ok(|part| part.data).try_concat().await?;
+        let chunks = client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
+        let content = chunks.map_ok(|chunk| chunk.data).try_concat().await?;
         skep_base::blocking::run_blocking(move || {
-            // Verifies that it can be restored.
+            // Verify that the snapshot can be restored.
             backup::describe(&content, Some(&key))?;
             Ok(SwarmState { content, key, nodes })
         })
@@ -228,11 +228,11 @@ impl Step {
     }
 
     fn identities(&self) -> Result<BTreeMap<String, DataIdentity>> {
-        let read = |name: &String| Ok((name.clone(), identity::get(&self.runtime.volumes(), name)?));
-        self.operation.volumes.iter().map(read).collect()
+        let read_identity = |name: &String| Ok((name.clone(), identity::get(&self.runtime.volumes(), name)?));
+        self.operation.volumes.iter().map(read_identity).collect()
     }
 
-    /// Has `save` write the operation's snapshots.
+    /// Calls `save` to write the operation's snapshots.
     fn save(
         &self,
         save: impl FnOnce(&mut RepositoryClient, &BackupRequest<'_>) -> Result<(Selection, u64)>,

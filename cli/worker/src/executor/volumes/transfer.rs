@@ -27,7 +27,7 @@ use crate::volume_data::{from_volumes_error, thread_error};
 const HEADER_BYTES_MAX: u64 = 4 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// What the source sends ahead of the files.
+/// The header that the source node sends before the files.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Header {
@@ -68,9 +68,9 @@ fn connection_error(error: impl std::fmt::Display) -> Error {
 }
 
 fn socket_pair() -> Result<(UnixStream, tokio::net::UnixStream), ExecutorError> {
-    let pair = UnixStream::pair().and_then(|(blocking, other)| {
-        other.set_nonblocking(true)?;
-        Ok((blocking, tokio::net::UnixStream::from_std(other)?))
+    let pair = UnixStream::pair().and_then(|(blocking, async_end)| {
+        async_end.set_nonblocking(true)?;
+        Ok((blocking, tokio::net::UnixStream::from_std(async_end)?))
     });
     pair.map_err(|error: io::Error| ExecutorError::Temporary(format!("cannot create a socket pair: {error}")))
 }
@@ -106,7 +106,7 @@ pub(super) async fn start_sending(
         let header = Header { labels: volume.labels, options: volume.options, is_locked, identity };
         let send = move || {
             if let Err(error) = send_volume(&header, &volume.mountpoint, &socket, &progress) {
-                // The destination reports it to the leader.
+                // The destination node reports the error to the leader.
                 tracing::debug!(volume = name, error = chain_of(&error), "the transfer ended early");
             }
         };
@@ -143,8 +143,8 @@ fn volumes_to_receive(step: &Step) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for name in &step.operation.volumes {
         let staging = operation.staging(name)?;
-        let is_late = staging.is_installed()? || (matches!(step.pass(), Pass::Live) && staging.is_complete()?);
-        if !is_late {
+        let is_stale_step = staging.is_installed()? || (matches!(step.pass(), Pass::Live) && staging.is_complete()?);
+        if !is_stale_step {
             staging.check_installable(step.operation.replace)?;
             names.push(name.clone());
         }
@@ -170,9 +170,9 @@ fn receive_volume(step: &Step, name: &str, socket: &UnixStream) -> Result<()> {
     receive_tree(&staging.data(), &staging.state(), step.pass(), input, socket, &step.progress)
         .map_err(from_volumes_error)?;
     if is_final {
-        identity::update_staged(&staging, |new| match &source {
-            Some(source) => *new = catalog::moved_identity(source),
-            None => new.predates_ids = true,
+        identity::update_staged(&staging, |staged_identity| match &source {
+            Some(source) => *staged_identity = catalog::moved_identity(source),
+            None => staged_identity.predates_ids = true,
         })?;
         staging.mark_complete()?;
     }
@@ -190,7 +190,7 @@ async fn relay(remote: Box<dyn Duplex>, mut local: tokio::net::UnixStream) {
     };
     let upload = async {
         tokio::io::copy(&mut local_reader, &mut remote_writer).await.ok();
-        // The thread must get to read the error that a failed source has sent.
+        // Keep draining the receiving thread's writes, so that it goes on to read the error that a failed source has sent.
         tokio::io::copy(&mut local_reader, &mut tokio::io::sink()).await.ok();
     };
     tokio::select! {

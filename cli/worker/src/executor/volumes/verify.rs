@@ -14,7 +14,7 @@ use crate::executor::ExecutorState;
 use crate::executor::controller::{ensure_task_images, split_files_and_variables};
 use crate::volume_data::verify::Verifier;
 
-/// A command that fails is a result with an error, so that its output reaches the user.
+/// Runs the verification step. A failed command yields a result that contains an error, not an `Err`, so that its output reaches the user.
 pub(super) async fn run(
     machine: &ExecutorState,
     step: &Arc<Step>,
@@ -50,7 +50,7 @@ pub(super) async fn run(
     Ok(VolumeStepResult { error, output, ..to_entries_result(entries) })
 }
 
-/// The task's secrets and configs, in the order in which a container's start takes them.
+/// The contents of the task's secrets and configs, in the order that starting a container expects.
 fn render_blobs(task: &Task, request: &VolumeStep) -> Result<Vec<Vec<u8>>, ExecutorError> {
     if blob_references(&task.spec.container).count() != request.blobs.len() {
         return Err(ExecutorError::Fatal("the verification lacks a secret or config of its task".to_owned()));
