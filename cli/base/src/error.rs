@@ -65,7 +65,7 @@ pub enum Error {
     /// This node's agent ended.
     #[error(transparent)]
     Node(#[from] skep_cluster::node::NodeError),
-    /// The kernel's notifications about containers failed.
+    /// Receiving the kernel's notifications about containers failed.
     #[error("cannot watch containers")]
     Watch(#[source] std::io::Error),
     /// A registry rejected the credentials.
@@ -178,8 +178,8 @@ impl Error {
         matches!(self, Self::Pull(error) if error.is_non_image_artifact())
     }
 
-    /// Whether a retry may succeed. This covers more than the kind does: a failed file write is an internal error, but
-    /// may be transient.
+    /// Whether a retry may succeed. This is true for more errors than the error kind alone indicates. For example, a failed file write is
+    /// an internal error, but may be transient.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Runtime(error) => error.is_retryable(),

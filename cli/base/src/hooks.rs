@@ -10,7 +10,7 @@ use crate::streams::AsyncSession;
 /// Runs hooks in order. Used for local containers and for swarm tasks.
 ///
 /// # Errors
-/// One cannot be run, or fails.
+/// A hook cannot be run, or fails.
 pub fn exec_lifecycle_hooks<'a>(
     runtime: &'a Runtime,
     container: &'a str,

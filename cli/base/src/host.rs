@@ -7,7 +7,7 @@ pub fn memory_bytes() -> u64 {
     skep_common::procfs::memory_total_bytes()
 }
 
-/// This node's name: that of its UTS namespace.
+/// The hostname in this node's UTS namespace.
 pub fn hostname() -> String {
     nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }

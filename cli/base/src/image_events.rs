@@ -28,7 +28,7 @@ pub fn pull_and_log_event<'a>(
                 &reference.familiar_name(),
                 &labels,
             );
-            // A reference by digest never becomes stale.
+            // Only tags need the time of the last check, because a reference by digest never becomes stale.
             if reference.digest().is_none() {
                 runtime.images().set_last_checked_at(&id, Timestamp::now())?;
             }

@@ -13,7 +13,7 @@ pub const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 /// Parses the name and sysctls of a container's network interface.
 ///
 /// # Errors
-/// [`skep_common::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
+/// [`skep_common::ErrorKind::BadArgument`] if a sysctl is invalid. Unknown options are ignored, as in Docker's drivers.
 pub fn parse_interface_options(
     mut options: BTreeMap<String, String>,
 ) -> Result<(Option<String>, BTreeMap<String, String>)> {
@@ -23,16 +23,16 @@ pub fn parse_interface_options(
 }
 
 fn parse_interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
-    let read = |setting: &str| {
+    let parse_setting = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
-        let parts: Vec<&str> = name.split('.').collect();
-        let is_known = matches!(parts[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
+        let name_segments: Vec<&str> = name.split('.').collect();
+        let is_known = matches!(name_segments[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
         is_known.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
     };
-    let refused = |setting: &str| {
+    let invalid_setting_error = |setting: &str| {
         Error::bad_argument(format!(
             "unrecognised network interface sysctl '{setting}'; represent 'net.X.Y.ethN.Z=V' as 'net.X.Y.IFNAME.Z=V'"
         ))
     };
-    text.split(',').map(|setting| read(setting.trim()).ok_or_else(|| refused(setting))).collect()
+    text.split(',').map(|setting| parse_setting(setting.trim()).ok_or_else(|| invalid_setting_error(setting))).collect()
 }

@@ -44,8 +44,8 @@ impl FromStr for Kind {
     /// Case-insensitive, as in Docker's client.
     fn from_str(name: &str) -> Result<Self, String> {
         let mut kinds = [Self::Bind, Self::Volume, Self::Image, Self::Tmpfs].into_iter();
-        let found = kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));
-        found.ok_or_else(|| format!("invalid mount config for type \"{name}\": mount type unknown: \"{name}\""))
+        let matching_kind = kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));
+        matching_kind.ok_or_else(|| format!("invalid mount config for type \"{name}\": mount type unknown: \"{name}\""))
     }
 }
 
@@ -111,31 +111,32 @@ impl MountSpec {
 /// Validates a mount as Docker's engine does.
 ///
 /// # Errors
-/// Docker's error message.
+/// Returns Docker's error message if the mount is invalid.
 pub fn validate_mount(mount: &MountSpec) -> Result<(), String> {
-    let invalid = |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
-    let requires = |mode: &str, other: &str| {
-        Err(format!("option 'bind-recursive={mode}' requires '{other}' to be specified in conjunction"))
+    let invalid_mount_error =
+        |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
+    let missing_option_error = |mode: &str, required_option: &str| {
+        Err(format!("option 'bind-recursive={mode}' requires '{required_option}' to be specified in conjunction"))
     };
     if !mount.target.starts_with('/') && !mount.target.starts_with("{{") {
-        return invalid(&format!("invalid mount path: '{}' mount path must be absolute", mount.target));
+        return invalid_mount_error(&format!("invalid mount path: '{}' mount path must be absolute", mount.target));
     }
     if normalised(&mount.target) == "/" {
-        return invalid("invalid specification: destination can't be '/'");
+        return invalid_mount_error("invalid specification: destination can't be '/'");
     }
     match mount.kind {
-        Kind::Bind | Kind::Image if mount.source.is_empty() => invalid("field Source must not be empty"),
+        Kind::Bind | Kind::Image if mount.source.is_empty() => invalid_mount_error("field Source must not be empty"),
         Kind::Bind if !mount.source.starts_with('/') && !mount.source.starts_with("{{") => {
-            invalid(&format!("invalid mount path: '{}' mount path must be absolute", mount.source))
+            invalid_mount_error(&format!("invalid mount path: '{}' mount path must be absolute", mount.source))
         }
-        Kind::Bind if mount.writable_below && !mount.read_only => requires("writable", "readonly"),
-        Kind::Bind if mount.read_only_below && !mount.read_only => requires("readonly", "readonly"),
+        Kind::Bind if mount.writable_below && !mount.read_only => missing_option_error("writable", "readonly"),
+        Kind::Bind if mount.read_only_below && !mount.read_only => missing_option_error("readonly", "readonly"),
         Kind::Bind if mount.read_only_below && !matches!(mount.propagation.as_str(), "" | "rprivate") => {
-            requires("readonly", "bind-propagation=rprivate")
+            missing_option_error("readonly", "bind-propagation=rprivate")
         }
-        Kind::Tmpfs if !mount.source.is_empty() => invalid("field Source must not be specified"),
+        Kind::Tmpfs if !mount.source.is_empty() => invalid_mount_error("field Source must not be specified"),
         Kind::Volume if mount.source.starts_with('/') => {
-            invalid(&format!("invalid mount path: '{}' must be a volume name; use type=bind", mount.source))
+            invalid_mount_error(&format!("invalid mount path: '{}' must be a volume name; use type=bind", mount.source))
         }
         Kind::Volume if !mount.source.is_empty() && !mount.source.contains("{{") => {
             names::check_volume_name(&mount.source).map_err(|error| error.to_string())
@@ -184,7 +185,7 @@ pub fn to_proto_mount_spec(mount: &MountSpec) -> ApiMount {
     }
 }
 
-/// Converts a service's mount back, on the node that creates the container.
+/// Converts a mount from a service specification to a `MountSpec`, on the node that creates the container.
 pub fn from_proto_mount(mount: &ApiMount) -> MountSpec {
     MountSpec {
         kind: match mount.r#type() {
@@ -250,7 +251,7 @@ pub fn to_runtime_mount(spec: &MountSpec) -> Result<RuntimeMount, String> {
     Ok(RuntimeMount { kind, target: normalised(&spec.target), read_only: spec.read_only })
 }
 
-/// Converts a runtime mount back, for inspecting a container.
+/// Converts a runtime mount to a `MountSpec`, for inspecting a container.
 pub fn from_runtime_mount(mount: &RuntimeMount) -> MountSpec {
     let spec = MountSpec { target: mount.target.clone(), read_only: mount.read_only, ..MountSpec::default() };
     match mount.kind.clone() {

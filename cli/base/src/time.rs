@@ -24,27 +24,27 @@ pub fn rfc3339(time: Option<Timestamp>) -> String {
 /// # Errors
 /// The value has none of these formats; the message is Docker's.
 pub fn parse_time_arg(text: &str, now: Timestamp) -> Result<Timestamp> {
-    let invalid =
+    let invalid_time_error =
         || Error::bad_argument(format!("invalid value for \"since\": {text:?} is neither a time nor a duration"));
-    let out_of_range = |error: jiff::Error| Error::bad_argument(error.to_string());
+    let range_error = |error: jiff::Error| Error::bad_argument(error.to_string());
     if let Ok(nanoseconds) = duration::parse_nanoseconds(text)
         && text.ends_with(|c: char| c.is_ascii_alphabetic())
     {
-        return now.checked_sub(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(out_of_range);
+        return now.checked_sub(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(range_error);
     }
     if let Some(nanoseconds) = parse_unix_time(text) {
-        return Timestamp::from_nanosecond(nanoseconds).map_err(out_of_range);
+        return Timestamp::from_nanosecond(nanoseconds).map_err(range_error);
     }
     if let Ok(time) = text.parse::<Timestamp>() {
         return Ok(time);
     }
-    let local = text.parse::<jiff::civil::DateTime>().map_err(|_| invalid())?;
-    Ok(local.to_zoned(jiff::tz::TimeZone::system()).map_err(out_of_range)?.timestamp())
+    let local_time = text.parse::<jiff::civil::DateTime>().map_err(|_| invalid_time_error())?;
+    Ok(local_time.to_zoned(jiff::tz::TimeZone::system()).map_err(range_error)?.timestamp())
 }
 
-/// Parses Unix seconds to nanoseconds. Clients identify a line that they already have by all nine fractional digits.
-/// For the whole log, Telegraf and Dozzle send Go's zero time: negative seconds, from which the fraction counts
-/// forwards.
+/// Parses Unix seconds to nanoseconds. All nine fractional digits matter, because clients use them to identify a log line that they already
+/// have. To request the whole log, Telegraf and Dozzle send Go's zero time, whose seconds are negative. The fraction is added even to
+/// negative seconds.
 fn parse_unix_time(text: &str) -> Option<i128> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,7 +1,7 @@
 //! SELinux relabelling (`z`, `Z`) of a service's bind mounts.
 //!
-//! Docker's service mounts have no such field, so it is a container label, which every client and manager preserves. The key names
-//! the source: a label that outlives its mount can never relabel another directory.
+//! Docker's service mounts have no relabel field, so the option is stored as a container label, which every client and manager preserves.
+//! The label's key names the mount source, so a label that outlives its mount can never relabel another directory.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub fn to_container_labels(mounts: &[MountSpec]) -> impl Iterator<Item = (String
         .map(|mount| (label_key(&mount.source), mount.relabel.clone()))
 }
 
-/// The option for a bind mount of `source`; empty if there is none.
+/// The `relabel` option for a bind mount of `source`; empty if there is none.
 pub fn from_container_labels(labels: &BTreeMap<String, String>, source: &str) -> Result<String, String> {
     let key = label_key(source);
     match labels.get(&key) {
@@ -38,6 +38,6 @@ pub fn from_container_labels(labels: &BTreeMap<String, String>, source: &str) ->
 pub fn remove_labels(container: &mut ContainerSpec, is_removed: impl Fn(&Mount) -> bool) {
     let binds = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Bind);
     let (removed, remaining): (Vec<&Mount>, Vec<&Mount>) = binds.partition(|mount| is_removed(mount));
-    let uses = |mounts: &[&Mount], key: &str| mounts.iter().any(|mount| label_key(&mount.source) == key);
-    container.labels.retain(|key, _| !uses(&removed, key) || uses(&remaining, key));
+    let uses_label = |mounts: &[&Mount], key: &str| mounts.iter().any(|mount| label_key(&mount.source) == key);
+    container.labels.retain(|key, _| !uses_label(&removed, key) || uses_label(&remaining, key));
 }

@@ -9,7 +9,7 @@ use tokio::net::unix::pipe::Receiver;
 use crate::blocking::blocking_read;
 use crate::error::Result;
 
-/// Entries per batch: files are read on a blocking thread.
+/// Maximum number of entries per batch. Entries are batched because each read runs on a blocking thread.
 pub(super) const BATCH: usize = 256;
 /// The byte limit of a batch, which stays in memory until the client reads it.
 const BATCH_BYTES: usize = 128 << 10;
@@ -26,9 +26,9 @@ pub(super) fn stream_reader_entries<R: Follow<Entry: Send> + Send + 'static>(
 }
 
 struct Follower<R: Follow> {
-    /// `None` at the end. Boxed to keep the futures that it moves through small.
+    /// `None` once the reader has reached its end. Boxed to keep the futures that hold it small.
     reader: Option<Box<R>>,
-    /// Readable when there may be more; without it, the reader is only polled.
+    /// An inotify descriptor that becomes readable when there may be new entries. If it is `None`, the reader is only polled.
     changes: Option<Receiver>,
     ready: VecDeque<R::Entry>,
 }
@@ -40,17 +40,17 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
                 return Ok(Some(entry));
             }
             let Some(mut reader) = self.reader.take() else { return Ok(None) };
-            let (reader, ready, ended) = blocking_read(move || {
-                let (ready, ended) = read_entry_batch(reader.as_mut())?;
-                Ok((reader, ready, ended))
+            let (reader, entries, reached_end) = blocking_read(move || {
+                let (entries, reached_end) = read_entry_batch(reader.as_mut())?;
+                Ok((reader, entries, reached_end))
             })
             .await?;
             let max_wait = reader.patience();
-            self.ready = ready;
-            if !ended {
+            self.ready = entries;
+            if !reached_end {
                 self.reader = Some(reader);
             }
-            if self.ready.is_empty() && !ended {
+            if self.ready.is_empty() && !reached_end {
                 tokio::time::timeout(max_wait, wait_for_change(self.changes.as_ref())).await.ok();
             }
         }
@@ -62,25 +62,25 @@ async fn wait_for_change(changes: Option<&Receiver>) {
     while changes.readable().await.is_ok() {
         // Declared after the await, so that it is not part of every waiting future.
         let mut events = [0; 4096];
-        // If there is no event, the last read has consumed it.
+        // If no inotify event is available, the previous read already consumed it, so keep waiting.
         if changes.try_read(&mut events).is_ok() {
             return;
         }
     }
 }
 
-/// Reads a bounded batch of the available entries, and returns whether that was all of them.
+/// Reads a bounded batch of the available entries. Also returns whether the reader has reached its end.
 fn read_entry_batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
-    let (mut ready, mut bytes) = (VecDeque::new(), 0);
-    while ready.len() < BATCH && bytes < BATCH_BYTES {
+    let (mut entries, mut batch_bytes) = (VecDeque::new(), 0);
+    while entries.len() < BATCH && batch_bytes < BATCH_BYTES {
         match reader.try_next()? {
             Read::Entry(entry) => {
-                bytes += R::length(&entry);
-                ready.push_back(entry);
+                batch_bytes += R::length(&entry);
+                entries.push_back(entry);
             }
-            Read::Pending => return Ok((ready, false)),
-            Read::End => return Ok((ready, true)),
+            Read::Pending => return Ok((entries, false)),
+            Read::End => return Ok((entries, true)),
         }
     }
-    Ok((ready, false))
+    Ok((entries, false))
 }

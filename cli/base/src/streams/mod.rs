@@ -1,6 +1,6 @@
 //! Async forms of the runtime's sessions, logs, events, statistics and waits.
 //!
-//! Each may be dropped at any time and leaves no thread or descriptor behind.
+//! Each of these streams and futures may be dropped at any time without leaking a thread or descriptor.
 
 mod events;
 #[cfg(test)]

@@ -130,13 +130,13 @@ impl SessionInput {
     async fn flush_pending_input(&self, max_pending: usize) -> Result<()> {
         loop {
             let written = {
-                let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                if waiting.len() <= max_pending {
+                let mut pending_input = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                if pending_input.len() <= max_pending {
                     return Ok(());
                 }
-                let written = self.shared.socket.try_write(&waiting);
+                let written = self.shared.socket.try_write(&pending_input);
                 if let Ok(count) = written {
-                    waiting.drain(..count);
+                    pending_input.drain(..count);
                 }
                 written
             };
@@ -162,10 +162,10 @@ pub async fn await_session(state: Ahead) -> Result<AsyncSession> {
         Ahead::Running(session) => return AsyncSession::new(session),
         Ahead::Awaited(pending) => pending,
     };
-    let failed = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
-    let listener = UnixListener::from_std(pending.listener()?).map_err(failed)?;
-    let (socket, _) = listener.accept().await.map_err(failed)?;
-    AsyncSession::new(pending.session(socket.into_std().map_err(failed)?)?)
+    let wait_error = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
+    let listener = UnixListener::from_std(pending.listener()?).map_err(wait_error)?;
+    let (socket, _) = listener.accept().await.map_err(wait_error)?;
+    AsyncSession::new(pending.session(socket.into_std().map_err(wait_error)?)?)
 }
 
 fn system_error(call: &'static str, source: io::Error) -> Error {

@@ -22,7 +22,7 @@ pub enum WaitCondition {
 /// Starts waiting for a container; the future yields its exit code. No event after this function returns is missed.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`].
+/// [`ErrorKind::NotFound`] if the container does not exist.
 pub async fn wait(
     runtime: Runtime,
     container: String,
@@ -73,15 +73,15 @@ async fn observe_container_state(runtime: &Runtime, container: String, until: Wa
 
 fn observe_container_state_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
     let (record, state) = runtime.record(container)?;
-    let finished = |exit_code| WaitState { id: record.id.clone(), exit_code, next_exit: None };
+    let finished_state = |exit_code| WaitState { id: record.id.clone(), exit_code, next_exit: None };
     if until == WaitCondition::NotRunning && !state.status.is_active() {
-        return Ok(finished(state.exit_code));
+        return Ok(finished_state(state.exit_code));
     }
     match runtime.wait_for_next_exit(&record.id) {
         // The container has exited since its state was read.
-        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(finished(runtime.wait(&record.id)?)),
-        Err(skep_runtime::Error::NotRunning(_)) => Ok(finished(runtime.wait(&record.id)?)),
-        next_exit => Ok(WaitState { next_exit: Some(next_exit?), ..finished(state.exit_code) }),
+        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(finished_state(runtime.wait(&record.id)?)),
+        Err(skep_runtime::Error::NotRunning(_)) => Ok(finished_state(runtime.wait(&record.id)?)),
+        next_exit => Ok(WaitState { next_exit: Some(next_exit?), ..finished_state(state.exit_code) }),
     }
 }
 
@@ -95,8 +95,8 @@ async fn await_exit_code(runtime: &Runtime, observed: &WaitState, next_exit: Ahe
             // The container never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
                 let (runtime, id) = (runtime.clone(), observed.id.clone());
-                let found = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
-                return Ok(found.unwrap_or(observed.exit_code));
+                let recorded_exit_code = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
+                return Ok(recorded_exit_code.unwrap_or(observed.exit_code));
             }
             Err(error) => return Err(error),
         }
