@@ -68,7 +68,7 @@ pub struct BlobSpec {
     pub other: Map<String, Value>,
 }
 
-/// The content: base64 in JSON, and never shown otherwise.
+/// The content of a secret or config. It is base64 in JSON, and is never displayed otherwise.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Data(pub Vec<u8>);
 

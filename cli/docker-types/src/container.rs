@@ -137,7 +137,7 @@ pub struct NetworkSettings {
     pub networks: BTreeMap<String, EndpointSettings>,
 }
 
-/// A container in a list.
+/// An entry in the response of `GET /containers/json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Summary {
@@ -165,7 +165,7 @@ pub struct Summary {
     pub image_manifest_descriptor: Option<Descriptor>,
 }
 
-/// A port in a list.
+/// A port of a container in the response of `GET /containers/json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Port {

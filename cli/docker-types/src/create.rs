@@ -57,7 +57,7 @@ pub struct Config {
     pub healthcheck: Option<HealthConfig>,
 }
 
-/// A health check. Times are in nanoseconds; 0 inherits.
+/// A health check. Times are in nanoseconds, and 0 means that the image's value is inherited.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthConfig {
@@ -240,7 +240,7 @@ pub struct RestartPolicy {
     pub maximum_retry_count: u32,
 }
 
-/// The count is signed in Docker, which has a message of its own for a negative one.
+/// Reads the retry count as a signed number, as Docker does, so that a negative count gets Docker's error message.
 fn deserialize_retry_count<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
     let count = i64::deserialize(deserializer)?;
     if count < 0 {

@@ -24,10 +24,10 @@ pub struct ExecRequest {
     pub env: Option<Vec<String>>,
     pub working_dir: String,
     pub cmd: Option<Vec<String>>,
-    /// Ignored: the start request decides.
+    /// Ignored, because the start request specifies whether to detach.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub detach: bool,
-    /// Ignored: the request path decides.
+    /// Ignored, because the request path names the container.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub container: String,
     #[serde(flatten, skip_deserializing)]

@@ -176,7 +176,7 @@ pub struct Distribution {
     pub platforms: Vec<Platform>,
 }
 
-/// An image in a list.
+/// An entry in the response of `GET /images/json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Summary {
@@ -207,7 +207,7 @@ pub struct HistoryItem {
     pub comment: String,
 }
 
-/// One step of a removal.
+/// An entry in the response to an image removal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deleted {
     /// A name that was removed from the image.

@@ -107,15 +107,15 @@ pub(crate) struct Fields(Map<String, Value>);
 
 impl Fields {
     fn take_named_fields(&mut self, names: &'static [&'static str]) -> Lenient {
-        let mut taken = Map::new();
+        let mut matched_fields = Map::new();
         for (name, value) in mem::take(&mut self.0) {
             // As in Go, the last occurrence of a duplicate field wins.
             match match_field_name(names, &name) {
-                Some(name) => taken.insert(name.to_owned(), value),
+                Some(name) => matched_fields.insert(name.to_owned(), value),
                 None => self.0.insert(name, value),
             };
         }
-        Lenient(Value::Object(taken))
+        Lenient(Value::Object(matched_fields))
     }
 }
 

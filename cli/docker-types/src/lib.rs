@@ -109,7 +109,7 @@ impl<V> Named<V> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    /// The value of a name.
+    /// Returns the value stored under `name`.
     pub fn get(&self, name: &str) -> Option<&V> {
         self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value)
     }
@@ -127,7 +127,7 @@ impl<V> Named<V> {
         &mut self.0[last].1
     }
 
-    /// Sets the value of a name.
+    /// Stores `value` under `name`.
     pub fn set(&mut self, name: &str, value: V)
     where
         V: Default,

@@ -34,12 +34,12 @@ impl Node {
         self.description.hostname.as_deref().unwrap_or_default()
     }
 
-    /// Why the node can start no task. Docker has no state for that, so the state is `ready`.
+    /// Why the node cannot start tasks. Docker has no node state for this condition, so the state is still `ready`.
     pub fn unready_reason(&self) -> Option<&str> {
         self.status.message.as_deref()?.strip_prefix(skep_cluster::model::Node::UNREADY_PREFIX)
     }
 
-    /// Whether a new binary is installed there, and the agent still runs the old one.
+    /// Whether a new binary is installed on the node while its agent still runs the old one.
     pub fn is_restart_pending(&self) -> bool {
         self.status.message.as_deref() == Some(skep_cluster::model::Node::RESTART_PENDING)
     }
@@ -146,7 +146,7 @@ pub struct ManagerStatus {
     pub reachability: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
-    /// Why it cannot write the swarm's state; a skep extension.
+    /// A skep extension: why the manager cannot write the swarm's state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }

@@ -9,7 +9,7 @@ use skep_test_support::docker_fields::HOST_CONFIG;
 
 use super::{blob, create, exec, mount, network, node, privileges, service, swarm, volume};
 
-/// Published fields that no type has, and why.
+/// Fields in Docker's API reference that no request type has, each with the reason.
 const NOT_READ: [(&str, &str, &str); 2] = [
     ("POST /containers/{id}/update", "Init", "Docker also ignores this field in an update"),
     ("POST /volumes/create", "ClusterVolumeSpec", "Container Storage Interface volumes are not supported"),

@@ -32,7 +32,7 @@ pub struct Version {
     pub index: u64,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // As serde calls it.
+#[allow(clippy::trivially_copy_pass_by_ref)] // Serde passes the value by reference.
 fn is_nought(number: &u64) -> bool {
     *number == 0
 }
@@ -149,19 +149,19 @@ pub struct ServiceSpec {
     /// How many tasks are moved at the same time; defaults to one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_parallelism: Option<u64>,
-    /// A skep extension: the services that its tasks wait for before starting.
+    /// A skep extension: the services that this service's tasks wait for before starting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<Vec<Dependency>>,
     /// A skep extension: keeps a slot's tasks on the node that has its named volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_affinity: Option<bool>,
-    /// A skep extension: whether its volumes `stay` on a node that is drained, or `move`.
+    /// A skep extension: whether the service's volumes `stay` on a drained node or `move` to another.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_on_drain: Option<String>,
-    /// A skep extension: the backup policies of its volumes.
+    /// A skep extension: the backup policies of the service's volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_backups: Option<Vec<VolumeBackup>>,
-    /// A skep extension: its HTTP routes, each in the syntax of `--route`.
+    /// A skep extension: the service's HTTP routes, each in the syntax of `--route`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routes: Option<Vec<String>>,
     #[serde(flatten, skip_deserializing)]
@@ -468,7 +468,7 @@ pub struct FileReference {
     pub kind: Option<String>,
 }
 
-/// The path, owner and mode of such a file.
+/// The path, owner and mode of a mounted secret or config file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FileTarget {
@@ -672,7 +672,7 @@ pub struct UpdateConfig {
     pub max_unavailable: Option<u64>,
 }
 
-/// A ratio that keeps its JSON form: Go writes 0 and 0.5, others 0.0.
+/// A ratio that preserves its JSON form, because Go writes zero as `0` while other encoders write `0.0`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Ratio(Number);
 
@@ -681,9 +681,9 @@ impl TryFrom<f32> for Ratio {
 
     fn try_from(ratio: f32) -> Result<Self> {
         // Convert through the decimal digits, or 0.1 would be reported as 0.10000000149011612.
-        let wide = ratio.to_string().parse::<f64>().ok();
+        let ratio_f64 = ratio.to_string().parse::<f64>().ok();
         // Only invalid ratios, such as infinity, have no JSON number.
-        let number = wide.and_then(Number::from_f64).ok_or_else(|| invalid_ratio_error(ratio))?;
+        let number = ratio_f64.and_then(Number::from_f64).ok_or_else(|| invalid_ratio_error(ratio))?;
         Self(number).checked()
     }
 }
@@ -694,7 +694,7 @@ fn invalid_ratio_error(ratio: f32) -> Error {
 
 impl Ratio {
     /// Returns the ratio as a float.
-    #[allow(clippy::cast_possible_truncation)] // The swarm keeps no more digits.
+    #[allow(clippy::cast_possible_truncation)] // The swarm stores the ratio as an `f32`.
     pub fn value(&self) -> f32 {
         self.0.as_f64().unwrap_or_default() as f32
     }
@@ -747,7 +747,7 @@ pub struct PortConfig {
     pub source: Option<String>,
 }
 
-/// How the service is reached, with what was allocated for it.
+/// A service's endpoint, including its allocated ports and virtual IPs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Endpoint {

@@ -64,7 +64,7 @@ pub struct Pids {
     pub limit: u64,
 }
 
-/// Block I/O. All lists but the first come only from older kernels.
+/// Block I/O counters. Only older kernels provide the lists other than `io_service_bytes_recursive`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Blocks {

@@ -91,7 +91,7 @@ pub struct SwarmSpec {
     pub other: Map<String, Value>,
 }
 
-/// The HTTP proxy's settings. An update keeps those that it omits; 0, an empty string or an empty list resets one.
+/// The HTTP proxy's settings. An update leaves omitted settings unchanged. A setting is reset by 0, an empty string or an empty list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ProxyConfig {

@@ -43,7 +43,7 @@ impl Task {
     /// A skep extension: the label that says why a task waits or has failed.
     pub const REASON_LABEL: &str = "skep.reason";
 
-    /// Why it waits or has failed, such as `out-of-memory`.
+    /// Why the task is waiting or has failed, such as `out-of-memory`.
     pub fn reason(&self) -> Option<&str> {
         self.labels.as_ref()?.get(Self::REASON_LABEL).map(String::as_str)
     }
