@@ -16,7 +16,7 @@ use skep_base::error::{Error, Result};
 
 /// The agent ID used when a step names none.
 const DEFAULT_AGENT_ID: &str = "default";
-/// Which agent a connection is for.
+/// The metadata key that names the SSH agent for a connection.
 const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
 /// The allowed requests of the agent protocol (draft-miller-ssh-agent): list keys, and sign.
 const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
@@ -72,7 +72,7 @@ async fn connect_to_ssh_agent(socket: &Path) -> Result<UnixStream> {
     UnixStream::connect(socket).await.map_err(Error::file("connect to the ssh agent at", socket))
 }
 
-/// One message with its length.
+/// Reads one SSH agent message, including its length prefix.
 async fn read_agent_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = source.read_u32().await?;
     let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);

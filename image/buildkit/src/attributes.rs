@@ -47,29 +47,29 @@ pub(crate) fn build_solve_request(
     output: &BuildPlace,
     cache: [&[BuildPlace]; 2],
 ) -> Result<SolveRequest> {
-    let [from, to] = cache;
+    let [cache_imports, cache_exports] = cache;
     let mut attributes = build_frontend_attributes(request)?;
     attributes.extend(inputs);
-    if !from.is_empty() {
+    if !cache_imports.is_empty() {
         // The frontend does not see the cache options of the solve request.
-        attributes.insert("cache-imports".to_owned(), serde_json::to_string(from).unwrap_or_default());
+        attributes.insert("cache-imports".to_owned(), serde_json::to_string(cache_imports).unwrap_or_default());
     }
-    let mut details: HashMap<String, String> = output.attributes.clone().into_iter().collect();
+    let mut exporter_attributes: HashMap<String, String> = output.attributes.clone().into_iter().collect();
     if !request.tags.is_empty() {
         let names: Vec<String> = request.tags.iter().map(Reference::canonical).collect();
-        details.insert("name".to_owned(), names.join(","));
+        exporter_attributes.insert("name".to_owned(), names.join(","));
     }
     let entitlements = request.values("network").filter(|network| *network == "host");
     Ok(SolveRequest {
         // Releases before 0.13 read the deprecated fields; later ones read `exporters`.
         exporter_deprecated: output.kind.clone(),
-        exporter_attrs_deprecated: details.clone(),
-        exporters: vec![Exporter { r#type: output.kind.clone(), attrs: details }],
+        exporter_attrs_deprecated: exporter_attributes.clone(),
+        exporters: vec![Exporter { r#type: output.kind.clone(), attrs: exporter_attributes }],
         frontend: FRONTEND.to_owned(),
         frontend_attrs: attributes,
         cache: Some(CacheOptions {
-            imports: to_cache_option_entries(from),
-            exports: to_cache_option_entries(to),
+            imports: to_cache_option_entries(cache_imports),
+            exports: to_cache_option_entries(cache_exports),
             ..CacheOptions::default()
         }),
         entitlements: entitlements.map(|_| HOST_NETWORK.to_owned()).collect(),
@@ -84,17 +84,17 @@ pub(crate) fn parse_exported_image_names(result: &HashMap<String, String>) -> Ve
 }
 
 fn to_cache_option_entries(locations: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
-    let entry = |location: &BuildPlace| CacheOptionsEntry {
+    let to_entry = |location: &BuildPlace| CacheOptionsEntry {
         r#type: location.kind.clone(),
         attrs: location.attributes.clone().into_iter().collect(),
     };
-    locations.iter().map(entry).collect()
+    locations.iter().map(to_entry).collect()
 }
 
 fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
-    let unknown = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
-    let unknown = unknown.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
-    if let Some(name) = unknown {
+    let unsupported_option = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
+    let unsupported_option = unsupported_option.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
+    if let Some(name) = unsupported_option {
         let message = format!("BuildKit does not support --{name}: leave it out, or build with buildah");
         return Err(Error::bad_argument(message));
     }
@@ -105,22 +105,25 @@ fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, Str
             attributes.insert(format!("{name}:{key}"), value.to_owned());
         }
     }
-    let mut set = |name: &str, value: Option<String>| {
+    let mut set_attribute = |name: &str, value: Option<String>| {
         attributes.extend(value.map(|value| (name.to_owned(), value)));
     };
     for name in ["target", "platform"] {
-        set(name, request.values(name).last().map(str::to_owned));
+        set_attribute(name, request.values(name).last().map(str::to_owned));
     }
     for name in ["provenance", "sbom"] {
-        set(&format!("attest:{name}"), request.values(name).last().map(str::to_owned));
+        set_attribute(&format!("attest:{name}"), request.values(name).last().map(str::to_owned));
     }
-    set("no-cache", request.no_cache.then(String::new));
-    set("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
-    set("force-network-mode", request.values("network").last().map(parse_network_mode).transpose()?);
-    set("shm-size", request.values("shm-size").last().map(parse_shm_size).transpose()?);
-    set("ulimit", Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty()));
+    set_attribute("no-cache", request.no_cache.then(String::new));
+    set_attribute("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
+    set_attribute("force-network-mode", request.values("network").last().map(parse_network_mode).transpose()?);
+    set_attribute("shm-size", request.values("shm-size").last().map(parse_shm_size).transpose()?);
+    set_attribute(
+        "ulimit",
+        Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|joined| !joined.is_empty()),
+    );
     let hosts = request.values("add-host").map(parse_extra_host).collect::<Result<Vec<_>>>()?;
-    set("add-hosts", Some(hosts.join(",")).filter(|all| !all.is_empty()));
+    set_attribute("add-hosts", Some(hosts.join(",")).filter(|joined| !joined.is_empty()));
     Ok(attributes)
 }
 

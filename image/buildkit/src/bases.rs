@@ -27,17 +27,17 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
                 let tokens: Vec<&str> = tokens.filter(|token| !token.starts_with("--")).collect();
                 let image = tokens.first().and_then(|token| expand_variables(token, &variables));
                 let image = image.filter(|image| !stages.contains(&image.to_lowercase()));
-                if let [_, link, stage, ..] = tokens.as_slice()
-                    && link.eq_ignore_ascii_case("as")
+                if let [_, keyword, stage, ..] = tokens.as_slice()
+                    && keyword.eq_ignore_ascii_case("as")
                 {
                     stages.insert(stage.to_lowercase());
                 }
                 image
             }
             "COPY" => {
-                let from = tokens.find_map(|token| token.strip_prefix("--from="));
+                let copy_source = tokens.find_map(|token| token.strip_prefix("--from="));
                 let is_stage = |name: &str| stages.contains(&name.to_lowercase()) || name.parse::<usize>().is_ok();
-                from.filter(|name| !is_stage(name)).and_then(|name| expand_variables(name, &variables))
+                copy_source.filter(|name| !is_stage(name)).and_then(|name| expand_variables(name, &variables))
             }
             _ => None,
         };
@@ -53,14 +53,15 @@ fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option
     while let Some((before, after)) = rest.split_once('$') {
         text.push_str(before);
         let (name, default, remainder) = match after.strip_prefix('{') {
-            Some(inside) => {
-                let (inside, remainder) = inside.split_once('}')?;
-                let (name, default) = inside.split_once(":-").map_or((inside, None), |(name, text)| (name, Some(text)));
+            Some(expression) => {
+                let (expression, remainder) = expression.split_once('}')?;
+                let (name, default) =
+                    expression.split_once(":-").map_or((expression, None), |(name, text)| (name, Some(text)));
                 (name, default, remainder)
             }
             None => {
-                let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
-                (&after[..end], None, &after[end..])
+                let name_end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
+                (&after[..name_end], None, &after[name_end..])
             }
         };
         text.push_str(variables.get(name).map(String::as_str).or(default)?);

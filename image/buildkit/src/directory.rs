@@ -34,14 +34,14 @@ impl Directory {
         let root = match self {
             Self::Here(root) => root,
             Self::Made(files) => {
-                let described = files.iter().map(|(name, content)| Stat {
+                let stats = files.iter().map(|(name, content)| Stat {
                     path: name.clone(),
                     mode: 0o644,
                     size: saturating_i64(content.len() as u64),
                     mod_time: derive_mtime_from_content(content),
                     ..Stat::default()
                 });
-                return Ok(described.collect());
+                return Ok(stats.collect());
             }
         };
         let mut walk =
@@ -145,45 +145,45 @@ impl DirectoryWalker<'_> {
         Ok(())
     }
 
-    fn add_entry_stat(&mut self, name: String, status: &Metadata) -> Result<()> {
+    fn add_entry_stat(&mut self, name: String, metadata: &Metadata) -> Result<()> {
         let path = self.root.join(&name);
-        let kind = FileType::from_raw_mode(status.mode());
+        let kind = FileType::from_raw_mode(metadata.mode());
         // A socket is useless in an image: its listener is on this host.
         if kind == FileType::Socket {
             return Ok(());
         }
-        let mut described = Stat {
-            mode: to_go_file_mode(status.mode()),
-            mod_time: status.mtime().saturating_mul(1_000_000_000).saturating_add(status.mtime_nsec()),
+        let mut entry_stat = Stat {
+            mode: to_go_file_mode(metadata.mode()),
+            mod_time: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
             ..Stat::default()
         };
         match kind {
             FileType::Directory => {}
             FileType::Symlink => {
                 let link = fs::read_link(&path).map_err(Error::file("read", &path))?;
-                described.linkname = link.to_string_lossy().into_owned();
-                described.size = saturating_i64(status.size());
+                entry_stat.linkname = link.to_string_lossy().into_owned();
+                entry_stat.size = saturating_i64(metadata.size());
             }
-            _ => self.fill_file_stat(&name, status, &mut described),
+            _ => self.fill_file_stat(&name, metadata, &mut entry_stat),
         }
-        described.path = name;
-        self.found.push(described);
+        entry_stat.path = name;
+        self.found.push(entry_stat);
         Ok(())
     }
 
-    fn fill_file_stat(&mut self, name: &str, status: &Metadata, described: &mut Stat) {
-        if status.nlink() > 1 {
-            let first = self.names.entry((status.dev(), status.ino())).or_insert_with(|| name.to_owned());
-            if first != name {
-                described.linkname.clone_from(first);
+    fn fill_file_stat(&mut self, name: &str, metadata: &Metadata, entry_stat: &mut Stat) {
+        if metadata.nlink() > 1 {
+            let first_path = self.names.entry((metadata.dev(), metadata.ino())).or_insert_with(|| name.to_owned());
+            if first_path != name {
+                entry_stat.linkname.clone_from(first_path);
                 return;
             }
         }
-        described.size = saturating_i64(status.size());
-        described.devmajor = major(status.rdev()).into();
-        described.devminor = minor(status.rdev()).into();
+        entry_stat.size = saturating_i64(metadata.size());
+        entry_stat.devmajor = major(metadata.rdev()).into();
+        entry_stat.devminor = minor(metadata.rdev()).into();
         if let Some(capability) = xattr::get(self.root.join(name), CAPABILITY).unwrap_or_default() {
-            described.xattrs.insert(CAPABILITY.to_owned(), capability);
+            entry_stat.xattrs.insert(CAPABILITY.to_owned(), capability);
         }
     }
 }

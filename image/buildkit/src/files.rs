@@ -38,10 +38,11 @@ impl FileSync for FileSyncService {
         };
         let requests = request.into_inner();
         Ok(Response::new(create_response_stream(|sender| async move {
-            let listed = directory.clone();
-            let files = run_blocking(move || listed.list_matching_files(&params.to_filter(&listed)?))
-                .await
-                .map_err(|error| to_grpc_status(&error))?;
+            let directory_to_list = directory.clone();
+            let files =
+                run_blocking(move || directory_to_list.list_matching_files(&params.to_filter(&directory_to_list)?))
+                    .await
+                    .map_err(|error| to_grpc_status(&error))?;
             // One request per file, plus the end marker.
             let (request_tx, request_rx) = mpsc::channel(files.len() + 1);
             // Cancel safe: when either has ended, the other has nothing left to do.
@@ -97,7 +98,7 @@ async fn serve_files(
     send_packet(&sender, PacketType::PacketStat, None).await?;
     while let Some(file_id) = requests.recv().await {
         let Some(id) = file_id else { return send_packet(&sender, PacketType::PacketFin, None).await };
-        let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_regular_file(file));
+        let file = usize::try_from(id).ok().and_then(|index| files.get(index)).filter(|file| is_regular_file(file));
         let name = file
             .ok_or_else(|| {
                 Status::invalid_argument(
@@ -108,8 +109,8 @@ async fn serve_files(
             .path
             .clone();
         let (directory, sender) = (directory.clone(), sender.clone());
-        let sent = run_blocking(move || send_file(&directory, &name, id, &sender)).await;
-        sent.map_err(|error| to_grpc_status(&error))?;
+        let send_result = run_blocking(move || send_file(&directory, &name, id, &sender)).await;
+        send_result.map_err(|error| to_grpc_status(&error))?;
     }
     Ok(())
 }
@@ -121,11 +122,11 @@ async fn send_packet(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Opti
 
 /// Sends a file's content, then an empty packet as the end marker.
 fn send_file(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet>) -> Result<()> {
-    let part = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
-    let sent = read_in_chunks(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());
-    sent.map_err(Error::file("read", name.as_ref()))?;
+    let data_packet = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
+    let send_result = read_in_chunks(directory.open(name)?, |data| sender.blocking_send(data_packet(data)).is_ok());
+    send_result.map_err(Error::file("read", name.as_ref()))?;
     // If the receiver is gone, the end marker is not needed.
-    sender.blocking_send(part(Vec::new())).ok();
+    sender.blocking_send(data_packet(Vec::new())).ok();
     Ok(())
 }
 
@@ -144,11 +145,11 @@ impl SyncParams {
         let values = |key: &str| {
             let is_encoded = metadata.contains_key(format!("{key}-encoded"));
             let values = metadata.get_all(key).iter().filter_map(|value| value.to_str().ok());
-            let read = |value: &str| match is_encoded {
+            let decode_value = |value: &str| match is_encoded {
                 true => percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned(),
                 false => value.to_owned(),
             };
-            values.map(read).collect::<Vec<_>>()
+            values.map(decode_value).collect::<Vec<_>>()
         };
         Self {
             directory: values("dir-name").into_iter().next().unwrap_or_default(),
@@ -159,16 +160,16 @@ impl SyncParams {
     }
 
     fn to_filter(&self, directory: &Directory) -> Result<FileFilter> {
-        let read = |patterns: &[String]| {
-            let unclear = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
-            Patterns::parse(patterns).map_err(unclear)
+        let parse_patterns = |patterns: &[String]| {
+            let pattern_error = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
+            Patterns::parse(patterns).map_err(pattern_error)
         };
         let mut include = self.include.clone();
         if let Directory::Here(root) = directory {
             include.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
         }
-        let include = (!include.is_empty()).then(|| read(&include)).transpose()?;
-        Ok(FileFilter { include, left_out: read(&self.left_out)? })
+        let include = (!include.is_empty()).then(|| parse_patterns(&include)).transpose()?;
+        Ok(FileFilter { include, left_out: parse_patterns(&self.left_out)? })
     }
 }
 

@@ -76,11 +76,12 @@ impl BuildInputs {
 
     /// Stdin is a context archive, or a Dockerfile without a context.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
-        let mut start = Vec::new();
-        input.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(Error::Pipe)?;
-        let is_archive =
-            ARCHIVE_MAGICS.iter().any(|(at, magic)| start.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
-        let input = Box::new(io::Cursor::new(start).chain(input));
+        let mut head = Vec::new();
+        input.by_ref().take(HEADER_BYTES).read_to_end(&mut head).map_err(Error::Pipe)?;
+        let is_archive = ARCHIVE_MAGICS
+            .iter()
+            .any(|(offset, magic)| head.get(*offset..).is_some_and(|rest| rest.starts_with(magic)));
+        let input = Box::new(io::Cursor::new(head).chain(input));
         if !is_archive {
             if file.is_some() {
                 return Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one"));
@@ -108,15 +109,17 @@ impl BuildInputs {
 
     fn use_named_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
         let candidates = [PathBuf::from(file), context.join(file)];
-        let found = candidates.iter().find(|path| path.is_file());
-        let found = found.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
-        let name = found.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut files = BTreeMap::from([(name.clone(), fs::read(found).map_err(Error::file("read", found))?)]);
+        let dockerfile_path = candidates.iter().find(|path| path.is_file());
+        let dockerfile_path =
+            dockerfile_path.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
+        let name = dockerfile_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut files =
+            BTreeMap::from([(name.clone(), fs::read(dockerfile_path).map_err(Error::file("read", dockerfile_path))?)]);
         // Send only the Dockerfile and its ignore file, not the rest of their directory.
-        let ignored = format!("{name}.dockerignore");
-        let path = found.with_file_name(&ignored);
+        let ignore_file = format!("{name}.dockerignore");
+        let path = dockerfile_path.with_file_name(&ignore_file);
         if path.is_file() {
-            files.insert(ignored, fs::read(&path).map_err(Error::file("read", &path))?);
+            files.insert(ignore_file, fs::read(&path).map_err(Error::file("read", &path))?);
         }
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
         self.add_frontend_attribute("filename", name);
@@ -133,8 +136,8 @@ impl BuildInputs {
 
     /// Adds a named context, given as `NAME=LOCATION`.
     fn add_named_context(&mut self, spec: &str) -> Result<()> {
-        let invalid = || Error::bad_argument(format!("invalid context value: {spec}, expected key=value"));
-        let (name, location) = spec.split_once('=').ok_or_else(invalid)?;
+        let invalid_error = || Error::bad_argument(format!("invalid context value: {spec}, expected key=value"));
+        let (name, location) = spec.split_once('=').ok_or_else(invalid_error)?;
         self.add_frontend_attribute("frontend.caps", "moby.buildkit.frontend.contexts+forward");
         if is_remote_context(location) {
             self.add_frontend_attribute(format!("context:{name}"), location);

@@ -64,7 +64,8 @@ pub use compat::BuildNews;
 
 /// The maximum message size, the same as in BuildKit's client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// An error includes the Dockerfile it refers to, and a file request includes all its patterns.
+/// The maximum size of gRPC headers. It is large because an error includes the Dockerfile it refers to, and a file request includes all its
+/// patterns.
 const HEADER_BYTES_MAX: u32 = 4 << 20;
 /// BuildKit requests each file in a message of a few bytes. The window size limits how many can be queued on a
 /// connection.
@@ -149,17 +150,17 @@ impl BuildKit {
         };
         let solve_request = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..solve_request };
         // In its own task: BuildKit drops a session that does not respond, and `on_progress` may be slow.
-        let mut serving = JoinSet::new();
-        serving.spawn(session.serve_buildkit_calls(control.clone()));
+        let mut session_tasks = JoinSet::new();
+        session_tasks.spawn(session.serve_buildkit_calls(control.clone()));
         // Cancel safe: neither the build nor its session would finish without the other.
-        let done = tokio::select! {
+        let solve_result = tokio::select! {
             biased;
-            done = run_solve_with_progress(control, solve_request, on_progress) => done,
-            Some(lost) = serving.join_next() => {
+            solve_result = run_solve_with_progress(control, solve_request, on_progress) => solve_result,
+            Some(lost) = session_tasks.join_next() => {
                 lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
             }
         };
-        let response = done.map_err(|failure| {
+        let response = solve_result.map_err(|failure| {
             on_progress(BuildProgress {
                 place: progress::dockerfile_excerpt_for_error(&failure),
                 ..BuildProgress::default()
@@ -176,18 +177,18 @@ async fn run_solve_with_progress(
     request: SolveRequest,
     on_progress: &(dyn Fn(BuildProgress) + Sync),
 ) -> Result<HashMap<String, String>, Status> {
-    let mut following = pin!(stream_progress(control.clone(), request.r#ref.clone(), on_progress));
-    let mut solving = pin!(control.solve(request));
+    let mut progress_future = pin!(stream_progress(control.clone(), request.r#ref.clone(), on_progress));
+    let mut solve_future = pin!(control.solve(request));
     let mut progress_done = false;
     let solved = loop {
         // Cancel safe: both futures are pinned outside the loop and resume where they stopped.
         tokio::select! {
-            solved = &mut solving => break solved,
-            () = &mut following, if !progress_done => progress_done = true,
+            solved = &mut solve_future => break solved,
+            () = &mut progress_future, if !progress_done => progress_done = true,
         }
     };
     if !progress_done {
-        timeout(FINAL_STATUS_TIMEOUT, following).await.ok();
+        timeout(FINAL_STATUS_TIMEOUT, progress_future).await.ok();
     }
     solved.map(|response| response.into_inner().exporter_response)
 }

@@ -8,9 +8,9 @@ use super::patterns::{Patterns, clean_path, has_wildcards};
 
 /// The paths under `root` that must be sent for `paths` to resolve; `None` means all.
 pub(crate) fn resolve_follow_paths(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
-    let mut links = SymlinkResolver { root, found: BTreeSet::new() };
-    paths.iter().for_each(|path| links.follow_symlinks(path));
-    (!links.found.contains("")).then_some(links.found)
+    let mut resolver = SymlinkResolver { root, found: BTreeSet::new() };
+    paths.iter().for_each(|path| resolver.follow_symlinks(path));
+    (!resolver.found.contains("")).then_some(resolver.found)
 }
 
 struct SymlinkResolver<'a> {
@@ -21,16 +21,16 @@ struct SymlinkResolver<'a> {
 impl SymlinkResolver<'_> {
     fn follow_symlinks(&mut self, path: &str) {
         let path = clean_path(path);
-        let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
-        for end in ends {
-            let (current, rest) = path.split_at(end);
-            let targets = self.read_symlink_targets(current);
-            if targets.is_empty() && !rest.is_empty() {
+        let component_ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
+        for end in component_ends {
+            let (prefix, suffix) = path.split_at(end);
+            let targets = self.read_symlink_targets(prefix);
+            if targets.is_empty() && !suffix.is_empty() {
                 continue;
             }
             // Skip a link that was already visited: it may be a loop.
-            if self.found.insert(current.to_owned()) {
-                targets.iter().for_each(|target| self.follow_symlinks(&format!("{target}{rest}")));
+            if self.found.insert(prefix.to_owned()) {
+                targets.iter().for_each(|target| self.follow_symlinks(&format!("{target}{suffix}")));
             }
             return;
         }

@@ -28,8 +28,8 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-    let failure = stream::once(work(sender)).filter_map(|done| ready(done.err().map(Err)));
-    stream::select(ReceiverStream::new(receiver).map(Ok), failure).boxed()
+    let error_stream = stream::once(work(sender)).filter_map(|result| ready(result.err().map(Err)));
+    stream::select(ReceiverStream::new(receiver).map(Ok), error_stream).boxed()
 }
 
 /// A reader over the payloads of a message stream.
@@ -37,19 +37,19 @@ pub(crate) fn messages_to_byte_reader<T: 'static>(
     messages: Streaming<T>,
     data: fn(T) -> Vec<u8>,
 ) -> impl AsyncRead + Send + Unpin + 'static {
-    let parts = messages.map(move |message| message.map(|message| Cursor::new(data(message))));
-    StreamReader::new(parts.map(|part| part.map_err(io::Error::other)))
+    let chunks = messages.map(move |message| message.map(|message| Cursor::new(data(message))));
+    StreamReader::new(chunks.map(|chunk| chunk.map_err(io::Error::other)))
 }
 
-/// Passes `source` to `give` in chunks, until EOF or until `give` returns false.
+/// Passes `source` to `on_chunk` in chunks, until EOF or until `on_chunk` returns false.
 ///
 /// # Errors
 /// Reading from `source` fails.
-pub(crate) fn read_in_chunks(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
+pub(crate) fn read_in_chunks(mut source: impl Read, mut on_chunk: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
     loop {
-        let mut part = Vec::with_capacity(CHUNK_BYTES);
-        source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut part)?;
-        if part.is_empty() || !give(part) {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        if chunk.is_empty() || !on_chunk(chunk) {
             return Ok(());
         }
     }

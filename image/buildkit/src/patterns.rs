@@ -83,9 +83,10 @@ fn to_regex(pattern: &str) -> String {
     let mut text = "(?s)^".to_owned();
     let mut characters = pattern.chars().peekable();
     // As in Docker, `**.log` matches any path with that suffix, unless more wildcards follow.
-    if let Some(end) = pattern.strip_prefix("**").filter(|end| !end.starts_with('/') && !has_wildcards(end)) {
+    if let Some(suffix) = pattern.strip_prefix("**").filter(|suffix| !suffix.starts_with('/') && !has_wildcards(suffix))
+    {
         text.push_str(".*");
-        characters = end.chars().peekable();
+        characters = suffix.chars().peekable();
     }
     while let Some(character) = characters.next() {
         match character {
@@ -105,8 +106,8 @@ fn to_regex(pattern: &str) -> String {
 
 /// Parses the rest of a class such as `[a-z]`, escaping other regex syntax.
 fn parse_char_class(characters: &mut Peekable<Chars<'_>>) -> String {
-    let inside: String = characters.take_while(|character| *character != ']').collect();
-    format!("[{}]", inside.replace('[', "\\[").replace('&', "\\&").replace('~', "\\~"))
+    let class_body: String = characters.take_while(|character| *character != ']').collect();
+    format!("[{}]", class_body.replace('[', "\\[").replace('&', "\\&").replace('~', "\\~"))
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ pub struct StepOutput {
 
 impl BuildProgress {
     pub(crate) fn from_status(status: StatusResponse) -> Self {
-        let count = |number: i64| u64::try_from(number).unwrap_or_default();
+        let to_u64 = |number: i64| u64::try_from(number).unwrap_or_default();
         let steps = status.vertexes.into_iter().map(|step| BuildStep {
             id: step.digest,
             name: step.name,
@@ -93,14 +93,14 @@ impl BuildProgress {
             completed: to_timestamp(step.completed),
             error: step.error,
         });
-        let counts = status.statuses.into_iter().map(|counted| StepCount {
-            step: counted.vertex,
-            name: counted.id,
-            current: count(counted.current),
-            total: count(counted.total),
-            at: to_timestamp(counted.timestamp),
-            started: to_timestamp(counted.started),
-            completed: to_timestamp(counted.completed),
+        let counts = status.statuses.into_iter().map(|vertex_status| StepCount {
+            step: vertex_status.vertex,
+            name: vertex_status.id,
+            current: to_u64(vertex_status.current),
+            total: to_u64(vertex_status.total),
+            at: to_timestamp(vertex_status.timestamp),
+            started: to_timestamp(vertex_status.started),
+            completed: to_timestamp(vertex_status.completed),
         });
         let output = status.logs.into_iter().map(|log| StepOutput {
             step: log.vertex,
@@ -163,11 +163,11 @@ fn remove_empty_json_fields(mut object: Value) -> Value {
 
 /// Decodes BuildKit's exporter response, in which some values are base64 JSON, to the form that Docker's clients write.
 pub(crate) fn decode_exporter_response(response: HashMap<String, String>) -> Map<String, Value> {
-    let read = |text: &str| {
+    let decode_json = |text: &str| {
         let value: Value = serde_json::from_slice(&STANDARD.decode(text).ok()?).ok()?;
         (value.is_object() || value.is_array()).then_some(value)
     };
-    response.into_iter().map(|(key, text)| (key, read(&text).unwrap_or(Value::String(text)))).collect()
+    response.into_iter().map(|(key, text)| (key, decode_json(&text).unwrap_or(Value::String(text)))).collect()
 }
 
 fn to_timestamp(time: Option<google::protobuf::Timestamp>) -> Option<Timestamp> {
@@ -213,16 +213,16 @@ fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
     const AROUND: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
     let text = String::from_utf8_lossy(&text);
-    let first = source.ranges.iter().map(|range| range.start.line).min()?;
-    let last = source.ranges.iter().map(|range| range.end.line.max(range.start.line)).max()?;
-    let lines = text.lines().enumerate().map(|(before, line)| (before + 1, line));
-    let lines = lines.filter(|(number, _)| (first.saturating_sub(AROUND)..=last + AROUND).contains(number));
+    let first_line = source.ranges.iter().map(|range| range.start.line).min()?;
+    let last_line = source.ranges.iter().map(|range| range.end.line.max(range.start.line)).max()?;
+    let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
+    let lines = lines.filter(|(number, _)| (first_line.saturating_sub(AROUND)..=last_line + AROUND).contains(number));
     let lines = lines.map(|(number, line)| {
-        let mark = if (first..=last).contains(&number) { ">>>" } else { "   " };
+        let mark = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
         format!(" {number:3} | {mark} {line}\n")
     });
     let rule = "-".repeat(20);
-    Some(format!("{}:{first}\n{rule}\n{}{rule}\n", source.info.filename, lines.collect::<String>()))
+    Some(format!("{}:{first_line}\n{rule}\n{}{rule}\n", source.info.filename, lines.collect::<String>()))
 }
 
 #[cfg(test)]

@@ -89,19 +89,19 @@ impl BuildRelay {
             // Docker's client prints this error. If the connection were refused, it would silently start its own
             // BuildKit.
             Err(error) => {
-                let refusal = Status::failed_precondition(chain_of(&error));
-                serve_http2(client, move |_| ready(Ok(refusal.clone().into_http()))).await;
+                let error_status = Status::failed_precondition(chain_of(&error));
+                serve_http2(client, move |_| ready(Ok(error_status.clone().into_http()))).await;
             }
         }
     }
 
     /// `/session`: proxies BuildKit's calls to a client until either disconnects. `headers` are the client's.
     pub async fn proxy_session(self, headers: HeaderMap, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        let ended = match self.connect_to_buildkit().await {
+        let result = match self.connect_to_buildkit().await {
             Ok(channel) => RelayConnection { relay: self, channel }.proxy_session(&headers, client).await,
             Err(error) => Err(Status::unavailable(chain_of(&error))),
         };
-        if let Err(reason) = ended {
+        if let Err(reason) = result {
             tracing::debug!(reason = reason.message(), "the session of a build has ended early");
         }
     }
@@ -114,12 +114,12 @@ impl BuildRelay {
     fn register_exports(&self, solve: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
         let mut pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
         pending_exports.retain(|_, export| export.strong_count() > 0);
-        let take = |(number, names): &(usize, Vec<Reference>)| {
+        let register = |(exporter_index, names): &(usize, Vec<Reference>)| {
             let export = Arc::new(ExportReceiver::new(self.loader.clone(), BuildTarget::Images, names.clone()));
-            pending_exports.insert((solve.session.clone(), *number), Arc::downgrade(&export));
+            pending_exports.insert((solve.session.clone(), *exporter_index), Arc::downgrade(&export));
             export
         };
-        solve.images.iter().map(take).collect()
+        solve.images.iter().map(register).collect()
     }
 }
 
@@ -134,14 +134,15 @@ impl RelayConnection {
     async fn serve_grpc(self, request: HttpRequest) -> Result<HttpResponse, Infallible> {
         Ok(match request.uri().path() {
             SOLVE_PATH => {
-                let solve = service_fn(move |solve_request| self.clone().proxy_solve_request(solve_request));
-                let mut call = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                call.unary(solve, request).await
+                let solve_service = service_fn(move |solve_request| self.clone().proxy_solve_request(solve_request));
+                let mut grpc = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                grpc.unary(solve_service, request).await
             }
             SESSION_PATH => {
-                let attend = service_fn(move |session_request| self.clone().proxy_session_over_grpc(session_request));
-                let mut call = tonic::server::Grpc::new(ProstCodec::<BytesMessage, BytesMessage>::default());
-                call.streaming(attend, request).await
+                let session_service =
+                    service_fn(move |session_request| self.clone().proxy_session_over_grpc(session_request));
+                let mut grpc = tonic::server::Grpc::new(ProstCodec::<BytesMessage, BytesMessage>::default());
+                grpc.streaming(session_service, request).await
             }
             _ => to_proxied_response(self.channel.oneshot(request.map(Body::new)).await),
         })
@@ -169,9 +170,9 @@ impl RelayConnection {
     ) -> Result<Response<BoxStream<'static, Result<BytesMessage, Status>>>, Status> {
         let (metadata, _, incoming) = incoming.into_parts();
         let (proxy_end, client_end) = duplex(TUNNEL_BUFFER_BYTES);
-        let client = join(messages_to_byte_reader(incoming, |part| part.data), proxy_end);
-        let attending = async move { self.proxy_session(&metadata.into_headers(), client).await };
-        let failure = stream::once(attending).filter_map(|ended| ready(ended.err().map(Err)));
+        let client = join(messages_to_byte_reader(incoming, |chunk| chunk.data), proxy_end);
+        let session_future = async move { self.proxy_session(&metadata.into_headers(), client).await };
+        let failure = stream::once(session_future).filter_map(|result| ready(result.err().map(Err)));
         Ok(Response::new(stream::select(to_message_stream(client_end).map(Ok), failure).boxed()))
     }
 
@@ -181,7 +182,7 @@ impl RelayConnection {
         client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Result<(), Status> {
         let session = headers.get(SESSION_ID_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
-        let introduction = build_session_metadata(headers);
+        let session_metadata = build_session_metadata(headers);
         let mut http = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
         http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
         let (client, connection) =
@@ -190,7 +191,7 @@ impl RelayConnection {
         let serve = |tunnel| serve_http2(tunnel, move |request| proxy.clone().serve_grpc(request));
         // Cancel safe: once either side has disconnected, the other is useless.
         tokio::select! {
-            ended = open_session(ControlClient::new(self.channel), introduction, serve) => ended.map(drop),
+            ended = open_session(ControlClient::new(self.channel), session_metadata, serve) => ended.map(drop),
             _ = connection => Ok(()),
         }
     }

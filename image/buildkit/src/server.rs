@@ -44,29 +44,29 @@ impl BuildKit {
     }
 
     fn build_grpc_endpoint(&self) -> Result<Endpoint> {
-        let unusable = || {
+        let address_error = || {
             let message =
                 format!("{:?} is not a valid BuildKit address: use unix://PATH or tcp://HOST:PORT", self.address);
             Error::bad_argument(message)
         };
         if self.address.starts_with("unix://") {
-            return Endpoint::from_shared(self.address.clone()).map_err(|_| unusable());
+            return Endpoint::from_shared(self.address.clone()).map_err(|_| address_error());
         }
-        let server = self.address.strip_prefix("tcp://").ok_or_else(unusable)?;
+        let server = self.address.strip_prefix("tcp://").ok_or_else(address_error)?;
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{server}")).map_err(|_| unusable())?;
+        let endpoint = Endpoint::from_shared(format!("{scheme}://{server}")).map_err(|_| address_error())?;
         let Some(directory) = &self.certificates else { return Ok(endpoint) };
-        let malformed = |error: tonic::transport::Error| {
+        let certificate_error = |error: tonic::transport::Error| {
             let message = format!("the certificates in {} cannot be used: {}", directory.display(), chain_of(&error));
             Error::bad_argument(message)
         };
-        endpoint.tls_config(self.load_tls_config(directory)?).map_err(malformed)
+        endpoint.tls_config(self.load_tls_config(directory)?).map_err(certificate_error)
     }
 
     fn load_tls_config(&self, directory: &Path) -> Result<ClientTlsConfig> {
-        let missing = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
-        let authority = read_first_existing_file(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
-        let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authority));
+        let missing_ca_error = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
+        let ca_pem = read_first_existing_file(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing_ca_error)?;
+        let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca_pem));
         let client_files =
             [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read_first_existing_file(directory, names));
         let [certificate, key] = client_files;

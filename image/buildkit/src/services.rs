@@ -59,12 +59,12 @@ impl Auth for AuthService {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
         let (files, host) = (self.0.clone(), request.into_inner().host);
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
-        let found =
+        let lookup =
             run_blocking(move || Ok(files.find(&registry, "")?)).await.map_err(|error| to_grpc_status(&error))?;
-        if let Some(helper_error) = found.trouble {
+        if let Some(helper_error) = lookup.trouble {
             tracing::warn!(trouble = helper_error, "cannot get registry credentials for BuildKit");
         }
-        let stored = found.credentials.unwrap_or_default();
+        let stored = lookup.credentials.unwrap_or_default();
         Ok(Response::new(match stored.identity_token {
             Some(secret) => CredentialsResponse { username: String::new(), secret },
             None => CredentialsResponse { username: stored.username, secret: stored.password },
@@ -106,8 +106,8 @@ impl Secrets for SecretService {
         let data = match self.0.get(&id).cloned() {
             Some(BuildSecret::Value(value)) => value,
             Some(BuildSecret::File(path)) => {
-                let read = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
-                read.map_err(|error| to_grpc_status(&error))?
+                let read_result = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
+                read_result.map_err(|error| to_grpc_status(&error))?
             }
             None => {
                 return Err(Status::not_found(format!("build secret {id:?} was not provided: pass it with --secret")));
@@ -129,8 +129,8 @@ impl Upload for UploadService {
         let input =
             input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
         Ok(Response::new(create_response_stream(|sender| async move {
-            let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
-            run_blocking(move || read_in_chunks(input, give).map_err(Error::Pipe))
+            let send_chunk = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
+            run_blocking(move || read_in_chunks(input, send_chunk).map_err(Error::Pipe))
                 .await
                 .map_err(|error| to_grpc_status(&error))
         })))

@@ -68,7 +68,7 @@ impl Session {
     /// # Errors
     /// Always fails eventually, when BuildKit disconnects.
     pub(crate) async fn serve_buildkit_calls(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
-        let introduction = self.build_session_metadata()?;
+        let metadata = self.build_session_metadata()?;
         let services = Server::builder()
             .initial_connection_window_size(HTTP2_WINDOW_SIZE)
             .http2_max_header_list_size(HEADER_BYTES_MAX)
@@ -81,7 +81,7 @@ impl Session {
             .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
         let serve =
             |tunnel| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(tunnel)]).chain(stream::pending()));
-        open_session(control, introduction, serve).await
+        open_session(control, metadata, serve).await
     }
 
     fn build_session_metadata(&self) -> Result<MetadataMap, Status> {
@@ -112,11 +112,11 @@ pub(crate) async fn open_session<S: Future>(
     let (stream_end, server_end) = duplex(TUNNEL_BUFFER_BYTES);
     let (reader, mut writer) = split(stream_end);
     let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(reader));
-    let mut calls = messages_to_byte_reader(control.session(request).await?.into_inner(), |part| part.data);
+    let mut incoming_reader = messages_to_byte_reader(control.session(request).await?.into_inner(), |chunk| chunk.data);
     // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
         _ = serve(server_end) => {}
-        _ = copy(&mut calls, &mut writer) => {}
+        _ = copy(&mut incoming_reader, &mut writer) => {}
     }
     Err(Status::unavailable("BuildKit has ended the session"))
 }
@@ -125,6 +125,6 @@ pub(crate) async fn open_session<S: Future>(
 pub(crate) fn to_message_stream(
     source: impl AsyncRead + Send + 'static,
 ) -> impl Stream<Item = BytesMessage> + Send + 'static {
-    let parts = ReaderStream::with_capacity(source, TUNNEL_BUFFER_BYTES).filter_map(|part| ready(part.ok()));
-    parts.map(|part| BytesMessage { data: part.into() })
+    let chunks = ReaderStream::with_capacity(source, TUNNEL_BUFFER_BYTES).filter_map(|chunk| ready(chunk.ok()));
+    chunks.map(|chunk| BytesMessage { data: chunk.into() })
 }

@@ -43,12 +43,13 @@ impl RewrittenSolve {
     /// The message cannot be decoded.
     pub(crate) fn rewrite_daemon_exports(message: Vec<u8>) -> Result<Self, DecodeError> {
         let request = SolveRequest::decode(message.as_slice())?;
-        let mut results = request.exporters;
-        if results.is_empty() && !request.exporter_deprecated.is_empty() {
-            results.push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
+        let mut export_list = request.exporters;
+        if export_list.is_empty() && !request.exporter_deprecated.is_empty() {
+            export_list
+                .push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
         }
         let mut images = Vec::new();
-        for (number, result) in results.iter_mut().enumerate() {
+        for (number, result) in export_list.iter_mut().enumerate() {
             if result.r#type != MOBY_EXPORTER {
                 continue;
             }
@@ -57,19 +58,19 @@ impl RewrittenSolve {
         }
         let message = match images.is_empty() {
             true => message,
-            false => replace_exporters(&message, results)?,
+            false => replace_exporters(&message, export_list)?,
         };
         Ok(Self { message, session: request.session, images })
     }
 }
 
-fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
+fn replace_exporters(message: &[u8], new_exporters: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
     // BuildKit before 0.13 supports a single exporter.
-    let first_exporter = results.first().cloned().unwrap_or_default();
+    let first_exporter = new_exporters.first().cloned().unwrap_or_default();
     let replacement = SolveRequest {
         exporter_deprecated: first_exporter.r#type,
         exporter_attrs_deprecated: first_exporter.attrs,
-        exporters: results,
+        exporters: new_exporters,
         ..SolveRequest::default()
     };
     let mut message = strip_protobuf_fields(message, &EXPORTER_FIELDS)?;
@@ -81,13 +82,13 @@ fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, 
 fn strip_protobuf_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     let mut stripped = Vec::with_capacity(message.len());
     while !message.is_empty() {
-        let mut after = message;
-        let (field, kind) = decode_key(&mut after)?;
-        skip_field(kind, field, &mut after, DecodeContext::default())?;
+        let mut after_field = message;
+        let (field, kind) = decode_key(&mut after_field)?;
+        skip_field(kind, field, &mut after_field, DecodeContext::default())?;
         if !fields.contains(&field) {
-            stripped.extend_from_slice(&message[..message.len() - after.len()]);
+            stripped.extend_from_slice(&message[..message.len() - after_field.len()]);
         }
-        message = after;
+        message = after_field;
     }
     Ok(stripped)
 }
