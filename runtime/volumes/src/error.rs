@@ -35,7 +35,7 @@ impl Error {
         Self { message: message.into(), recovery: Recovery::RetryLater }
     }
 
-    /// What was read of a repository is out of date, so the operation must start again.
+    /// An error meaning that the repository has changed since it was read, so the operation must restart.
     pub(crate) fn stale(message: impl Into<String>) -> Self {
         Self { message: message.into(), recovery: Recovery::Restart }
     }
@@ -86,7 +86,7 @@ pub(crate) fn invalid_data(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-/// Makes text from another machine fit for a message.
+/// Sanitizes text from another host for use in an error message.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|character| if character.is_control() { ' ' } else { character }).take(2000).collect()
 }

@@ -6,7 +6,7 @@ use crate::error::invalid_data;
 
 const VERSION: u32 = 2;
 
-/// Refuses user and group names: they were those of another host.
+/// Parses a text ACL. User and group names are rejected, because they belong to another host.
 pub(super) fn parse_acl(text: &[u8]) -> io::Result<Vec<u8>> {
     let text = String::from_utf8_lossy(text);
     let lines = text.split(['\n', ',']).filter_map(|line| line.split('#').next()).map(str::trim);

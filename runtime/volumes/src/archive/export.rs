@@ -54,28 +54,29 @@ impl Exporter<'_> {
         let (file, size) = (inode.open_for_reading().context("open", path)?, inode.status.len());
         let attributes = Attributes::read(inode).context("read", path)?;
         let extents = list_extents(&file, size).context("read", path)?;
-        let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
-        let name = if stored < size { [b"./GNUSparseFile.0/", path.as_bytes()].concat() } else { member_name(path) };
+        let stored_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
+        let name =
+            if stored_bytes < size { [b"./GNUSparseFile.0/", path.as_bytes()].concat() } else { member_name(path) };
         let mut headers = Headers::new(EntryType::Regular, &name, &attributes);
-        let mut map = String::new();
-        if stored < size {
+        let mut sparse_map = String::new();
+        if stored_bytes < size {
             headers.records.0.retain(|(key, _)| key != b"path");
             headers.records.push("GNU.sparse.major", "1");
             headers.records.push("GNU.sparse.minor", "0");
             headers.records.push("GNU.sparse.name", member_name(path));
             headers.records.push("GNU.sparse.realsize", size.to_string());
-            map = format!("{}\n", extents.len() + 1);
+            sparse_map = format!("{}\n", extents.len() + 1);
             // GNU tar takes the file's size from the last extent.
-            map.extend(
+            sparse_map.extend(
                 extents
                     .iter()
                     .chain([&(size..size)])
                     .map(|extent| format!("{}\n{}\n", extent.start, extent.end - extent.start)),
             );
         }
-        headers.set_size(map.len().next_multiple_of(BLOCK_BYTES) as u64 + stored);
+        headers.set_size(sparse_map.len().next_multiple_of(BLOCK_BYTES) as u64 + stored_bytes);
         self.write_headers(headers)?;
-        self.write_padded(map.as_bytes())?;
+        self.write_padded(sparse_map.as_bytes())?;
         for extent in extents {
             for offset in extent.clone().step_by(BUFFER_BYTES) {
                 let data = &mut self.buffer[..BUFFER_BYTES.min((extent.end - offset) as usize)];
@@ -85,7 +86,7 @@ impl Exporter<'_> {
                 self.output.write_all(data).map_err(write_error)?;
             }
         }
-        self.write_padding(stored)
+        self.write_padding(stored_bytes)
     }
 
     fn write_headers(&mut self, Headers { mut header, records }: Headers) -> Result<()> {
@@ -118,7 +119,7 @@ fn member_name(path: &TreePath) -> Vec<u8> {
     [b"./", path.as_bytes()].concat()
 }
 
-/// If there are too many, the last one covers the rest of the file.
+/// Lists the file's data extents. If there are too many, the last extent covers the rest of the file.
 fn list_extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
     let mut extents: Vec<Range<u64>> = Vec::new();
     while let Some(extent) = next_extent(file, extents.last().map_or(0, |last| last.end), size)? {
@@ -127,7 +128,7 @@ fn list_extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
     Ok(extents)
 }
 
-/// A member's ustar header, and the records for what does not fit in it.
+/// A member's ustar header, and the PAX records for values that do not fit in the header.
 struct Headers {
     header: Header,
     records: Records,
@@ -160,7 +161,9 @@ impl Headers {
                 name.extend((path.depth() > 0).then_some(b'/'));
                 (EntryType::Directory, attributes, Vec::new(), 0)
             }
-            Structure::HardLink(first) => (EntryType::Link, Attributes::read(inode)?, member_name(&first), 0),
+            Structure::HardLink(link_target) => {
+                (EntryType::Link, Attributes::read(inode)?, member_name(&link_target), 0)
+            }
             Structure::Special(special, attributes) => match special {
                 Special::Symlink(target) => (EntryType::Symlink, attributes, target.into_vec(), 0),
                 Special::CharacterDevice(device) => (EntryType::Char, attributes, Vec::new(), device),

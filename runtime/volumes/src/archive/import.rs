@@ -95,11 +95,11 @@ fn create_structure(
         Structure::Special(special, attributes) => {
             attributes.apply(&create_special(clear_name(cursor, path)?, path.name(), &special)?.handle)
         }
-        // GNU tar writes this for a file that is named twice.
-        Structure::HardLink(first) if first == *path => cursor.open(path).map(drop),
-        Structure::HardLink(first) => {
-            let from = cursor.open_parent(&first)?.try_clone()?;
-            Ok(fs::linkat(from, first.name(), clear_name(cursor, path)?, path.name(), AtFlags::empty())?)
+        // GNU tar writes a hard link to itself for a file that is named twice.
+        Structure::HardLink(link_target) if link_target == *path => cursor.open(path).map(drop),
+        Structure::HardLink(link_target) => {
+            let target_parent = cursor.open_parent(&link_target)?.try_clone()?;
+            Ok(fs::linkat(target_parent, link_target.name(), clear_name(cursor, path)?, path.name(), AtFlags::empty())?)
         }
     }
 }

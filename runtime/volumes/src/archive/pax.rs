@@ -17,9 +17,9 @@ impl Records {
         let mut bytes = Vec::new();
         for (key, value) in &self.0 {
             // The length counts its own digits.
-            let rest = key.len() + value.len() + " =\n".len();
-            let digits = |number: usize| number.ilog10() as usize + 1;
-            let length = rest + digits(rest + digits(rest));
+            let base_length = key.len() + value.len() + " =\n".len();
+            let count_digits = |number: usize| number.ilog10() as usize + 1;
+            let length = base_length + count_digits(base_length + count_digits(base_length));
             bytes.extend([length.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat());
         }
         bytes

@@ -27,7 +27,7 @@ use crate::tree::stamp::Stamper;
 use crate::tree::walk::Walk;
 use crate::{Pass, Progress};
 
-/// Lengths in a pack have 32 bits.
+/// The size limit of a serialized tree, because blob lengths in a pack are 32-bit values.
 const TREE_BYTES_MAX: usize = 3 << 30;
 
 pub(super) struct Source<'a> {
@@ -43,7 +43,7 @@ pub(super) struct Source<'a> {
 pub(super) fn archive(backend: &Backend, source: &Source<'_>, mut snapshot: SnapshotFile) -> Result<SnapshotFile> {
     let chunker = backend.config.poly().ok().and_then(Chunker::new);
     let chunker = chunker.ok_or_else(|| backend.unsupported("the chunker polynomial"))?;
-    let used = store_blobs(backend, |queue| {
+    let used_blobs = store_blobs(backend, |queue| {
         let mut archiver = Archiver {
             source,
             blobs: Blobs::new(Index::load(backend)?),
@@ -60,28 +60,28 @@ pub(super) fn archive(backend: &Backend, source: &Source<'_>, mut snapshot: Snap
         snapshot.summary = Some(archiver.summary);
         Ok(archiver.used)
     })?;
-    snapshot.id = commit(backend, &snapshot, &used)?.into();
+    snapshot.id = commit(backend, &snapshot, &used_blobs)?.into();
     Ok(snapshot)
 }
 
-/// Saves the snapshot if all its blobs are in live packs, both before and afterwards. A prune that finds one of those packs marked
-/// will therefore find the snapshot too, whatever the clocks say.
-fn commit(backend: &Backend, snapshot: &SnapshotFile, used: &HashSet<BlobKey>) -> Result<Id> {
+/// Saves the snapshot if all its blobs are in live packs, which is checked both before and after saving. A prune that finds one of those
+/// packs marked for deletion therefore also finds the snapshot, regardless of clock skew.
+fn commit(backend: &Backend, snapshot: &SnapshotFile, used_blobs: &HashSet<BlobKey>) -> Result<Id> {
     let load_if_complete = || {
         let blobs = Blobs::new(restart_if_stale(|| Index::load(backend))?);
-        Result::Ok(used.iter().all(|key| blobs.is_reusable(*key)).then_some(blobs.index))
+        Result::Ok(used_blobs.iter().all(|key| blobs.is_reusable(*key)).then_some(blobs.index))
     };
-    let incomplete = || {
+    let incomplete_error = || {
         let url = backend.store.url();
         Error::stale(format!("data was removed from the backup repository {url} during the backup: try again"))
     };
-    let index = load_if_complete()?.ok_or_else(incomplete)?;
-    let faulty = index.packs.iter().filter(|pack| pack.state == State::Live && pack.is_faulty);
-    lock(&backend.suspects).extend(faulty.map(|pack| pack.id));
+    let index = load_if_complete()?.ok_or_else(incomplete_error)?;
+    let faulty_packs = index.packs.iter().filter(|pack| pack.state == State::Live && pack.is_faulty);
+    lock(&backend.suspects).extend(faulty_packs.map(|pack| pack.id));
     let id = backend.write_json(FileType::Snapshot, snapshot)?;
     if !index.is_current()? && load_if_complete()?.is_none() {
         backend.remove(FileType::Snapshot, &id)?;
-        return Err(incomplete());
+        return Err(incomplete_error());
     }
     backend.check_not_replaced().map(|()| id)
 }
@@ -111,8 +111,8 @@ impl Archiver<'_> {
         let source = self.source;
         self.open_directory(Node::default(), source.parent)?;
         for name in source.name.iter().take(source.name.depth() - 1) {
-            let previous = self.take_previous(name);
-            self.open_directory(ancestor_node(name), previous.and_then(|node| node.subtree))?;
+            let previous_node = self.take_previous(name);
+            self.open_directory(ancestor_node(name), previous_node.and_then(|node| node.subtree))?;
         }
         let mut walk = Walk::new(source.root, source.pass)?;
         while let Some((path, inode)) = walk.next_entry()? {
@@ -146,8 +146,8 @@ impl Archiver<'_> {
             && let Some(Directory { node, nodes, .. }) = self.directories.pop()
         {
             let json = serde_json::to_vec(&Tree { nodes }).ok().filter(|json| json.len() < TREE_BYTES_MAX);
-            let too_large = || Error::new(format!("cannot back up {:?}: it has too many entries", node.name));
-            let mut json = json.ok_or_else(too_large)?;
+            let too_large_error = || Error::new(format!("cannot back up {:?}: it has too many entries", node.name));
+            let mut json = json.ok_or_else(too_large_error)?;
             json.push(b'\n');
             id = self.add_blob(BlobType::Tree, &json)?.into();
             self.summary.total_dirs_processed += 1;
@@ -164,14 +164,14 @@ impl Archiver<'_> {
 
     fn add_entry(&mut self, path: &TreePath, mut inode: Inode) -> Result<()> {
         let name = if path.depth() == 0 { self.source.name.name() } else { path.name() };
-        let previous = self.take_previous(name);
+        let previous_node = self.take_previous(name);
         let mut node = self.describe(name, &mut inode).context("back up", path)?;
         if node.is_dir() {
-            return self.open_directory(node, previous.and_then(|node| node.subtree));
+            return self.open_directory(node, previous_node.and_then(|node| node.subtree));
         }
         if node.is_file() {
-            let reused = previous.and_then(|previous| self.reuse_content(previous, &node));
-            node.content = Some(reused.map_or_else(|| self.read_content(path, &inode), Ok)?);
+            let reused_content = previous_node.and_then(|previous_node| self.reuse_content(previous_node, &node));
+            node.content = Some(reused_content.map_or_else(|| self.read_content(path, &inode), Ok)?);
             self.summary.total_files_processed += 1;
             self.summary.total_bytes_processed = self.summary.total_bytes_processed.saturating_add(node.meta.size);
         }
@@ -188,7 +188,8 @@ impl Archiver<'_> {
         if node.is_file() {
             inode.handle = inode.open_for_reading()?;
             let status = &inode.status;
-            // Only a reliable ctime is stored. A constant lets the unchanged directories of a new clone deduplicate.
+            // Store the ctime only if it is reliable. Otherwise store the epoch: a constant lets the unchanged directories of a new clone
+            // deduplicate.
             node.meta.ctime = Some(if is_live && self.stamper.reliable_stamp(&inode.handle, status)?.is_some() {
                 timestamp(nanoseconds(status.ctime(), status.ctime_nsec()))?
             } else {
@@ -200,13 +201,14 @@ impl Archiver<'_> {
 
     /// The blobs of a file that is provably unchanged, if the repository still has them all.
     fn reuse_content(&mut self, previous: Node, node: &Node) -> Option<Vec<DataId>> {
-        let stamp = |node: &Node| (node.is_file(), node.meta.inode, node.meta.size, node.meta.mtime, node.meta.ctime);
-        if node.meta.ctime == Some(Timestamp::UNIX_EPOCH) || stamp(&previous) != stamp(node) {
+        let stamp_of =
+            |node: &Node| (node.is_file(), node.meta.inode, node.meta.size, node.meta.mtime, node.meta.ctime);
+        if node.meta.ctime == Some(Timestamp::UNIX_EPOCH) || stamp_of(&previous) != stamp_of(node) {
             return None;
         }
-        let key = |id: &DataId| (**id, BlobType::Data);
-        let content = previous.content.filter(|ids| ids.iter().all(|id| self.blobs.is_reusable(key(id))))?;
-        self.used.extend(content.iter().map(key));
+        let blob_key = |id: &DataId| (**id, BlobType::Data);
+        let content = previous.content.filter(|ids| ids.iter().all(|id| self.blobs.is_reusable(blob_key(id))))?;
+        self.used.extend(content.iter().map(blob_key));
         self.summary.files_unmodified += 1;
         Some(content)
     }

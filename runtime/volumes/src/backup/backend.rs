@@ -44,10 +44,10 @@ impl Backend {
     /// Reads a listed object, and says whether it matches its hash. A mismatch counts only if two reads and the listing agree.
     pub(super) fn read_object(&self, kind: FileType, object: &Object) -> Result<(Bytes, bool)> {
         let (name, url) = (object_name(kind, &object.id), self.store.url());
-        let removed = || Error::stale(format!("{name} was removed from the backup repository {url}: try again"));
+        let removed_error = || Error::stale(format!("{name} was removed from the backup repository {url}: try again"));
         let mut previous = None;
         for _ in 0..3 {
-            let data = self.store.read(&name, None)?.ok_or_else(removed)?;
+            let data = self.store.read(&name, None)?.ok_or_else(removed_error)?;
             let hash = sha256(&data);
             if hash == object.id || (previous.replace(hash) == Some(hash) && data.len() as u64 == object.size) {
                 return Ok((data, hash == object.id));
@@ -66,19 +66,19 @@ impl Backend {
     /// Reads an index or snapshot file; `None` if it is damaged.
     pub(super) fn read_json<T: DeserializeOwned>(&self, kind: FileType, object: &Object) -> Result<Option<T>> {
         let (data, is_intact) = self.read_object(kind, object)?;
-        let Some(plain) = self.cipher.decrypt(&data).filter(|_| is_intact) else {
+        let Some(plaintext) = self.cipher.decrypt(&data).filter(|_| is_intact) else {
             return self.check_not_replaced().map(|()| None);
         };
-        let parsed = match plain.split_first() {
-            Some((&COMPRESSED, rest)) => zstd::Decoder::with_buffer(rest)
+        let parsed = match plaintext.split_first() {
+            Some((&COMPRESSED, compressed)) => zstd::Decoder::with_buffer(compressed)
                 .ok()
                 .and_then(|json| serde_json::from_reader(std::io::BufReader::new(json)).ok()),
-            _ => serde_json::from_slice(&plain).ok(),
+            _ => serde_json::from_slice(&plaintext).ok(),
         };
         parsed.map(Some).ok_or_else(|| self.unsupported(&object_name(kind, &object.id)))
     }
 
-    /// For authentic content that cannot be parsed. It is not damage, so nothing may be repaired or deleted because of it.
+    /// The error for authenticated content that cannot be parsed. Such content is not damaged, so it must not trigger a repair or deletion.
     pub(super) fn unsupported(&self, name: &str) -> Error {
         Error::new(format!(
             "{name} in the backup repository {} has an unknown format: use the program that wrote it",
@@ -108,11 +108,11 @@ impl Backend {
 
     pub(super) fn read_snapshots(&self, select: impl Fn(&Id) -> bool) -> Result<Snapshots> {
         restart_if_stale(|| {
-            let mut listed = self.store.list(FileType::Snapshot)?;
-            listed.retain(|object| select(&object.id));
-            let files = map_in_parallel(&listed, |object| self.read_json(FileType::Snapshot, object))?;
+            let mut objects = self.store.list(FileType::Snapshot)?;
+            objects.retain(|object| select(&object.id));
+            let files = map_in_parallel(&objects, |object| self.read_json(FileType::Snapshot, object))?;
             let mut snapshots = Snapshots::default();
-            for (object, file) in listed.into_iter().zip(files) {
+            for (object, file) in objects.into_iter().zip(files) {
                 match file {
                     Some(file) => snapshots.files.push(SnapshotFile { id: object.id.into(), ..file }),
                     None => snapshots.unreadable.push(object),
@@ -150,27 +150,28 @@ pub(super) fn restart_if_stale<T>(mut operation: impl FnMut() -> Result<T>) -> R
             result => return result,
         }
     }
-    // An enclosing call must not multiply the attempts.
+    // Clear the error's stale status, so that an enclosing `restart_if_stale` does not multiply the attempts.
     operation().map_err(|error| if error.is_stale() { Error::retryable(error.to_string()) } else { error })
 }
 
-/// Hides the latency of a store. The results are in the order of the items, and the first error ends the work.
+/// Maps the items on several threads to hide the store's latency. The results are in the order of the items, and the first error stops the
+/// work.
 pub(super) fn map_in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
-    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || {
+    let (next_index, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let run_worker = || {
         loop {
-            let number = next.fetch_add(1, Ordering::Relaxed);
+            let number = next_index.fetch_add(1, Ordering::Relaxed);
             let Some(item) = items.get(number) else { break };
-            let result = map(item).inspect_err(|_| next.store(items.len(), Ordering::Relaxed));
+            let result = map(item).inspect_err(|_| next_index.store(items.len(), Ordering::Relaxed));
             lock(&results).push((number, result));
         }
     };
     std::thread::scope(|scope| {
         for _ in 1..READERS.min(items.len()) {
-            // This thread does the work of one that cannot start.
-            std::thread::Builder::new().spawn_scoped(scope, work).ok();
+            // If a worker thread cannot be spawned, the calling thread does its share of the work.
+            std::thread::Builder::new().spawn_scoped(scope, run_worker).ok();
         }
-        work();
+        run_worker();
     });
     let mut results = std::mem::take(&mut *lock(&results));
     results.sort_by_key(|(number, _)| *number);

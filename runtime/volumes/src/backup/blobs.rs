@@ -18,27 +18,27 @@ use crate::error::{Error, Result};
 const WINDOW_BYTES: u64 = 256 << 10;
 const WINDOWS_MAX: usize = 64;
 
-/// A pack is identified by its position in [`Index::packs`].
+/// Looks up and reads the blobs of an index. A pack is identified by its position in [`Index::packs`].
 pub(super) struct Blobs<'a> {
     pub(super) index: Index<'a>,
-    /// Packs and positions in them, sorted by blob, with the best copy first. Every node chooses the same one.
+    /// Pairs of pack index and blob position, sorted by blob, with each blob's best copy first. Every node chooses the same copy.
     sorted: Vec<(u32, u32)>,
     /// The packs in which a read has failed unexpectedly.
     pub(super) suspects: Mutex<BTreeSet<usize>>,
-    /// By pack and offset; the most recently used comes last.
+    /// Cached windows of pack data, keyed by pack and offset. The most recently used comes last.
     windows: Mutex<VecDeque<((usize, u64), Bytes)>>,
 }
 
 impl<'a> Blobs<'a> {
     pub(super) fn new(index: Index<'a>) -> Self {
         let mut sorted = Vec::new();
-        for (number, pack) in (0..).zip(&index.packs) {
-            sorted.extend((0..pack.blobs.len() as u32).map(|position| (number, position)));
+        for (pack_index, pack) in (0..).zip(&index.packs) {
+            sorted.extend((0..pack.blobs.len() as u32).map(|position| (pack_index, position)));
         }
-        sorted.sort_unstable_by_key(|&(number, position): &(u32, u32)| {
-            let pack = &index.packs[number as usize];
+        sorted.sort_unstable_by_key(|&(pack_index, position): &(u32, u32)| {
+            let pack = &index.packs[pack_index as usize];
             let blob = &pack.blobs[position as usize];
-            (blob.key(), blob.is_lost, pack.is_archived(), pack.is_faulty, pack.state, number, position)
+            (blob.key(), blob.is_lost, pack.is_archived(), pack.is_faulty, pack.state, pack_index, position)
         });
         Self { index, sorted, suspects: Mutex::default(), windows: Mutex::default() }
     }
@@ -51,7 +51,7 @@ impl<'a> Blobs<'a> {
         self.sorted[start..].iter().map(resolve).take_while(move |(_, blob)| blob.key() == key)
     }
 
-    /// The pack with the best copy, even if that is lost.
+    /// Returns the pack with the blob's best copy, even if that copy is lost.
     pub(super) fn find(&self, key: BlobKey) -> Result<(usize, Blob)> {
         self.copies(key).next().ok_or_else(|| self.unreadable(key))
     }
@@ -63,9 +63,9 @@ impl<'a> Blobs<'a> {
 
     /// Whether a new snapshot may refer to the blob without storing it.
     pub(super) fn is_reusable(&self, key: BlobKey) -> bool {
-        self.copies(key).any(|(number, _)| {
-            let pack = &self.index.packs[number];
-            pack.is_live_and_online() && !pack.is_faulty && !lock(&self.suspects).contains(&number)
+        self.copies(key).any(|(pack_index, _)| {
+            let pack = &self.index.packs[pack_index];
+            pack.is_live_and_online() && !pack.is_faulty && !lock(&self.suspects).contains(&pack_index)
         })
     }
 
@@ -103,14 +103,15 @@ impl<'a> Blobs<'a> {
     pub(super) fn read(&self, key: BlobKey) -> Result<Option<Vec<u8>>> {
         for (pack, blob) in self.copies(key) {
             let range = blob.range_in_pack();
-            let window = range.start - range.start % WINDOW_BYTES;
-            let (start, part) = if blob.kind == BlobType::Tree && range.end <= window + WINDOW_BYTES {
-                (window, self.read_window(pack, window)?)
+            let window_start = range.start - range.start % WINDOW_BYTES;
+            let (start, pack_data) = if blob.kind == BlobType::Tree && range.end <= window_start + WINDOW_BYTES {
+                (window_start, self.read_window(pack, window_start)?)
             } else {
                 (range.start, self.read_pack(pack, range)?)
             };
             let cipher = &self.index.backend.cipher;
-            if let Some(content) = blob.decode(blob.stored_in(&part, start), cipher, &mut Decompressor::default()) {
+            if let Some(content) = blob.decode(blob.stored_in(&pack_data, start), cipher, &mut Decompressor::default())
+            {
                 return Ok(Some(content));
             }
             if !blob.is_lost && lock(&self.suspects).insert(pack) {

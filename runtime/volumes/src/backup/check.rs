@@ -14,7 +14,7 @@ use crate::error::Result;
 
 const PROBLEMS_MAX: usize = 100;
 
-/// What a check does besides reading the keys, the snapshots, the index and the trees, and comparing the sizes of the packs.
+/// Optional steps of a check. Every check reads the keys, snapshots, index and trees, and compares the sizes of the packs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckOptions {
@@ -28,7 +28,7 @@ pub struct CheckOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckReport {
-    /// What was wrong before any repair; empty if the repository is intact. A long list is cut off.
+    /// The problems found before any repair; empty if the repository is intact. A long list is truncated.
     pub problems: Vec<String>,
     /// The full IDs of the snapshots that cannot be restored.
     pub damaged_snapshots: Vec<String>,
@@ -71,16 +71,16 @@ pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progre
 }
 
 fn find_damaged_keys(backend: &Backend) -> Result<Vec<Object>> {
-    let (listed, mut damaged) = (backend.store.list(FileType::Key)?, Vec::new());
-    for object in &listed {
+    let (key_files, mut damaged_keys) = (backend.store.list(FileType::Key)?, Vec::new());
+    for object in &key_files {
         if let (_, false) = backend.read_object(FileType::Key, object)? {
-            damaged.push(*object);
+            damaged_keys.push(*object);
         }
     }
-    if damaged.len() == listed.len() {
+    if damaged_keys.len() == key_files.len() {
         Err(backend.store.cannot_unlock("it has no intact key file"))
     } else {
-        Ok(damaged)
+        Ok(damaged_keys)
     }
 }
 
@@ -106,15 +106,15 @@ fn describe_problems(survey: &Survey<'_>, keys: &[Object]) -> Vec<String> {
 
 fn describe_packs(survey: &Survey<'_>) -> impl Iterator<Item = String> {
     let needed = survey.needed_packs();
-    survey.blobs.index.packs.iter().enumerate().filter_map(move |(number, pack)| {
+    survey.blobs.index.packs.iter().enumerate().filter_map(move |(pack_index, pack)| {
         let problem = match pack.object {
-            _ if pack.state != State::Live && !needed.contains(&number) => return None,
+            _ if pack.state != State::Live && !needed.contains(&pack_index) => return None,
             None => "is missing".to_owned(),
             Some(object) if !pack.has_expected_size() => {
                 format!("has {} bytes instead of {}", object.size, pack_size(&pack.blobs))
             }
             Some(_) if pack.is_faulty => "is damaged".to_owned(),
-            Some(_) if pack.is_archived() && needed.contains(&number) => {
+            Some(_) if pack.is_archived() && needed.contains(&pack_index) => {
                 "is in archive storage, where a restore cannot read it".to_owned()
             }
             Some(_) if pack.state == State::Unindexed => "is in no index file".to_owned(),

@@ -9,7 +9,7 @@ use rustic_core::repofile::MasterKey;
 use crate::error::{Error, Result};
 
 const NONCE_BYTES: usize = 16;
-/// The nonce and the tag.
+/// The bytes that encryption adds for the nonce and the tag.
 pub(super) const OVERHEAD_BYTES: u32 = 32;
 
 pub(super) fn sha256(data: &[u8]) -> Id {

@@ -39,12 +39,12 @@ impl DirectoryStore {
         Self { url: url.to_owned(), root: url.into() }
     }
 
-    /// Every access passes here. A root that has been removed is not created again.
+    /// Opens a directory below the root. Every access goes through this function. A root that has been removed is not recreated.
     fn open_directory(&self, path: &str, create: bool) -> io::Result<File> {
         let root = File::open(self.root.join("."))?;
         match resolve(root.as_fd(), path.as_bytes(), Links::Refuse, Missing::Fail) {
-            Ok(found) => open_directory(&found.into(), OsStr::new(".")),
-            // The resolver's own directories would be neither private nor durable.
+            Ok(fd) => open_directory(&fd.into(), OsStr::new(".")),
+            // Create the directory here, because one created by `resolve` would be neither private nor synced to disk.
             Err(ResolveError::NotFound) if create => {
                 let (parent, name) = self.open_parent(path.trim_end_matches('/'), true)?;
                 match mkdirat(&parent, name, Mode::RWXU) {
@@ -73,7 +73,7 @@ impl DirectoryStore {
 
     /// The paths and statuses of the entries. A missing directory counts as empty: copies of a bucket have no empty directories.
     fn list_directory(&self, path: &str) -> Result<Vec<(String, Metadata)>> {
-        let list = || {
+        let read_entries = || {
             let mut entries = Vec::new();
             let Some(directory) = if_found(self.open_directory(path, false))? else { return Ok(entries) };
             for entry in fs::read_dir(descriptor_path(&directory))? {
@@ -83,7 +83,7 @@ impl DirectoryStore {
             }
             io::Result::Ok(entries)
         };
-        list().context("list", &self.root.join(path))
+        read_entries().context("list", &self.root.join(path))
     }
 }
 
@@ -192,9 +192,9 @@ fn modified(status: &Metadata) -> io::Result<Timestamp> {
 }
 
 fn create_root(path: &Path) -> io::Result<()> {
-    let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
+    let missing_ancestors: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    missing.into_iter().filter_map(Path::parent).try_for_each(|parent| sync_directory(&File::open(parent)?))
+    missing_ancestors.into_iter().filter_map(Path::parent).try_for_each(|parent| sync_directory(&File::open(parent)?))
 }
 
 fn sync_directory(directory: &File) -> io::Result<()> {

@@ -29,7 +29,7 @@ pub(super) struct IndexEntry {
     id: Id,
     #[serde(deserialize_with = "null_as_empty")]
     pub(super) blobs: Vec<Blob>,
-    /// For the prune of release 0.2.0. It comes from a writer's clock, so it is never read.
+    /// Written only for the prune of release 0.2.0. The time comes from a writer's clock, so this release never reads it.
     #[serde(skip_deserializing)]
     time: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -49,14 +49,14 @@ pub(super) fn null_as_empty<'de, D: serde::Deserializer<'de>, T: Deserialize<'de
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-/// If index files disagree about a pack, the first of these states holds.
+/// The state of a pack. If index files disagree, the state declared first here takes precedence.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
     /// The pack is damaged, and a repair has copied its readable blobs.
     Retired,
-    /// Backups may refer to it.
+    /// Backups may refer to the pack.
     Live,
-    /// A prune has found it unused, and a later one may delete it.
+    /// A prune has found the pack unused, and a later prune may delete it.
     Marked,
     /// The pack belongs to a running or killed backup, or its index file is lost.
     #[default]
@@ -68,11 +68,11 @@ pub(super) struct Pack {
     pub(super) id: Id,
     pub(super) state: State,
     pub(super) blobs: Vec<Blob>,
-    /// `None` if it is missing.
+    /// The pack's object in the store; `None` if it is missing.
     pub(super) object: Option<Object>,
     /// Whether the pack is missing, or its size or content is wrong.
     pub(super) is_faulty: bool,
-    /// The index files that list it.
+    /// The index files that list this pack.
     pub(super) files: Vec<Id>,
 }
 
@@ -122,10 +122,10 @@ impl<'a> Index<'a> {
         let (mut files, mut damaged_files, mut packs) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
         // A listing is not atomic: during a prune, it can miss both a file and its replacement.
         for _ in 0..2 {
-            let mut listed = backend.store.list(FileType::Index)?;
-            listed.retain(|object| files.insert(object.id, *object).is_none());
-            let contents = map_in_parallel(&listed, |object| backend.read_json(FileType::Index, object))?;
-            for (object, content) in listed.into_iter().zip(contents) {
+            let mut index_objects = backend.store.list(FileType::Index)?;
+            index_objects.retain(|object| files.insert(object.id, *object).is_none());
+            let contents = map_in_parallel(&index_objects, |object| backend.read_json(FileType::Index, object))?;
+            for (object, content) in index_objects.into_iter().zip(contents) {
                 match content {
                     Some(file) => merge_file(&mut packs, object.id, file),
                     None => damaged_files.push(object),
@@ -135,10 +135,11 @@ impl<'a> Index<'a> {
         Ok(Self { backend, files, damaged_files, packs: packs.into_values().collect() })
     }
 
-    pub(super) fn add_listing(&mut self, listed: Vec<Object>) -> Result<()> {
-        let mut listed: BTreeMap<Id, Object> = listed.into_iter().map(|object| (object.id, object)).collect();
+    pub(super) fn add_listing(&mut self, listed_packs: Vec<Object>) -> Result<()> {
+        let mut listed_packs: BTreeMap<Id, Object> =
+            listed_packs.into_iter().map(|object| (object.id, object)).collect();
         for pack in &mut self.packs {
-            pack.object = listed.remove(&pack.id);
+            pack.object = listed_packs.remove(&pack.id);
         }
         // The listings of some stores lag behind.
         let unlisted = map_in_parallel(&self.packs, |pack| {
@@ -146,17 +147,21 @@ impl<'a> Index<'a> {
                 return Ok(None);
             }
             let size = pack_size(&pack.blobs);
-            let end = self.backend.store.read(&pack.name(), Some(size - 1..size + 1))?;
-            Ok(end.filter(|end| end.len() == 1).map(|_| Object { id: pack.id, size, ..Object::default() }))
+            let tail = self.backend.store.read(&pack.name(), Some(size - 1..size + 1))?;
+            Ok(tail.filter(|tail| tail.len() == 1).map(|_| Object { id: pack.id, size, ..Object::default() }))
         })?;
         self.packs.iter_mut().zip(unlisted).for_each(|(pack, object)| pack.object = pack.object.or(object));
-        self.packs.extend(listed.into_iter().map(|(id, object)| Pack { id, object: Some(object), ..Pack::default() }));
+        self.packs.extend(listed_packs.into_iter().map(|(id, object)| Pack {
+            id,
+            object: Some(object),
+            ..Pack::default()
+        }));
         self.packs.sort_unstable_by_key(|pack| pack.id);
         self.packs.iter_mut().for_each(Pack::compare_with_store);
         Ok(())
     }
 
-    /// Learns the blobs that no index file lists from the packs themselves.
+    /// Reads the headers of the packs whose blobs no index file lists.
     pub(super) fn read_headers(&mut self) -> Result<()> {
         let headers = map_in_parallel(&self.packs, |pack| {
             let object = pack.object.filter(|object| pack.blobs.is_empty() && !object.is_archived);
@@ -173,8 +178,8 @@ impl<'a> Index<'a> {
 
     /// Whether no prune or repair has replaced an index file since it was read.
     pub(super) fn is_current(&self) -> Result<bool> {
-        let listed = self.backend.store.list_ids(FileType::Index)?;
-        Ok(self.files.keys().all(|id| listed.contains(id)))
+        let index_ids = self.backend.store.list_ids(FileType::Index)?;
+        Ok(self.files.keys().all(|id| index_ids.contains(id)))
     }
 
     pub(super) fn check_current(&self) -> Result<()> {
@@ -186,15 +191,16 @@ impl<'a> Index<'a> {
     pub(super) fn rewrite(&self, changes: &Changes) -> Result<()> {
         self.check_current()?;
         let packs = || self.packs.iter().enumerate();
-        let changed = packs().filter(|(number, pack)| changes.contains_key(number) || pack.files.len() > 1);
-        let replaced: BTreeSet<Id> = changed.flat_map(|(_, pack)| pack.files.iter().copied()).collect();
+        let changed_packs =
+            packs().filter(|(pack_index, pack)| changes.contains_key(pack_index) || pack.files.len() > 1);
+        let replaced_files: BTreeSet<Id> = changed_packs.flat_map(|(_, pack)| pack.files.iter().copied()).collect();
         let (mut live, mut marked, now) = (Vec::new(), Vec::new(), self.backend.store.now()?);
-        for (number, pack) in packs() {
-            let current_state = pack.files.iter().any(|file| replaced.contains(file)).then_some(pack.state);
-            match changes.get(&number).copied().or(current_state) {
+        for (pack_index, pack) in packs() {
+            let current_state = pack.files.iter().any(|file| replaced_files.contains(file)).then_some(pack.state);
+            match changes.get(&pack_index).copied().or(current_state) {
                 Some(State::Live) => live.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 Some(State::Marked) => marked.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
-                // Without its blobs, so that release 0.2.0 does not take it into use again.
+                // List a retired pack without its blobs, so that release 0.2.0 does not reuse it.
                 Some(State::Retired) => {
                     marked.push(IndexEntry { retired: true, ..IndexEntry::new(pack.id, Vec::new(), now) });
                 }
@@ -202,17 +208,17 @@ impl<'a> Index<'a> {
             }
         }
         self.write_files(live, |packs| IndexFile { packs, ..IndexFile::default() })?;
-        // Marks have separate files, because the age of a mark is that of its file.
+        // Packs marked for deletion go in separate index files, because the age of a mark is the age of its file.
         self.write_files(marked, |packs_to_delete| IndexFile { packs_to_delete, ..IndexFile::default() })?;
-        map_in_parallel(&Vec::from_iter(replaced), |id| self.backend.remove(FileType::Index, id)).map(drop)
+        map_in_parallel(&Vec::from_iter(replaced_files), |id| self.backend.remove(FileType::Index, id)).map(drop)
     }
 
     fn write_files(&self, mut entries: Vec<IndexEntry>, to_file: fn(Vec<IndexEntry>) -> IndexFile) -> Result<()> {
         while !entries.is_empty() {
-            let mut blobs = 0;
+            let mut blob_count = 0;
             let start = entries.iter().rposition(|entry| {
-                blobs += entry.blobs.len();
-                blobs >= INDEX_FILE_BLOBS
+                blob_count += entry.blobs.len();
+                blob_count >= INDEX_FILE_BLOBS
             });
             self.backend.write_json(FileType::Index, &to_file(entries.split_off(start.unwrap_or(0))))?;
         }

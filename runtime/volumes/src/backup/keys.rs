@@ -1,7 +1,8 @@
 //! Unlocks a repository with a password, and creates one.
 //!
-//! Several nodes may create the same repository at once, and any may be killed. Each writes a key file and then the config, which
-//! only the first can. The others remove their key files, because restic tries only the first one that the password opens.
+//! Several nodes may create the same repository at once, and any may be killed. Each writes a key file and then the config, but only the
+//! first config write succeeds. The other nodes remove their key files, because restic tries only the first key file that the password
+//! opens.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::error::{Error, Result};
 
 /// scrypt's N, r and p for new keys. They need 32 MiB, where rustic's defaults need 128 MiB.
 const SCRYPT_PARAMETERS: (u32, u32, u32) = (1 << 15, 8, 4);
-/// Key files are not authenticated, so their demands are limited.
+/// The limit on the scrypt memory that a key file may require, because key files are not authenticated.
 const SCRYPT_BYTES_MAX: u128 = 1 << 30;
 const SCRYPT_WORK_MAX: u128 = 1 << 26;
 
@@ -40,13 +41,13 @@ pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> R
             store.url()
         ))
     })?;
-    let fits = |key: &Key| key.cipher.decrypt(&config).is_some();
-    if let Some(lost) = created_key.take_if(|key| !fits(key)) {
-        store.remove(&lost.name)?;
+    let decrypts_config = |key: &Key| key.cipher.decrypt(&config).is_some();
+    if let Some(unused_key) = created_key.take_if(|key| !decrypts_config(key)) {
+        store.remove(&unused_key.name)?;
     }
     let key = match created_key {
         Some(key) => key,
-        None => find_key(store.as_ref(), password, fits)??,
+        None => find_key(store.as_ref(), password, decrypts_config)??,
     };
     let parsed = key.cipher.decrypt(&config).and_then(|json| serde_json::from_slice(&json).ok());
     Ok((key, parsed.ok_or_else(|| store.cannot_unlock("its config file is invalid"))?))
@@ -60,11 +61,11 @@ fn initialize(store: &Arc<dyn Store>, password: &[u8]) -> Result<Key> {
     Ok(key)
 }
 
-/// The outer error is the store's. The inner one says why no key fits.
-fn find_key(store: &dyn Store, password: &[u8], fits: impl Fn(&Key) -> bool) -> Result<Result<Key>> {
-    let listed = store.list_ids(FileType::Key)?;
-    let mut damage = listed.is_empty().then(|| "it has no key file".to_owned());
-    for id in listed {
+/// Finds a key that the password opens. The outer error is a store failure; the inner error explains why no key matches.
+fn find_key(store: &dyn Store, password: &[u8], is_match: impl Fn(&Key) -> bool) -> Result<Result<Key>> {
+    let key_ids = store.list_ids(FileType::Key)?;
+    let mut damage = key_ids.is_empty().then(|| "it has no key file".to_owned());
+    for id in key_ids {
         let name = object_name(FileType::Key, &id);
         let Some(json) = store.read(&name, None)? else { continue };
         let file = serde_json::from_slice::<KeyFile>(&json).ok().filter(|_| sha256(&json) == id);
@@ -75,7 +76,7 @@ fn find_key(store: &dyn Store, password: &[u8], fits: impl Fn(&Key) -> bool) -> 
         let Some(json) = decrypted else { continue };
         let master = serde_json::from_slice(&json).ok();
         match master.and_then(|master| Some(Key { name, cipher: Cipher::for_master_key(&master)? })) {
-            Some(key) if fits(&key) => return Ok(Ok(key)),
+            Some(key) if is_match(&key) => return Ok(Ok(key)),
             _ => damage = Some("its config file cannot be decrypted".to_owned()),
         }
     }

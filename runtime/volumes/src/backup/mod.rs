@@ -66,7 +66,7 @@ pub struct Snapshot {
     pub time: jiff::Timestamp,
     /// The host that it was taken on.
     pub hostname: String,
-    /// In sorted order.
+    /// The snapshot's tags, sorted.
     pub tags: Vec<String>,
     /// The total size of its files; 0 if the program that made it did not record that.
     pub bytes: u64,
@@ -108,14 +108,14 @@ pub struct NewSnapshot {
 pub struct Retention {
     /// The number of latest snapshots.
     pub last: u32,
-    /// The number of hours.
+    /// The number of hourly snapshots to keep.
     pub hourly: u32,
-    /// The number of days.
+    /// The number of daily snapshots to keep.
     pub daily: u32,
-    /// The number of weeks.
+    /// The number of weekly snapshots to keep.
     pub weekly: u32,
-    /// The number of months.
+    /// The number of monthly snapshots to keep.
     pub monthly: u32,
-    /// The number of years.
+    /// The number of yearly snapshots to keep.
     pub yearly: u32,
 }

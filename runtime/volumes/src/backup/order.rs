@@ -39,12 +39,12 @@ fn later_dated_predecessors(file: &SnapshotFile) -> impl Iterator<Item = Key> {
 pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
     files.sort_by_key(|file| (file.time.timestamp(), file.id));
     // An insertion sort: each snapshot moves in front of the first one whose tags name it.
-    let named: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
+    let referenced_keys: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
     let predecessors: BTreeMap<SnapshotId, BTreeSet<Key>> =
         files.iter().map(|file| (file.id, later_dated_predecessors(file).collect())).collect();
     for index in 0..files.len() {
         let key = key(&files[index]);
-        if named.contains(&key)
+        if referenced_keys.contains(&key)
             && let Some(first) = files[..index].iter().position(|file| predecessors[&file.id].contains(&key))
         {
             files[first..=index].rotate_right(1);
@@ -54,8 +54,9 @@ pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
 
 /// The snapshots that `keep` does not select.
 ///
-/// If the dates of two snapshots contradict their order, either clock may have been wrong. The policy is therefore applied twice, to
-/// the snapshots that remain if the one or the other is believed. Only what it has judged, and never selected, expires.
+/// If the dates of two snapshots contradict their order, either clock may have been wrong. The policy is therefore applied twice: once
+/// without the snapshots that may be dated too late, and once without those that may be dated too early. A snapshot expires only if at
+/// least one pass evaluated it and neither kept it.
 pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
     let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
     let options = KeepOptions::default()
@@ -65,14 +66,15 @@ pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<
         .keep_weekly(count(keep.weekly))
         .keep_monthly(count(keep.monthly))
         .keep_yearly(count(keep.yearly));
-    let named: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
-    let not_ahead = files.iter().filter(|file| !named.contains(&key(file)));
+    let referenced_keys: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
+    let not_ahead = files.iter().filter(|file| !referenced_keys.contains(&key(file)));
     // A date stays in doubt when the snapshot that contradicted it has expired.
     let not_behind = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
     let mut decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
     decisions.extend(options.apply(not_behind.cloned().collect(), &Zoned::now())?);
-    let retained: BTreeSet<_> = decisions.iter().filter(|it| it.keep).map(|it| it.snapshot.id).collect();
-    Ok(decisions.iter().map(|it| it.snapshot.id).filter(|id| !retained.contains(id)).collect())
+    let retained: BTreeSet<_> =
+        decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id).collect();
+    Ok(decisions.iter().map(|decision| decision.snapshot.id).filter(|id| !retained.contains(id)).collect())
 }
 
 #[cfg(test)]

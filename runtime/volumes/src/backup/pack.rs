@@ -49,7 +49,8 @@ impl Blob {
         self.uncompressed_length.map_or(self.length.saturating_sub(OVERHEAD_BYTES), NonZeroU32::get).into()
     }
 
-    /// Its bytes within the part of its pack that begins at `start`; empty if that part is too short.
+    /// Returns the blob's bytes within `part`, a slice of its pack that begins at offset `start`. The result is empty if `part` is too
+    /// short.
     pub(super) fn stored_in<'a>(&self, part: &'a [u8], start: u64) -> &'a [u8] {
         let range = self.range_in_pack();
         part.get((range.start - start) as usize..(range.end - start) as usize).unwrap_or_default()
@@ -72,8 +73,9 @@ impl Blob {
 
 /// The size of a pack with these blobs.
 pub(super) fn pack_size(blobs: &[Blob]) -> u64 {
-    let with_entry = |blob: &Blob| u64::from(blob.length) + if blob.uncompressed_length.is_some() { 41 } else { 37 };
-    blobs.iter().map(with_entry).sum::<u64>() + u64::from(OVERHEAD_BYTES) + 4
+    let size_with_header_entry =
+        |blob: &Blob| u64::from(blob.length) + if blob.uncompressed_length.is_some() { 41 } else { 37 };
+    blobs.iter().map(size_with_header_entry).sum::<u64>() + u64::from(OVERHEAD_BYTES) + 4
 }
 
 pub(super) fn append_header(pack: &mut Vec<u8>, blobs: &[Blob], cipher: &Cipher) -> Result<()> {
@@ -96,13 +98,14 @@ pub(super) fn append_header(pack: &mut Vec<u8>, blobs: &[Blob], cipher: &Cipher)
 /// The blobs that a pack's header lists; none if the header is damaged.
 pub(super) fn read_header(backend: &Backend, pack: &Object) -> Result<Vec<Blob>> {
     let name = object_name(FileType::Pack, &pack.id);
-    let read = |range| backend.store.read(&name, Some(range))?.ok_or_else(|| backend.changed());
-    let Some(end) = pack.size.checked_sub(4) else { return Ok(Vec::new()) };
-    let length = read(end..pack.size)?.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
-    if length == 0 || length > end.min(HEADER_BYTES_MAX) {
+    let read_range = |range| backend.store.read(&name, Some(range))?.ok_or_else(|| backend.changed());
+    let Some(header_end) = pack.size.checked_sub(4) else { return Ok(Vec::new()) };
+    let length =
+        read_range(header_end..pack.size)?.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
+    if length == 0 || length > header_end.min(HEADER_BYTES_MAX) {
         return Ok(Vec::new());
     }
-    let header = backend.cipher.decrypt(&read(end - length..end)?);
+    let header = backend.cipher.decrypt(&read_range(header_end - length..header_end)?);
     Ok(header.and_then(|header| parse_header(&header)).unwrap_or_default())
 }
 

@@ -33,7 +33,7 @@ struct OpenPack {
 
 pub(super) struct Packer<'a> {
     backend: &'a Backend,
-    /// One for data and one for trees.
+    /// The packs being filled: one for data and one for trees.
     open: [Mutex<OpenPack>; 2],
     unindexed: Mutex<IndexFile>,
 }
@@ -51,22 +51,22 @@ impl<'a> Packer<'a> {
         let data = self.backend.store.read(&pack.name(), None)?.ok_or_else(|| self.backend.changed())?;
         let mut decompressor = Decompressor::default();
         blobs.iter().try_for_each(|blob| {
-            let stored = blob.stored_in(&data, 0);
-            match blob.decode(stored, &self.backend.cipher, &mut decompressor) {
-                Some(_) => self.add(*blob, stored),
+            let encrypted = blob.stored_in(&data, 0);
+            match blob.decode(encrypted, &self.backend.cipher, &mut decompressor) {
+                Some(_) => self.add(*blob, encrypted),
                 None => Err(self.backend.unreliable(&pack.name())),
             }
         })
     }
 
-    fn add(&self, blob: Blob, stored: &[u8]) -> Result<()> {
+    fn add(&self, blob: Blob, encrypted: &[u8]) -> Result<()> {
         let mut pack = lock(&self.open[usize::from(blob.kind == BlobType::Tree)]);
         let offset = pack.data.len() as u32;
         pack.blobs.push(Blob { offset, ..blob });
-        pack.data.extend_from_slice(stored);
-        let full = (pack.data.len() >= PACK_BYTES || pack.blobs.len() >= PACK_BLOBS).then(|| take(&mut *pack));
+        pack.data.extend_from_slice(encrypted);
+        let full_pack = (pack.data.len() >= PACK_BYTES || pack.blobs.len() >= PACK_BLOBS).then(|| take(&mut *pack));
         drop(pack);
-        full.map_or(Ok(()), |pack| self.upload(pack))
+        full_pack.map_or(Ok(()), |pack| self.upload(pack))
     }
 
     #[expect(clippy::disallowed_methods, reason = "restic's index records when a pack was written")]
@@ -88,28 +88,29 @@ impl<'a> Packer<'a> {
 
     /// On return, every blob is stored and indexed.
     pub(super) fn finish(&self) -> Result<()> {
-        let open = self.open.iter().map(|pack| take(&mut *lock(pack)));
-        open.filter(|pack| !pack.blobs.is_empty()).try_for_each(|pack| self.upload(pack))?;
+        let open_packs = self.open.iter().map(|pack| take(&mut *lock(pack)));
+        open_packs.filter(|pack| !pack.blobs.is_empty()).try_for_each(|pack| self.upload(pack))?;
         self.write_index()
     }
 
     fn encode_batches(&self, batches: &Mutex<Receiver<Batch>>, failure: &OnceLock<Error>) -> Result<()> {
-        let failed = |error| Error::io("compress a blob", &error);
-        let mut compressor = self.backend.compression().map(Compressor::new).transpose().map_err(failed)?;
+        let compress_error = |error| Error::io("compress a blob", &error);
+        let mut compressor = self.backend.compression().map(Compressor::new).transpose().map_err(compress_error)?;
         let (cipher, mut decompressor) = (&self.backend.cipher, Decompressor::default());
-        let next = || lock(batches).recv().ok().filter(|_| failure.get().is_none());
-        for ((id, kind), mut content) in std::iter::from_fn(next).flatten() {
+        let next_batch = || lock(batches).recv().ok().filter(|_| failure.get().is_none());
+        for ((id, kind), mut content) in std::iter::from_fn(next_batch).flatten() {
             let mut uncompressed_length = None;
             if let Some(compressor) = &mut compressor {
                 uncompressed_length = NonZeroU32::new(content.len() as u32);
-                content = compressor.compress(&content).map_err(failed)?;
+                content = compressor.compress(&content).map_err(compress_error)?;
             }
-            let stored = cipher.encrypt(&take(&mut content))?;
-            let blob = Blob { id, kind, offset: 0, length: stored.len() as u32, uncompressed_length, is_lost: false };
-            if blob.decode(&stored, cipher, &mut decompressor).is_none() {
+            let encrypted = cipher.encrypt(&take(&mut content))?;
+            let blob =
+                Blob { id, kind, offset: 0, length: encrypted.len() as u32, uncompressed_length, is_lost: false };
+            if blob.decode(&encrypted, cipher, &mut decompressor).is_none() {
                 return Err(Error::new("data was corrupted while it was encrypted: test this host's memory"));
             }
-            self.add(blob, &stored)?;
+            self.add(blob, &encrypted)?;
         }
         Ok(())
     }
@@ -138,21 +139,21 @@ impl BlobQueue {
 /// Stores and indexes the blobs that `produce` queues.
 pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQueue) -> Result<T>) -> Result<T> {
     let (packer, failure) = (&Packer::new(backend), &OnceLock::new());
-    let workers = std::thread::available_parallelism().map_or(1, NonZero::get).clamp(2, 4);
+    let worker_count = std::thread::available_parallelism().map_or(1, NonZero::get).clamp(2, 4);
     let produced = std::thread::scope(|scope| {
-        let (sender, batches) = sync_channel(workers);
+        let (sender, batches) = sync_channel(worker_count);
         let batches = Arc::new(Mutex::new(batches));
         // The channel closes when the last worker ends, which unblocks the producer.
-        for batches in vec![batches; workers] {
-            let work = move || packer.encode_batches(&batches, failure).map_err(|error| failure.set(error));
-            let thread = std::thread::Builder::new().spawn_scoped(scope, work);
+        for batches in vec![batches; worker_count] {
+            let run_worker = move || packer.encode_batches(&batches, failure).map_err(|error| failure.set(error));
+            let thread = std::thread::Builder::new().spawn_scoped(scope, run_worker);
             thread.map_err(|error| Error::io("start a thread", &error))?;
         }
         let mut queue = BlobQueue { sender, batch: Vec::new(), bytes: 0 };
         let value = produce(&mut queue)?;
         queue.flush().map(|()| value)
     });
-    let stored = failure.get().cloned().map_or(produced, Err).and_then(|value| packer.finish().map(|()| value));
+    let result = failure.get().cloned().map_or(produced, Err).and_then(|value| packer.finish().map(|()| value));
     // Without an index file, every retry would add another copy of the packs that were uploaded.
-    stored.inspect_err(|_| drop(packer.write_index()))
+    result.inspect_err(|_| drop(packer.write_index()))
 }

@@ -1,8 +1,8 @@
 //! Frees the space of unreferenced blobs, without locks: one prune marks a pack, and a later one deletes it.
 //!
-//! A pack is deleted only if it was already marked when the snapshots were listed, and each blob of it that they need has just been
-//! verified in a live pack. The delay between the two steps protects running restores, other prunes and the backups of release 0.2.0.
-//! It is measured with the store's clock alone.
+//! A pack is deleted only if it was already marked when the snapshots were listed, and each of its blobs that the snapshots need has just
+//! been verified in a live pack. The delay between marking and deletion protects running restores, other prunes and the backups of release
+//! 0.2.0. Only the store's clock measures this delay.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +18,14 @@ use super::survey::{Inspector, Survey};
 use crate::Progress;
 use crate::error::Result;
 
-/// Just under a day, so that the next daily prune deletes what this one marks.
+/// The delay between marking and deleting a pack. It is just under a day, so that each daily prune deletes the packs that the previous one
+/// marked.
 const DELAY: SignedDuration = SignedDuration::from_hours(23);
-/// A damaged snapshot may hide references. This leaves time to bring back a lost object.
+/// The deletion delay while a snapshot is damaged and may hide references. It leaves time to recover a lost object.
 const DELAY_WITH_DAMAGE: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// An object with the store's time at the end of the last prune.
 const LAST_PRUNE: &str = "last-prune";
-/// A pack with less in use is rewritten.
+/// A pack is rewritten if less than this percentage of it is in use.
 const USED_PERCENT_MIN: u64 = 85;
 /// One prune rewrites this much, or a tenth of the repository if that is more.
 const REPACK_BYTES: u64 = 1 << 30;
@@ -35,8 +36,8 @@ const SMALL_OBJECTS_MAX: usize = 8;
 
 pub(super) fn is_due(backend: &Backend) -> Result<bool> {
     let text = backend.store.read(LAST_PRUNE, Some(0..64))?;
-    let last = text.and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
-    last.map_or(Ok(true), |last| Ok(backend.store.now()?.duration_since(last).abs() >= DELAY))
+    let last_prune = text.and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
+    last_prune.map_or(Ok(true), |last_prune| Ok(backend.store.now()?.duration_since(last_prune).abs() >= DELAY))
 }
 
 pub(super) fn prune(backend: &Backend) -> Result<()> {
@@ -53,7 +54,7 @@ pub(super) fn prune(backend: &Backend) -> Result<()> {
     backend.store.write(LAST_PRUNE, &backend.store.now()?.to_string().into())
 }
 
-/// Returns whether it has postponed the repacking.
+/// Runs one prune attempt. Returns whether repacking was postponed.
 fn attempt(inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
     let backend = inspector.backend;
     let (now, earlier_files) = (backend.store.now()?, backend.store.list_ids(FileType::Index)?);
@@ -63,7 +64,7 @@ fn attempt(inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
         return Err(backend.changed());
     }
     let plan = Plan::new(&survey, now, may_postpone);
-    // The next attempt repairs what this finds.
+    // The next attempt repairs any damage that this inspection finds.
     if !inspector.inspect(&mut survey.blobs.index, &Vec::from_iter(plan.relied_on))? {
         return Err(backend.changed());
     }
@@ -80,47 +81,49 @@ struct Plan {
     repacked: Vec<usize>,
     postpones_repacking: bool,
     deleted: Vec<Id>,
-    /// The packs that are copied, or whose blobs lose another copy.
+    /// The packs to verify before applying the plan: those that are copied, and those holding a blob of which another copy is dropped.
     relied_on: BTreeSet<usize>,
 }
 
 impl Plan {
     fn new(survey: &Survey<'_>, now: Timestamp, may_postpone: bool) -> Self {
-        let (index, mut plan, mut in_use) = (&survey.blobs.index, Self::default(), Vec::new());
+        let (index, mut plan, mut used_packs) = (&survey.blobs.index, Self::default(), Vec::new());
         let delay = if survey.damaged.is_empty() { DELAY } else { DELAY_WITH_DAMAGE };
         plan.merge_small_index_files(index);
-        for (number, pack) in index.packs.iter().enumerate() {
+        for (pack_index, pack) in index.packs.iter().enumerate() {
             // A young pack may belong to a running backup, which would have to start again.
             let is_old = age(pack.object.and_then(|object| object.modified), now).abs() >= DELAY;
             let mark_age = pack.files.iter().map(|id| age(index.files[id].modified, now)).min().unwrap_or_default();
             match pack.state {
-                State::Live | State::Unindexed if is_old => match used_blobs(survey, number).as_slice() {
-                    [] => plan.mark(survey, number),
-                    used => in_use.push((number, pack_size(used))),
+                State::Live | State::Unindexed if is_old => match used_blobs(survey, pack_index).as_slice() {
+                    [] => plan.mark(survey, pack_index),
+                    used => used_packs.push((pack_index, pack_size(used))),
                 },
-                State::Marked | State::Retired if mark_age >= delay => plan.delete(survey, number),
+                State::Marked | State::Retired if mark_age >= delay => plan.delete(survey, pack_index),
                 // The store's clock was set back, so the mark is written again.
-                State::Marked | State::Retired if mark_age <= -DELAY => drop(plan.changes.insert(number, pack.state)),
+                State::Marked | State::Retired if mark_age <= -DELAY => {
+                    plan.changes.insert(pack_index, pack.state);
+                }
                 _ => {}
             }
         }
-        let selected = select_for_repacking(index, in_use);
+        let packs_to_repack = select_for_repacking(index, used_packs);
         let frees_space = plan.changes.values().any(|state| *state != State::Live);
-        plan.postpones_repacking = may_postpone && frees_space && !selected.is_empty();
+        plan.postpones_repacking = may_postpone && frees_space && !packs_to_repack.is_empty();
         if !plan.postpones_repacking {
-            selected.iter().for_each(|number| plan.mark(survey, *number));
-            plan.repacked = selected;
+            packs_to_repack.iter().for_each(|pack_index| plan.mark(survey, *pack_index));
+            plan.repacked = packs_to_repack;
         }
         plan
     }
 
     fn merge_small_index_files(&mut self, index: &Index<'_>) {
-        let live = index.packs.iter().enumerate().filter(|(_, pack)| pack.state == State::Live);
-        let entries = live.filter_map(|(number, pack)| Some((number, pack.files.first()?)));
-        let small = entries.filter(|(_, file)| index.files[*file].size < SMALL_INDEX_FILE_BYTES);
-        let (numbers, files): (Vec<_>, BTreeSet<&Id>) = small.unzip();
+        let live_packs = index.packs.iter().enumerate().filter(|(_, pack)| pack.state == State::Live);
+        let entries = live_packs.filter_map(|(pack_index, pack)| Some((pack_index, pack.files.first()?)));
+        let small_entries = entries.filter(|(_, file)| index.files[*file].size < SMALL_INDEX_FILE_BYTES);
+        let (pack_indices, files): (Vec<_>, BTreeSet<&Id>) = small_entries.unzip();
         if files.len() >= SMALL_OBJECTS_MAX {
-            self.changes.extend(numbers.into_iter().map(|number| (number, State::Live)));
+            self.changes.extend(pack_indices.into_iter().map(|pack_index| (pack_index, State::Live)));
         }
     }
 
@@ -129,11 +132,11 @@ impl Plan {
         self.relied_on.extend(holders(survey, number).into_iter().flatten());
     }
 
-    fn delete(&mut self, survey: &Survey<'_>, number: usize) {
-        let (packs, holders) = (&survey.blobs.index.packs, holders(survey, number));
+    fn delete(&mut self, survey: &Survey<'_>, pack_index: usize) {
+        let (packs, holders) = (&survey.blobs.index.packs, holders(survey, pack_index));
         if holders.iter().all(|holder| holder.is_some_and(|holder| packs[holder].is_live_and_online())) {
-            self.changes.insert(number, State::Unindexed);
-            self.deleted.push(packs[number].id);
+            self.changes.insert(pack_index, State::Unindexed);
+            self.deleted.push(packs[pack_index].id);
             self.relied_on.extend(holders.into_iter().flatten());
         }
     }
@@ -151,24 +154,27 @@ fn holders(survey: &Survey<'_>, number: usize) -> BTreeSet<Option<usize>> {
 }
 
 /// The needed blobs whose best copy is in this pack.
-fn used_blobs(survey: &Survey<'_>, number: usize) -> Vec<Blob> {
-    let is_used = |blob: &Blob| survey.needed.contains(&blob.key()) && survey.blobs.holder(blob.key()) == Some(number);
-    survey.blobs.index.packs[number].blobs.iter().copied().filter(is_used).collect()
+fn used_blobs(survey: &Survey<'_>, pack_index: usize) -> Vec<Blob> {
+    let is_used =
+        |blob: &Blob| survey.needed.contains(&blob.key()) && survey.blobs.holder(blob.key()) == Some(pack_index);
+    survey.blobs.index.packs[pack_index].blobs.iter().copied().filter(is_used).collect()
 }
 
-/// Takes packs with their bytes in use, and prefers the emptiest.
+/// Selects the packs to rewrite, emptiest first. `packs` holds each candidate's index and used bytes.
 fn select_for_repacking(index: &Index<'_>, mut packs: Vec<(usize, u64)>) -> Vec<usize> {
-    let percent = |&(number, used): &(usize, u64)| 100 * used / pack_size(&index.packs[number].blobs);
-    let is_small =
-        |&(number, used): &(usize, u64)| used < SMALL_PACK_BYTES && index.packs[number].blobs.len() < PACK_BLOBS / 2;
-    let merges_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
-    let mut budget = REPACK_BYTES.max(packs.iter().map(|(_, used)| used).sum::<u64>() / 10);
-    packs.retain(|pack| index.packs[pack.0].is_live_and_online());
-    packs.retain(|pack| percent(pack) < USED_PERCENT_MIN || (merges_small && is_small(pack)));
-    packs.sort_by_cached_key(percent);
-    let within_budget = |(number, used)| {
-        budget = budget.checked_sub(used)?;
-        Some(number)
+    let used_percent =
+        |&(pack_index, used_bytes): &(usize, u64)| 100 * used_bytes / pack_size(&index.packs[pack_index].blobs);
+    let is_small = |&(pack_index, used_bytes): &(usize, u64)| {
+        used_bytes < SMALL_PACK_BYTES && index.packs[pack_index].blobs.len() < PACK_BLOBS / 2
     };
-    packs.into_iter().filter_map(within_budget).collect()
+    let merges_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
+    let mut budget = REPACK_BYTES.max(packs.iter().map(|(_, used_bytes)| used_bytes).sum::<u64>() / 10);
+    packs.retain(|pack| index.packs[pack.0].is_live_and_online());
+    packs.retain(|pack| used_percent(pack) < USED_PERCENT_MIN || (merges_small && is_small(pack)));
+    packs.sort_by_cached_key(used_percent);
+    let take_from_budget = |(pack_index, used_bytes)| {
+        budget = budget.checked_sub(used_bytes)?;
+        Some(pack_index)
+    };
+    packs.into_iter().filter_map(take_from_budget).collect()
 }

@@ -25,16 +25,16 @@ pub(super) fn repair_suspects(backend: &Backend, progress: &Progress) -> Result<
     })
 }
 
-/// Returns whether anything was changed. A missing pack that returns is found by its header, and indexed again.
+/// Repairs the index, and returns whether it changed. A missing pack that reappears is re-indexed from its header.
 pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<bool> {
     let (index, changes) = (&survey.blobs.index, plan(survey));
     if changes.is_empty() && index.damaged_files.is_empty() {
         return Ok(false);
     }
     let packer = Packer::new(index.backend);
-    for (number, _) in changes.iter().filter(|(_, state)| **state == State::Retired) {
+    for (pack_index, _) in changes.iter().filter(|(_, state)| **state == State::Retired) {
         progress.check_cancelled()?;
-        let pack = &index.packs[*number];
+        let pack = &index.packs[*pack_index];
         packer.copy_from(pack, &Vec::from_iter(pack.blobs.iter().copied().filter(|blob| !blob.is_lost)))?;
     }
     packer.finish()?;
@@ -44,14 +44,14 @@ pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<b
 
 fn plan(survey: &Survey<'_>) -> Changes {
     let (needed, mut changes) = (survey.needed_packs(), Changes::new());
-    for (number, pack) in survey.blobs.index.packs.iter().enumerate() {
-        let state = match (pack.state, pack.is_faulty, needed.contains(&number)) {
+    for (pack_index, pack) in survey.blobs.index.packs.iter().enumerate() {
+        let state = match (pack.state, pack.is_faulty, needed.contains(&pack_index)) {
             _ if pack.object.is_none() => State::Unindexed,
             (State::Live, true, _) | (_, true, true) => State::Retired,
             (State::Retired, false, _) | (State::Marked | State::Unindexed, false, true) => State::Live,
             _ => continue,
         };
-        changes.insert(number, state);
+        changes.insert(pack_index, state);
     }
     changes
 }

@@ -73,11 +73,11 @@ impl Repository {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn list(&self) -> Result<Listing> {
-        let mut found = self.backend.read_snapshots(|_| true)?;
-        sort_as_saved(&mut found.files);
+        let mut snapshot_files = self.backend.read_snapshots(|_| true)?;
+        sort_as_saved(&mut snapshot_files.files);
         Ok(Listing {
-            snapshots: found.files.into_iter().map(summarize).collect(),
-            unreadable: found.unreadable.iter().map(|object| to_hex(&object.id)).collect(),
+            snapshots: snapshot_files.files.into_iter().map(summarize).collect(),
+            unreadable: snapshot_files.unreadable.iter().map(|object| to_hex(&object.id)).collect(),
         })
     }
 
@@ -115,14 +115,14 @@ impl Repository {
         };
         new.tags.iter().for_each(|tag| snapshot.tags.add(tag.clone()));
         snapshot.paths.add(path.clone());
-        let mut earlier = self.backend.read_snapshots(|_| true)?.files;
-        earlier.retain(|file| file.paths.contains(&path));
-        sort_as_saved(&mut earlier);
-        for file in earlier.iter().filter(|file| file.time.timestamp() > new.time) {
+        let mut earlier_snapshots = self.backend.read_snapshots(|_| true)?.files;
+        earlier_snapshots.retain(|file| file.paths.contains(&path));
+        sort_as_saved(&mut earlier_snapshots);
+        for file in earlier_snapshots.iter().filter(|file| file.time.timestamp() > new.time) {
             snapshot.tags.add(after_tag(file));
         }
-        let named = earlier.iter().find(|file| Some(file.id.to_hex().as_str()) == parent);
-        let parent = named.or_else(|| earlier.iter().rfind(|file| file.hostname == new.hostname));
+        let requested_parent = earlier_snapshots.iter().find(|file| Some(file.id.to_hex().as_str()) == parent);
+        let parent = requested_parent.or_else(|| earlier_snapshots.iter().rfind(|file| file.hostname == new.hostname));
         snapshot.parent = parent.map(|file| file.id);
         let source = Source { root: source, name: &name, pass, parent: parent.map(|file| file.tree), progress };
         restart_if_stale(|| {
@@ -137,9 +137,10 @@ impl Repository {
     /// # Errors
     /// Fails if the snapshot is missing or damaged, or the target cannot be written. The caller removes what was restored until then.
     pub fn restore(&self, id: &str, target: &Path, progress: &Progress) -> Result<()> {
-        let found = self.backend.read_snapshots(|candidate| !id.is_empty() && candidate.to_hex().starts_with(id))?;
+        let matching_snapshots =
+            self.backend.read_snapshots(|candidate| !id.is_empty() && candidate.to_hex().starts_with(id))?;
         let store = &self.backend.store;
-        let count = match (found.files.as_slice(), found.unreadable.len()) {
+        let count = match (matching_snapshots.files.as_slice(), matching_snapshots.unreadable.len()) {
             ([snapshot], 0) => return restore(&self.backend, snapshot, target, progress),
             ([], 1) => return Err(store.damaged(&format!("the file of snapshot {id} cannot be decrypted"))),
             ([], 0) => "no",
@@ -178,7 +179,7 @@ impl Repository {
     /// Removes snapshots by their full IDs, in this order. A missing one is no error. Their data stays until it is pruned.
     ///
     /// # Errors
-    /// Fails if an ID is invalid, or the store refuses.
+    /// Fails if an ID is invalid, or the store rejects the deletion.
     pub fn remove_snapshots(&self, ids: &[String]) -> Result<()> {
         parse_ids(ids)?.iter().try_for_each(|id| self.backend.remove(FileType::Snapshot, id))
     }
@@ -199,7 +200,8 @@ impl Repository {
         repair_suspects(&self.backend, progress)
     }
 
-    /// Returns those of these full IDs whose snapshots exist but cannot be restored, as a check that reads no data would.
+    /// Returns the full IDs from `ids` whose snapshots exist but cannot be restored. The result matches that of a check that reads no file
+    /// data.
     ///
     /// # Errors
     /// Fails if an ID is invalid, or the store cannot be read.
@@ -214,8 +216,8 @@ impl Repository {
         })
     }
 
-    /// Marks unreferenced data, and deletes what was marked a day ago and is still unreferenced; 30 days ago while a snapshot is
-    /// damaged. Backups, checks and other prunes may run meanwhile.
+    /// Marks unreferenced data, and deletes data that was marked a day ago and is still unreferenced. The delay is 30 days while a snapshot
+    /// is damaged. Backups, checks and other prunes may run meanwhile.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.

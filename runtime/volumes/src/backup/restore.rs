@@ -31,7 +31,7 @@ const WORKERS: usize = 4;
 const BATCH_BLOBS: usize = 4096;
 /// The blobs that start in the same aligned range of this size are read with one request.
 const REQUEST_BYTES: u64 = 4 << 20;
-/// A longer run of unneeded bytes is worth another request.
+/// The longest gap of unneeded bytes within one request. A longer gap is worth a separate request.
 const GAP_BYTES_MAX: u64 = 512 << 10;
 
 /// A file that waits for content. The worker that writes the last part sets the attributes.
@@ -42,7 +42,7 @@ struct PendingFile {
     missing_parts: AtomicUsize,
 }
 
-/// A blob, and a place that it belongs in.
+/// A blob, and its destination in a restored file.
 #[derive(Clone)]
 struct Part {
     pack: usize,
@@ -75,8 +75,8 @@ pub(super) fn restore(backend: &Backend, snapshot: &SnapshotFile, target: &Path,
 
 fn load_index(backend: &Backend) -> Result<Index<'_>> {
     let mut index = Index::read_files(backend)?;
-    let listed = backend.store.list(FileType::Pack);
-    match listed.and_then(|listed| index.add_listing(listed)).and_then(|()| index.read_headers()) {
+    let pack_listing = backend.store.list(FileType::Pack);
+    match pack_listing.and_then(|pack_listing| index.add_listing(pack_listing)).and_then(|()| index.read_headers()) {
         Err(error) if error.is_retryable() => Err(error),
         // A pack that cannot be accessed matters only if the snapshot needs it, and reading it then fails.
         _ => Ok(index),
@@ -85,19 +85,19 @@ fn load_index(backend: &Backend) -> Result<Index<'_>> {
 
 /// The node of the directory that was backed up.
 fn find_root(blobs: &Blobs<'_>, snapshot: &SnapshotFile) -> Result<Node> {
-    let unsuitable = || {
+    let unsuitable_error = || {
         Error::new(format!(
             "snapshot {} is not a backup of one directory by its absolute path: restore it with restic",
             snapshot.id
         ))
     };
-    let [path] = snapshot.paths.iter().collect::<Vec<_>>()[..] else { return Err(unsuitable()) };
+    let [path] = snapshot.paths.iter().collect::<Vec<_>>()[..] else { return Err(unsuitable_error()) };
     let mut node = Node { subtree: Some(snapshot.tree), ..Node::default() };
     for name in path.split('/').filter(|name| !name.is_empty()) {
-        let children = blobs.read_tree(&*node.subtree.ok_or_else(unsuitable)?)?;
-        node = children.into_iter().find(|child| *child.name() == *name).ok_or_else(unsuitable)?;
+        let children = blobs.read_tree(&*node.subtree.ok_or_else(unsuitable_error)?)?;
+        node = children.into_iter().find(|child| *child.name() == *name).ok_or_else(unsuitable_error)?;
     }
-    if node.is_dir() { Ok(node) } else { Err(unsuitable()) }
+    if node.is_dir() { Ok(node) } else { Err(unsuitable_error()) }
 }
 
 struct Planner<'a> {
@@ -136,10 +136,11 @@ impl Planner<'_> {
 
     fn add_file(&mut self, path: TreePath, Node { node_type, meta, content, .. }: Node) -> Result<()> {
         let attributes = to_attributes(&meta);
-        let links = if meta.inode == 0 { 1 } else { meta.links };
-        if let Some(first) = self.links.record((meta.device_id, meta.inode, meta.size, attributes.mtime), links, &path)
+        let link_count = if meta.inode == 0 { 1 } else { meta.links };
+        if let Some(link_target) =
+            self.links.record((meta.device_id, meta.inode, meta.size, attributes.mtime), link_count, &path)
         {
-            return self.mirror.add_structure(&path, Structure::HardLink(first));
+            return self.mirror.add_structure(&path, Structure::HardLink(link_target));
         }
         if let Some(special) = to_special(&node_type) {
             return self.mirror.add_structure(&path, Structure::Special(special, attributes));
@@ -169,14 +170,14 @@ impl Planner<'_> {
 
     fn send_batch(&mut self) -> Result<()> {
         self.batch.sort_by_key(|part| (part.pack, part.blob.range_in_pack().start));
-        let share_request = |left: &Part, right: &Part| {
-            let (first, second) = (left.blob.range_in_pack(), right.blob.range_in_pack());
+        let can_share_request = |left: &Part, right: &Part| {
+            let (left_range, right_range) = (left.blob.range_in_pack(), right.blob.range_in_pack());
             left.pack == right.pack
-                && first.start / REQUEST_BYTES == second.start / REQUEST_BYTES
-                && second.start <= first.end + GAP_BYTES_MAX
+                && left_range.start / REQUEST_BYTES == right_range.start / REQUEST_BYTES
+                && right_range.start <= left_range.end + GAP_BYTES_MAX
         };
-        for parts in std::mem::take(&mut self.batch).chunk_by(share_request) {
-            self.requests.send(parts.to_vec()).map_err(|_| Error::new("the restore's workers have failed"))?;
+        for request_parts in std::mem::take(&mut self.batch).chunk_by(can_share_request) {
+            self.requests.send(request_parts.to_vec()).map_err(|_| Error::new("the restore's workers have failed"))?;
         }
         Ok(())
     }
@@ -191,17 +192,17 @@ fn run_worker(
 ) -> Result<()> {
     let (mut cursor, mut decompressor) = (Cursor::new(open_root(target)?), Decompressor::default());
     let next_request = || queue.lock().ok()?.recv().ok().filter(|_| failure.get().is_none());
-    while let Some(parts) = next_request() {
-        let start = parts[0].blob.range_in_pack().start;
-        let end = parts.iter().map(|part| part.blob.range_in_pack().end).fold(start, u64::max);
-        let stored = blobs.read_pack(parts[0].pack, start..end)?;
-        for uses in parts.chunk_by(|left, right| left.blob.id == right.blob.id) {
-            let (blob, cipher) = (&uses[0].blob, &blobs.index.backend.cipher);
-            let content = match blob.decode(blob.stored_in(&stored, start), cipher, &mut decompressor) {
+    while let Some(request_parts) = next_request() {
+        let start = request_parts[0].blob.range_in_pack().start;
+        let end = request_parts.iter().map(|part| part.blob.range_in_pack().end).fold(start, u64::max);
+        let pack_data = blobs.read_pack(request_parts[0].pack, start..end)?;
+        for blob_parts in request_parts.chunk_by(|left, right| left.blob.id == right.blob.id) {
+            let (blob, cipher) = (&blob_parts[0].blob, &blobs.index.backend.cipher);
+            let content = match blob.decode(blob.stored_in(&pack_data, start), cipher, &mut decompressor) {
                 Some(content) => content,
                 None => blobs.read(blob.key())?.ok_or_else(|| blobs.unreadable(blob.key()))?,
             };
-            for part in uses {
+            for part in blob_parts {
                 progress.check_cancelled()?;
                 write_part(&mut cursor, part, &content).context("write", &part.file.path)?;
                 progress.add_bytes(content.len() as u64);

@@ -24,13 +24,13 @@ use super::store::{CONFIG, Object, Store, parse_object_name};
 use crate::error::{Error, Result};
 
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(3600);
-/// A refused request is signed again with the server's time if that differs by more.
+/// A rejected request is signed again with the server's time if the clocks differ by more than this.
 const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 pub(super) struct S3Store {
     url: String,
     bucket: Bucket,
-    /// Empty, or ends with a slash.
+    /// The prefix of all object keys. It is empty or ends with a slash.
     prefix: String,
     credentials: Option<Credentials>,
     client: HttpClient,
@@ -115,7 +115,8 @@ impl S3Store {
             self.has_opaque_etags.fetch_or(etag.is_some(), Ordering::Relaxed);
             return Ok(());
         }
-        // The config may be another node's. Any other object is unreferenced, and a check finds it if it stays.
+        // Keep the config, because another node may have written it. Any other bad object is still unreferenced, and a check finds it if
+        // this removal fails.
         if name != CONFIG {
             self.remove(name).ok();
         }
@@ -125,7 +126,7 @@ impl S3Store {
         )))
     }
 
-    /// Returns the body of a successful response, and explains any other.
+    /// Returns the body of a successful response, or an error that explains the failure.
     fn check_response(&self, action: &str, response: Response) -> Result<Bytes> {
         if response.is_success() {
             return Ok(response.body);
@@ -186,14 +187,15 @@ impl Store for S3Store {
     }
 
     fn create(&self) -> Result<()> {
-        // Credentials for an existing bucket often may not create one.
-        let empty = &Bytes::new();
-        if self.send(Method::HEAD, &self.bucket.head_bucket(self.credentials.as_ref()), &[], empty)?.status != 404 {
+        // Check whether the bucket exists first, because credentials for an existing bucket often lack permission to create buckets.
+        let empty_body = &Bytes::new();
+        if self.send(Method::HEAD, &self.bucket.head_bucket(self.credentials.as_ref()), &[], empty_body)?.status != 404
+        {
             return Ok(());
         }
         let response = match self.credentials.as_ref().map(|credentials| self.bucket.create_bucket(credentials)) {
             Some(action) => self.send(Method::PUT, &action, &[], &action.body().into())?,
-            None => self.send(Method::PUT, &self.bucket.put_object(None, ""), &[], empty)?,
+            None => self.send(Method::PUT, &self.bucket.put_object(None, ""), &[], empty_body)?,
         };
         if matches!(response.code(), "BucketAlreadyOwnedByYou" | "BucketAlreadyExists") {
             return Ok(());
@@ -202,7 +204,7 @@ impl Store for S3Store {
     }
 
     fn list(&self, kind: FileType) -> Result<Vec<Object>> {
-        let invalid = || {
+        let invalid_listing_error = || {
             Error::new(format!(
                 "cannot list the backup repository {}: the response is not a valid S3 listing; check the URL",
                 self.url
@@ -211,7 +213,8 @@ impl Store for S3Store {
         let (mut objects, mut token, mut seen_tokens) = (Vec::new(), None::<String>, HashSet::new());
         while seen_tokens.insert(token.clone()) {
             let body = self.check_response("list", self.request_page(kind, token.as_deref())?)?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body)).map_err(|_| invalid())?;
+            let page =
+                ListObjectsV2::parse_response(&String::from_utf8_lossy(&body)).map_err(|_| invalid_listing_error())?;
             for object in page.contents {
                 let name = object.key.strip_prefix(&self.prefix);
                 let Some(id) = name.and_then(|name| parse_object_name(kind, name)) else { continue };
@@ -227,7 +230,7 @@ impl Store for S3Store {
                 return Ok(objects);
             }
         }
-        Err(invalid())
+        Err(invalid_listing_error())
     }
 
     fn now(&self) -> Result<Timestamp> {
@@ -278,7 +281,7 @@ impl Store for S3Store {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        // Without a version ID, so a bucket with Object Lock accepts it and keeps the locked version.
+        // Delete without a version ID, so that a bucket with Object Lock accepts the request and keeps the locked version.
         let key = self.key(name);
         let action = self.bucket.delete_object(self.credentials.as_ref(), &key);
         let response = self.send(Method::DELETE, &action, &[], &Bytes::new())?;

@@ -7,7 +7,7 @@ use super::secrets::Account;
 use crate::error::{Error, Result};
 
 const DEFAULT_REGION: &str = "us-east-1";
-/// A provider's domain, the start of its endpoints' names, and the style that it needs.
+/// Each known provider's domain, endpoint name prefix and required addressing style.
 const PROVIDERS: [(&str, &str, UrlStyle); 5] = [
     (".amazonaws.com", "s3", UrlStyle::Path),
     (".amazonaws.com.cn", "s3", UrlStyle::Path),
@@ -16,7 +16,7 @@ const PROVIDERS: [(&str, &str, UrlStyle); 5] = [
     (".myhuaweicloud.com", "obs", UrlStyle::VirtualHost),
 ];
 
-/// What the name of a known provider's host implies.
+/// The S3 settings implied by the host name of a known provider.
 #[derive(Default)]
 struct Host<'a> {
     bucket: Option<String>,
@@ -28,14 +28,14 @@ fn recognize(host: &str) -> Option<Host<'_>> {
     let (name, service, style) =
         PROVIDERS.iter().find_map(|(domain, service, style)| Some((host.strip_suffix(domain)?, *service, *style)))?;
     let labels: Vec<&str> = name.split('.').collect();
-    let (before, endpoint) = labels.split_at(labels.iter().rposition(|label| label.starts_with(service))?);
+    let (leading_labels, endpoint) = labels.split_at(labels.iter().rposition(|label| label.starts_with(service))?);
     let region = match *endpoint {
         [_, .., region, "vpce"] | [_, .., region] => Some(region),
         [label] => label.strip_prefix("oss-").map(|region| region.trim_end_matches("-internal")),
         [] => None,
     };
-    let has_bucket = !matches!(before, [] | ["s3"]) && !endpoint.contains(&"vpce");
-    Some(Host { bucket: has_bucket.then(|| before.join(".")), region, style: Some(style) })
+    let has_bucket = !matches!(leading_labels, [] | ["s3"]) && !endpoint.contains(&"vpce");
+    Some(Host { bucket: has_bucket.then(|| leading_labels.join(".")), region, style: Some(style) })
 }
 
 /// The bucket, and a prefix that is empty or ends with a slash. The error does not quote the URL, which may hold a password.

@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 /// The longest time without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longer, because the socket's buffer hides the progress of the last megabytes.
+/// The stall timeout for uploads. It is longer than `STALL_TIMEOUT`, because the socket's buffer hides the progress of the last megabytes.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// No attempt starts later than this after the first.
 const RETRY_PERIOD: Duration = Duration::from_secs(13);
@@ -30,7 +30,7 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
-/// A download that averages less counts as stalled.
+/// A download whose average rate is below this counts as stalled.
 const BYTES_PER_SECOND_MIN: u64 = 1024;
 
 pub(super) struct Request<'a> {
@@ -54,7 +54,7 @@ impl Response {
         (200..300).contains(&self.status) && !root.trim_start().starts_with("<Error")
     }
 
-    /// The 404 of a proxy, or that for a missing bucket, says nothing about the object.
+    /// Whether the response means that the object is missing. A 404 from a proxy or for a missing bucket does not.
     pub(super) fn is_missing_object(&self) -> bool {
         self.status == 404 && (self.body.is_empty() || !matches!(self.code(), "" | "NoSuchBucket"))
     }
@@ -123,16 +123,16 @@ impl HttpClient {
             let result = self.handle.block_on(self.attempt(request));
             // One stalled connection to a working server must not end a long backup.
             let has_responded = self.has_responded.fetch_or(result.is_ok(), Ordering::Relaxed);
-            let period =
+            let retry_period =
                 if result.as_ref().is_ok_and(Response::is_throttled) { THROTTLED_RETRY_PERIOD } else { RETRY_PERIOD };
-            let has_time = start.elapsed() + backoff < period || (has_responded && backoff == BACKOFF_FIRST);
+            let has_time = start.elapsed() + backoff < retry_period || (has_responded && backoff == BACKOFF_FIRST);
             if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
                 return result;
             }
-            let requested = result.ok().and_then(|response| response.header("retry-after")?.parse().ok());
-            // Nodes that were refused together must not return together.
+            let retry_after = result.ok().and_then(|response| response.header("retry-after")?.parse().ok());
+            // Add jitter, so that nodes that were rejected at the same time do not retry at the same time.
             let delay = backoff / 2 + backoff * u32::from(random_bytes::<1>()?[0]) / 512;
-            std::thread::sleep(delay.max(Duration::from_secs(requested.unwrap_or(0)).min(period / 4)));
+            std::thread::sleep(delay.max(Duration::from_secs(retry_after.unwrap_or(0)).min(retry_period / 4)));
             backoff = BACKOFF_MAX.min(backoff * 2);
         }
     }

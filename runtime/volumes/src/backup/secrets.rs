@@ -8,15 +8,16 @@ use crate::error::{Error, Result};
 
 /// Reads a password file as restic does: a byte order mark selects the encoding, and surrounding white space is removed.
 pub(super) fn parse_password(file: &[u8]) -> Result<Vec<u8>> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).into_bytes()
+    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(to_code_unit).collect::<Vec<_>>())
+            .into_bytes()
     };
     let decoded = match file {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => rest.to_vec(),
     };
-    // The password may be binary, so the text only measures the white space.
+    // The password may be binary, so the lossy text is used only to measure the surrounding white space.
     let text = String::from_utf8_lossy(&decoded);
     if text.trim().is_empty() {
         return Err(Error::new("the backup password is empty: create one with `openssl rand -hex 32`"));

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 
 /// The name of the object that makes a store a repository.
 pub(super) const CONFIG: &str = "config";
-/// Offsets in a repository have 32 bits.
+/// The maximum object size, because offsets in a repository are 32-bit values.
 pub(super) const OBJECT_BYTES_MAX: u64 = u32::MAX as u64;
 
 /// An entry of a listing.
@@ -19,13 +19,13 @@ pub(super) const OBJECT_BYTES_MAX: u64 = u32::MAX as u64;
 pub(super) struct Object {
     pub(super) id: Id,
     pub(super) size: u64,
-    /// By the store's clock.
+    /// The modification time, according to the store's clock.
     pub(super) modified: Option<Timestamp>,
     /// Whether the object is in a storage class that cannot be read directly.
     pub(super) is_archived: bool,
 }
 
-/// Writes are atomic and durable.
+/// The object storage of a repository. Writes are atomic and durable.
 pub(super) trait Store: Send + Sync {
     /// The repository's URL, for messages.
     fn url(&self) -> &str;
@@ -40,24 +40,24 @@ pub(super) trait Store: Send + Sync {
         Ok(self.list(kind)?.iter().map(|object| object.id).collect())
     }
 
-    /// The time of the clock that dates the objects.
+    /// The current time of the store's clock, which sets the objects' modification times.
     fn now(&self) -> Result<Timestamp>;
 
     /// `None` if the object is missing. A range is cut off at the object's end.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
-    /// An existing [`CONFIG`] is left as it is.
+    /// Writes an object. An existing [`CONFIG`] is never overwritten.
     fn write(&self, name: &str, data: &Bytes) -> Result<()>;
 
     /// Succeeds if the object is missing.
     fn remove(&self, name: &str) -> Result<()>;
 
-    /// Removes what killed writers have left behind.
+    /// Removes the incomplete writes of killed processes.
     fn remove_abandoned_writes(&self) -> Result<()> {
         Ok(())
     }
 
-    /// For damage that no check can repair.
+    /// The error for damage that prevents unlocking the repository, which no check can repair.
     fn cannot_unlock(&self, reason: &str) -> Error {
         Error::new(format!(
             "the backup repository {} is damaged: {reason}; put back `config` and `keys` from a copy or an earlier version, or use a new repository",

@@ -46,8 +46,9 @@ impl<'a> Inspector<'a> {
             let seems_damaged = pack.is_faulty || self.damaged.contains(&pack.id);
             select(pack) || (seems_damaged && pack.state != State::Retired)
         };
-        let selected = Vec::from_iter((0..index.packs.len()).filter(|number| is_selected(&index.packs[*number])));
-        self.inspect(&mut index, &selected)?;
+        let selected_packs =
+            Vec::from_iter((0..index.packs.len()).filter(|pack_index| is_selected(&index.packs[*pack_index])));
+        self.inspect(&mut index, &selected_packs)?;
         let mut inspected = HashSet::new();
         loop {
             let blobs = Blobs::new(index);
@@ -58,33 +59,34 @@ impl<'a> Inspector<'a> {
             }
             index = blobs.index;
             index.check_current()?;
-            if let Some(number) = suspects.iter().find(|number| !inspected.insert(**number)) {
-                return Err(self.backend.unreliable(&index.packs[*number].name()));
+            if let Some(pack_index) = suspects.iter().find(|pack_index| !inspected.insert(**pack_index)) {
+                return Err(self.backend.unreliable(&index.packs[*pack_index].name()));
             }
             self.inspect(&mut index, &suspects)?;
         }
     }
 
     /// Reads these packs, and records in the index which of their blobs are lost. Returns whether all are intact.
-    pub(super) fn inspect(&mut self, index: &mut Index<'_>, numbers: &[usize]) -> Result<bool> {
-        for batch in numbers.chunks(64) {
-            let results = map_in_parallel(batch, |number| {
-                let pack = &index.packs[*number];
-                let is_known = !pack.is_faulty && self.intact.contains(&pack.id);
-                let object = pack.object.filter(|object| !is_known && !object.is_archived && !pack.blobs.is_empty());
+    pub(super) fn inspect(&mut self, index: &mut Index<'_>, pack_indices: &[usize]) -> Result<bool> {
+        for batch in pack_indices.chunks(64) {
+            let results = map_in_parallel(batch, |pack_index| {
+                let pack = &index.packs[*pack_index];
+                let is_known_intact = !pack.is_faulty && self.intact.contains(&pack.id);
+                let object =
+                    pack.object.filter(|object| !is_known_intact && !object.is_archived && !pack.blobs.is_empty());
                 object.map(|object| self.read_pack(pack, &object)).transpose()
             })?;
-            for (number, result) in batch.iter().zip(results) {
-                let Some((matches_hash, lost)) = result else { continue };
-                let pack = &mut index.packs[*number];
-                pack.is_faulty = !matches_hash || !pack.has_expected_size() || lost.contains(&true);
-                pack.blobs.iter_mut().zip(lost).for_each(|(blob, is_lost)| blob.is_lost = is_lost);
+            for (pack_index, result) in batch.iter().zip(results) {
+                let Some((matches_hash, lost_flags)) = result else { continue };
+                let pack = &mut index.packs[*pack_index];
+                pack.is_faulty = !matches_hash || !pack.has_expected_size() || lost_flags.contains(&true);
+                pack.blobs.iter_mut().zip(lost_flags).for_each(|(blob, is_lost)| blob.is_lost = is_lost);
                 self.bytes_read += pack.object.map_or(0, |object| object.size);
                 let results = if pack.is_faulty { &mut self.damaged } else { &mut self.intact };
                 results.insert(pack.id);
             }
         }
-        Ok(numbers.iter().all(|number| !index.packs[*number].is_faulty))
+        Ok(pack_indices.iter().all(|pack_index| !index.packs[*pack_index].is_faulty))
     }
 
     /// Whether the pack matches its hash, and for each blob whether it is lost.
@@ -99,13 +101,13 @@ impl<'a> Inspector<'a> {
 }
 
 impl Survey<'_> {
-    /// Rules out that a prune or a removed snapshot explains what was found.
+    /// Confirms that the damage found is not just the effect of a concurrent prune or snapshot removal.
     fn confirmed(mut self) -> Result<Self> {
         let index = &self.blobs.index;
         index.check_current()?;
         if !self.damaged.is_empty() {
-            let listed = index.backend.store.list_ids(FileType::Snapshot)?;
-            self.damaged.retain(|id| listed.contains(id));
+            let snapshot_ids = index.backend.store.list_ids(FileType::Snapshot)?;
+            self.damaged.retain(|id| snapshot_ids.contains(id));
         }
         Ok(self)
     }
@@ -135,29 +137,33 @@ fn trace_snapshots(
     snapshots: &Snapshots,
     progress: &Progress,
 ) -> Result<(HashSet<BlobKey>, BTreeSet<Id>)> {
-    let (mut needed, mut is_complete) = (HashSet::new(), HashMap::<Id, bool>::new());
-    // A tree is on the stack twice: to be read, and then with its subtrees, to be judged after them.
+    let (mut needed_blobs, mut completeness_by_tree) = (HashSet::new(), HashMap::<Id, bool>::new());
+    // Each tree is pushed twice: first to read it, and then with its subtree IDs, to check its completeness after theirs.
     let mut stack = Vec::from_iter(snapshots.files.iter().map(|file| (*file.tree, None::<Vec<Id>>)));
     while let Some((id, subtrees)) = stack.pop() {
         progress.check_cancelled()?;
         let key = (id, BlobType::Tree);
         if let Some(subtrees) = subtrees {
-            if subtrees.iter().any(|subtree| is_complete.get(subtree) != Some(&true)) {
-                is_complete.insert(id, false);
+            if subtrees.iter().any(|subtree| completeness_by_tree.get(subtree) != Some(&true)) {
+                completeness_by_tree.insert(id, false);
             }
-        } else if needed.insert(key)
+        } else if needed_blobs.insert(key)
             && let Some(json) = blobs.read(key)?
         {
             let References { nodes } =
                 serde_json::from_slice(&json).map_err(|_| blobs.index.backend.unsupported(&format!("tree {id}")))?;
             let data = nodes.iter().flat_map(|node| node.content.iter().flatten()).map(|id| (*id, BlobType::Data));
-            is_complete.insert(id, data.clone().chain([key]).all(|key| blobs.holder(key).is_some()));
-            needed.extend(data);
+            completeness_by_tree.insert(id, data.clone().chain([key]).all(|key| blobs.holder(key).is_some()));
+            needed_blobs.extend(data);
             let subtrees = nodes.iter().filter_map(|node| node.subtree);
             stack.push((id, Some(subtrees.clone().collect())));
             stack.extend(subtrees.map(|id| (id, None)));
         }
     }
-    let incomplete = snapshots.files.iter().filter(|file| is_complete.get(&*file.tree) != Some(&true));
-    Ok((needed, incomplete.map(|file| *file.id).chain(snapshots.unreadable.iter().map(|file| file.id)).collect()))
+    let incomplete_snapshots =
+        snapshots.files.iter().filter(|file| completeness_by_tree.get(&*file.tree) != Some(&true));
+    Ok((
+        needed_blobs,
+        incomplete_snapshots.map(|file| *file.id).chain(snapshots.unreadable.iter().map(|file| file.id)).collect(),
+    ))
 }

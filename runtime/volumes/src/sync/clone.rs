@@ -27,10 +27,12 @@ const THREADS_MAX: usize = 8;
 /// Whether files in the directory `source` can be reflinked into the directory `target`. Changes neither.
 #[must_use]
 pub fn supports_reflinks(source: &Path, target: &Path) -> bool {
-    let create =
+    let create_temp_file =
         |directory| fs::open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR).map(File::from);
-    let (Ok(mut from), Ok(to)) = (create(source), create(target)) else { return false };
-    from.write_all(&[1; PAGE_BYTES]).is_ok() && fs::ioctl_ficlone(&to, &from).is_ok()
+    let (Ok(mut source_file), Ok(target_file)) = (create_temp_file(source), create_temp_file(target)) else {
+        return false;
+    };
+    source_file.write_all(&[1; PAGE_BYTES]).is_ok() && fs::ioctl_ficlone(&target_file, &source_file).is_ok()
 }
 
 /// Makes `target` a copy of `source`. It does not flush the copy.
@@ -75,27 +77,31 @@ fn clone_with_cache(
             records.push(&record)?;
             continue;
         }
-        let from = inode.open_for_reading().context("open", &path)?;
-        let to = copy.open_for_writing().context("open the copy of", &path)?;
+        let source_file = inode.open_for_reading().context("open", &path)?;
+        let target_file = copy.open_for_writing().context("open the copy of", &path)?;
         let source = match pass {
-            Pass::Live => stamper.reliable_stamp(&from, &inode.status).context("flush", &path)?,
-            // A flush would add to the pause.
+            Pass::Live => stamper.reliable_stamp(&source_file, &inode.status).context("flush", &path)?,
+            // A reliable stamp needs a flush, which would lengthen the writers' pause.
             Pass::Final => None,
         };
         let open_fingerprints =
             |size| Fingerprints::open(state.open_fingerprints(&copy)?, stamper.stamp(&copy.status), size);
-        let fingerprints = copier.copy((&inode, &from), (&copy, &to), open_fingerprints).context("copy", &path)?;
+        let fingerprints =
+            copier.copy((&inode, &source_file), (&copy, &target_file), open_fingerprints).context("copy", &path)?;
         Attributes::read(&inode)
-            .and_then(|attributes| attributes.apply(&to))
+            .and_then(|attributes| attributes.apply(&target_file))
             .context("copy the attributes of", &path)?;
         if pass == Pass::Final {
             inode.check_unchanged(&path)?;
         }
         if let Some(fingerprints) = fingerprints {
-            to.metadata().and_then(|status| fingerprints.publish(stamper.stamp(&status))).context("copy", &path)?;
+            target_file
+                .metadata()
+                .and_then(|status| fingerprints.publish(stamper.stamp(&status)))
+                .context("copy", &path)?;
         }
         if source.is_some() {
-            let target = stamp_target(&stamper, &to.metadata().context("copy", &path)?);
+            let target = stamp_target(&stamper, &target_file.metadata().context("copy", &path)?);
             records.push(&Record { path, source, target, has_hashes: false })?;
         }
     }
@@ -117,23 +123,30 @@ impl Copier<'_> {
     /// Reflinks the file, or else writes the pages that differ. Returns the fingerprints to publish.
     fn copy(
         &mut self,
-        (source, from): (&Inode, &File),
-        (copy, to): (&Inode, &File),
+        (source, source_file): (&Inode, &File),
+        (copy, target_file): (&Inode, &File),
         open_fingerprints: impl FnOnce(u64) -> io::Result<Fingerprints>,
     ) -> io::Result<Option<Fingerprints>> {
         let size = source.status.len();
         if copy.status.len() > size {
-            to.set_len(size)?;
+            target_file.set_len(size)?;
         }
-        if self.reflink(source.status.dev(), from, to)? {
+        if self.reflink(source.status.dev(), source_file, target_file)? {
             self.progress.add_bytes(size);
-            return set_size(to, size).map(|()| None);
+            return set_size(target_file, size).map(|()| None);
         }
         let (old_size, is_large) = (copy.status.len().min(size), size >= LARGE_FILE_BYTES);
         let fingerprints = (is_large && self.cache_bytes == 0 && fingerprints::are_fast())
             .then(|| open_fingerprints(size))
             .transpose()?;
-        let patch = Patch { from, size, to, old_size, fingerprints: fingerprints.as_ref(), progress: self.progress };
+        let patch = Patch {
+            from: source_file,
+            size,
+            to: target_file,
+            old_size,
+            fingerprints: fingerprints.as_ref(),
+            progress: self.progress,
+        };
         patch.apply(if is_large { self.threads } else { 1 }, &mut self.buffers)?;
         Ok(fingerprints)
     }
@@ -145,7 +158,7 @@ impl Copier<'_> {
         match fs::ioctl_ficlone(to, from) {
             Ok(()) => return Ok(true),
             Err(Errno::NOTSUP | Errno::NOTTY | Errno::NOSYS) => self.device_without_reflinks = Some(device),
-            // btrfs answers EINVAL for a file without copy-on-write.
+            // btrfs returns EINVAL for a file without copy-on-write.
             Err(Errno::XDEV | Errno::INVAL | Errno::AGAIN | Errno::TXTBSY) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,8 +1,8 @@
 //! Fingerprints of the blocks of a large local copy, so that a later pass reads the source and not the copy as well.
 //!
-//! A fingerprint is the block's AES-GCM tag under a random key, which is faster than a cryptographic hash.
-//! Neither key nor tags leave the private state directory, so two blocks collide with a probability below 2^-115,
-//! whoever chooses them. The ciphertext is discarded, which is why the nonce may be constant.
+//! A fingerprint is the block's AES-GCM tag under a random key, which is faster than a cryptographic hash. Neither key nor tags leave the
+//! private state directory, so two blocks collide with a probability below 2^-115, even if an attacker chooses them. The ciphertext is
+//! discarded, which is why the nonce may be constant.
 //!
 //! The file holds the copy's stamp, the key, and one tag for each block. The stamp is zero while the copy changes.
 
@@ -28,7 +28,7 @@ pub(super) struct Fingerprints {
     key: LessSafeKey,
 }
 
-/// Without AES instructions, reading the copy is faster.
+/// Whether fingerprinting is fast on this CPU. Without AES instructions, reading the copy is faster.
 pub(super) fn are_fast() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::arch::is_x86_feature_detected!("aes");
@@ -40,11 +40,11 @@ pub(super) fn are_fast() -> bool {
 
 impl Fingerprints {
     /// Keeps the tags of the first `size` bytes if the copy still has the stamp that they were published with.
-    pub(super) fn open(file: File, copy: Stamp, size: u64) -> io::Result<Self> {
+    pub(super) fn open(file: File, copy_stamp: Stamp, size: u64) -> io::Result<Self> {
         let mut header = [Field::default(); 2];
         read_up_to(&file, 0, header.as_flattened_mut())?;
         let [stamp, mut key] = header;
-        if stamp != copy.to_le_bytes() {
+        if stamp != copy_stamp.to_le_bytes() {
             // No earlier tag matches under a new key.
             SystemRandom::new().fill(&mut key).map_err(cipher_error)?;
         }
@@ -53,17 +53,17 @@ impl Fingerprints {
         Ok(Self { file, key: LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &key).map_err(cipher_error)?) })
     }
 
-    /// Stores the tags of a segment, and returns which of its blocks had another. The caller has to copy those.
+    /// Stores the tags of a segment, and returns which blocks' tags have changed. The caller must copy those blocks.
     pub(super) fn update(
         &self,
         offset: u64,
         segment: &[u8],
         scratch: &mut Vec<u8>,
     ) -> io::Result<[bool; SEGMENT_BLOCKS]> {
-        let mut old = [Field::default(); SEGMENT_BLOCKS];
-        read_up_to(&self.file, tag_position(offset), old.as_flattened_mut())?;
-        let mut new = old;
-        for (block, field) in segment.chunks(BLOCK_BYTES).zip(&mut new) {
+        let mut old_tags = [Field::default(); SEGMENT_BLOCKS];
+        read_up_to(&self.file, tag_position(offset), old_tags.as_flattened_mut())?;
+        let mut new_tags = old_tags;
+        for (block, field) in segment.chunks(BLOCK_BYTES).zip(&mut new_tags) {
             scratch.clear();
             // glibc copies larger pieces with `rep movsb`, which takes three times as long as the cipher on some AMD CPUs.
             block.chunks(2048).for_each(|piece| scratch.extend_from_slice(piece));
@@ -71,10 +71,10 @@ impl Fingerprints {
             let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), scratch).map_err(cipher_error)?;
             field.copy_from_slice(tag.as_ref());
         }
-        if new != old {
-            self.file.write_all_at(new.as_flattened(), tag_position(offset))?;
+        if new_tags != old_tags {
+            self.file.write_all_at(new_tags.as_flattened(), tag_position(offset))?;
         }
-        Ok(std::array::from_fn(|index| new[index] != old[index]))
+        Ok(std::array::from_fn(|index| new_tags[index] != old_tags[index]))
     }
 
     /// Declares the tags valid for the complete copy with this stamp.

@@ -15,7 +15,7 @@ use crate::tree::content::{
     PAGE_BYTES, SEGMENT_BYTES, is_zero, next_segment, read_segment, select_runs, set_size, write_sparse,
 };
 
-/// For the source and for the copy.
+/// Read buffers: one for the source and one for the copy.
 pub(super) type Buffers = [Vec<u8>; 2];
 
 /// The update of one file.
@@ -23,7 +23,7 @@ pub(super) struct Patch<'a> {
     pub(super) from: &'a File,
     pub(super) size: u64,
     pub(super) to: &'a File,
-    /// At most `size`.
+    /// The copy's size before the update, capped at `size`.
     pub(super) old_size: u64,
     pub(super) fingerprints: Option<&'a Fingerprints>,
     pub(super) progress: &'a Progress,
@@ -34,25 +34,27 @@ impl Patch<'_> {
     pub(super) fn apply(&self, threads: usize, buffers: &mut Buffers) -> io::Result<()> {
         let position = &Mutex::new(0);
         thread::scope(|scope| {
-            let work = || self.copy_segments(position, &mut Buffers::default());
-            let helpers: Vec<_> = (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)).collect();
+            let run_worker = || self.copy_segments(position, &mut Buffers::default());
+            let workers: Vec<_> =
+                (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, run_worker)).collect();
             self.copy_segments(position, buffers)?;
-            helpers
+            workers
                 .into_iter()
-                .try_for_each(|helper| helper.join().map_err(|_| io::Error::other("a thread panicked"))?)
+                .try_for_each(|worker| worker.join().map_err(|_| io::Error::other("a thread panicked"))?)
         })?;
         set_size(self.to, self.size)
     }
 
-    fn copy_segments(&self, position: &Mutex<u64>, [new, old]: &mut Buffers) -> io::Result<()> {
+    fn copy_segments(&self, position: &Mutex<u64>, [new_data, old_data]: &mut Buffers) -> io::Result<()> {
         while let Some(offset) = self.take_segment(position)? {
             self.progress.check_cancelled().map_err(io::Error::other)?;
-            read_segment(self.from, offset, self.size, new)?;
-            let changed = self.fingerprints.map(|stored| stored.update(offset, new, old)).transpose()?;
-            for run in select_runs(new.len(), BLOCK_BYTES, |block| {
-                changed.is_none_or(|changed| changed[block.start / BLOCK_BYTES])
+            read_segment(self.from, offset, self.size, new_data)?;
+            let changed_blocks =
+                self.fingerprints.map(|stored| stored.update(offset, new_data, old_data)).transpose()?;
+            for run in select_runs(new_data.len(), BLOCK_BYTES, |block| {
+                changed_blocks.is_none_or(|changed_blocks| changed_blocks[block.start / BLOCK_BYTES])
             }) {
-                self.write_differences(offset + run.start as u64, &new[run], old)?;
+                self.write_differences(offset + run.start as u64, &new_data[run], old_data)?;
             }
         }
         Ok(())
@@ -61,8 +63,9 @@ impl Patch<'_> {
     /// The next segment in which either file has data.
     fn take_segment(&self, position: &Mutex<u64>) -> io::Result<Option<u64>> {
         let mut position = position.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = [next_segment(self.from, *position, self.size)?, next_segment(self.to, *position, self.old_size)?];
-        Ok(next.into_iter().flatten().min().inspect(|offset| *position = offset + SEGMENT_BYTES))
+        let next_offsets =
+            [next_segment(self.from, *position, self.size)?, next_segment(self.to, *position, self.old_size)?];
+        Ok(next_offsets.into_iter().flatten().min().inspect(|offset| *position = offset + SEGMENT_BYTES))
     }
 
     fn write_differences(&self, offset: u64, new: &[u8], old: &mut Vec<u8>) -> io::Result<()> {

@@ -26,11 +26,11 @@ pub(super) const BLOCK_BYTES: usize = 16 << 10;
 pub(super) const HASH_BYTES: usize = blake3::OUT_LEN;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// From the receiver.
+/// A message from the receiver to the sender.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
     File(TreePath),
-    /// The block hashes of one segment of that file. Offsets ascend, and segments without data are left out.
+    /// The block hashes of one segment of the requested file. Offsets ascend, and segments without data are left out.
     Segment {
         offset: u64,
         hashes: ByteBuf,
@@ -38,7 +38,7 @@ pub(crate) enum Request {
     Done,
 }
 
-/// From the sender.
+/// A message from the sender to the receiver.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Reply {
     Structure(TreePath, Structure),
@@ -54,7 +54,7 @@ pub(crate) enum Reply {
         offset: u64,
         data: ByteBuf,
     },
-    /// With a stamp if a later pass may rely on it.
+    /// Ends a file's content. It includes a stamp only if a later pass may rely on that stamp.
     EndOfFile {
         size: u64,
         attributes: Attributes,
@@ -67,8 +67,8 @@ pub(crate) enum Reply {
 
 /// The concatenated hashes of the blocks of `data`. Zeros hash to zeros, so holes need no stored hash.
 pub(super) fn hash_blocks(data: &[u8]) -> Vec<u8> {
-    let hash = |block| if is_zero(block) { [0; HASH_BYTES] } else { blake3::hash(block).into() };
-    data.chunks(BLOCK_BYTES).map(hash).collect::<Vec<_>>().into_flattened()
+    let hash_block = |block| if is_zero(block) { [0; HASH_BYTES] } else { blake3::hash(block).into() };
+    data.chunks(BLOCK_BYTES).map(hash_block).collect::<Vec<_>>().into_flattened()
 }
 
 /// The length of the hashes of this many bytes.

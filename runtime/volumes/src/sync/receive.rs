@@ -24,7 +24,7 @@ use crate::{Pass, Progress};
 /// The approximate size of a batch of requests: thousands of files, or the hashes of 256 MiB.
 const BATCH_BYTES: usize = 512 << 10;
 const REQUEST_OVERHEAD_BYTES: usize = 32;
-/// A smaller file is hashed again when it is needed.
+/// The minimum size of a file whose block hashes are stored. A smaller file is hashed again when needed.
 const STORED_HASHES_FILE_BYTES_MIN: u64 = 256 << 10;
 
 /// Makes `target` a copy of the tree that [`send_tree`](crate::send_tree) serves. The copy is durable on return.
@@ -77,15 +77,15 @@ impl Receiver<'_> {
         self.connection.send(&(VERSION, self.pass))?;
         let unsent = self.receive_list(Mirror::new(create_root(target)?))?;
         let requests = Requests { unsent, hashing: None, unanswered: VecDeque::new(), is_done: false };
-        let mut updated = self.state.create_list(UPDATED)?;
-        let result = self.receive_content(requests, &mut updated);
+        let mut updated_records = self.state.create_list(UPDATED)?;
+        let result = self.receive_content(requests, &mut updated_records);
         // After a lost connection, the next pass can skip the files that are complete.
         if result.as_ref().err().is_none_or(Error::is_retryable) {
             sync_file_system(target)?;
             if device(target)? != device(&self.state.path)? {
                 sync_file_system(&self.state.path)?;
             }
-            updated.publish()?;
+            updated_records.publish()?;
         }
         result
     }
@@ -99,19 +99,19 @@ impl Receiver<'_> {
     }
 
     fn receive_list(&mut self, mut mirror: Mirror) -> Result<FrameReader<Wanted>> {
-        let mut unchanged = self.state.create_list(UNCHANGED)?;
-        let mut needed = Spool::new(&self.state.path).context("write to", &self.state.path)?;
+        let mut unchanged_records = self.state.create_list(UNCHANGED)?;
+        let mut needed_files = Spool::new(&self.state.path).context("write to", &self.state.path)?;
         loop {
             match self.next_reply()? {
                 Reply::Structure(path, structure) => mirror.add_structure(&path, structure)?,
                 Reply::File { path, size, stamp } => {
                     let target = self.stamper.stamp(&mirror.add_file(&path)?.status);
                     match self.state.find_record(&path, target) {
-                        Some(record) if record.source == Some(stamp) => unchanged.push(&record)?,
+                        Some(record) if record.source == Some(stamp) => unchanged_records.push(&record)?,
                         record => {
                             let has_valid_hashes = record.is_some_and(|record| record.has_hashes);
                             let stores_hashes = has_valid_hashes || size >= STORED_HASHES_FILE_BYTES_MIN;
-                            needed
+                            needed_files
                                 .push(&Wanted { path, stores_hashes, has_valid_hashes })
                                 .context("write to", &self.state.path)?;
                         }
@@ -122,37 +122,41 @@ impl Receiver<'_> {
             }
         }
         mirror.finish()?;
-        unchanged.publish()?;
+        unchanged_records.publish()?;
         self.state.remove_list(UPDATED)?;
         self.state.sync_directory()?;
-        needed.into_reader().context("write to", &self.state.path)
+        needed_files.into_reader().context("write to", &self.state.path)
     }
 
-    fn receive_content(&mut self, mut requests: Requests, updated: &mut RecordList) -> Result<()> {
-        let mut current = None;
+    fn receive_content(&mut self, mut requests: Requests, updated_records: &mut RecordList) -> Result<()> {
+        let mut current_file = None;
         loop {
             match self.next_reply()? {
                 Reply::NeedRequests if requests.unanswered.len() <= 1 => self.send_requests(&mut requests)?,
                 Reply::Blocks { offset, data } => {
-                    let file = self.answered_file(current.take(), &mut requests)?;
+                    let file = self.answered_file(current_file.take(), &mut requests)?;
                     file.write_blocks(offset, &data).context("write", &file.needed.path)?;
                     self.progress.add_bytes(data.len() as u64);
-                    current = Some(file);
+                    current_file = Some(file);
                 }
                 Reply::EndOfFile { size, attributes, stamp } => {
-                    let file = self.answered_file(current.take(), &mut requests)?;
+                    let file = self.answered_file(current_file.take(), &mut requests)?;
                     let target =
                         self.stamper.stamp(&file.finish(size, &attributes).context("write", &file.needed.path)?);
-                    updated.push(&Record {
+                    updated_records.push(&Record {
                         path: file.needed.path,
                         source: stamp,
                         target,
                         has_hashes: file.hashes.is_some(),
                     })?;
                 }
-                // The next pass removes it.
-                Reply::Vanished if self.pass == Pass::Live => drop(self.answered_file(current.take(), &mut requests)?),
-                Reply::Done if requests.is_done && requests.unanswered.is_empty() && current.is_none() => return Ok(()),
+                // The source file has vanished. The next pass removes its copy.
+                Reply::Vanished if self.pass == Pass::Live => {
+                    drop(self.answered_file(current_file.take(), &mut requests)?)
+                }
+                Reply::Done if requests.is_done && requests.unanswered.is_empty() && current_file.is_none() => {
+                    return Ok(());
+                }
                 _ => return Err(protocol_error("a reply is out of order")),
             }
         }
@@ -214,25 +218,25 @@ struct TargetFile {
 
 impl TargetFile {
     fn discard_invalid_hashes(mut self) -> io::Result<Self> {
-        if let Some(stored) = &self.hashes {
-            self.needed.has_valid_hashes &= stored.metadata()?.len() == hashes_length(self.old_size);
+        if let Some(hash_file) = &self.hashes {
+            self.needed.has_valid_hashes &= hash_file.metadata()?.len() == hashes_length(self.old_size);
             if !self.needed.has_valid_hashes {
-                set_size(stored, 0)?;
+                set_size(hash_file, 0)?;
             }
         }
         Ok(self)
     }
 
     fn segment_hashes(&self, offset: u64, buffer: &mut Vec<u8>) -> io::Result<Vec<u8>> {
-        if let Some(stored) = self.hashes.as_ref().filter(|_| self.needed.has_valid_hashes) {
+        if let Some(hash_file) = self.hashes.as_ref().filter(|_| self.needed.has_valid_hashes) {
             let mut hashes = vec![0; hashes_length(SEGMENT_BYTES.min(self.old_size - offset)) as usize];
-            stored.read_exact_at(&mut hashes, hashes_length(offset))?;
+            hash_file.read_exact_at(&mut hashes, hashes_length(offset))?;
             return Ok(hashes);
         }
         read_segment(&self.file, offset, self.old_size, buffer)?;
         let hashes = hash_blocks(buffer);
-        if let Some(stored) = &self.hashes {
-            stored.write_all_at(&hashes, hashes_length(offset))?;
+        if let Some(hash_file) = &self.hashes {
+            hash_file.write_all_at(&hashes, hashes_length(offset))?;
         }
         Ok(hashes)
     }
@@ -242,13 +246,15 @@ impl TargetFile {
             return Err(invalid_data("the source node sent an invalid offset"));
         }
         write_sparse(&self.file, offset, data, self.old_size)?;
-        self.hashes.as_ref().map_or(Ok(()), |stored| stored.write_all_at(&hash_blocks(data), hashes_length(offset)))
+        self.hashes
+            .as_ref()
+            .map_or(Ok(()), |hash_file| hash_file.write_all_at(&hash_blocks(data), hashes_length(offset)))
     }
 
     fn finish(&self, size: u64, attributes: &Attributes) -> io::Result<std::fs::Metadata> {
         set_size(&self.file, size)?;
-        if let Some(stored) = &self.hashes {
-            set_size(stored, hashes_length(size))?;
+        if let Some(hash_file) = &self.hashes {
+            set_size(hash_file, hashes_length(size))?;
         }
         attributes.apply(&self.file)?;
         self.file.metadata()

@@ -107,7 +107,7 @@ impl Sender<'_> {
         let file = inode.open_for_reading().context("open", path)?;
         let stamp = match pass {
             Pass::Live => stamper.reliable_stamp(&file, &inode.status).context("flush", path)?,
-            // A flush would add to the downtime.
+            // A reliable stamp needs a flush, which would add to the downtime.
             Pass::Final => None,
         };
         let (size, attributes) = (inode.status.len(), Attributes::read(inode).context("read", path)?);
@@ -120,20 +120,20 @@ impl Sender<'_> {
 
     /// Compares every segment in which either side has data.
     fn send_changed_blocks(&mut self, path: &TreePath, file: &File, size: u64) -> Result<()> {
-        let (mut position, mut theirs) = (0, None);
+        let (mut position, mut receiver_segment) = (0, None);
         loop {
             self.progress.check_cancelled()?;
-            if theirs.is_none() {
-                theirs = self.next_hashes()?;
+            if receiver_segment.is_none() {
+                receiver_segment = self.next_hashes()?;
             }
-            let ours = next_segment(file, position, size).context("read", path)?;
-            let next = theirs.iter().map(|(offset, _)| *offset).chain(ours).min();
-            let Some(offset) = next.filter(|offset| *offset < size) else { return Ok(()) };
+            let local_offset = next_segment(file, position, size).context("read", path)?;
+            let next_offset = receiver_segment.iter().map(|(offset, _)| *offset).chain(local_offset).min();
+            let Some(offset) = next_offset.filter(|offset| *offset < size) else { return Ok(()) };
             read_segment(file, offset, size, &mut self.buffer).context("read", path)?;
-            let new = hash_blocks(&self.buffer);
-            let mut old = theirs.take_if(|(start, _)| *start == offset).unwrap_or_default().1;
-            old.resize(new.len(), 0);
-            for run in select_runs(new.len(), HASH_BYTES, |hash| new[hash.clone()] != old[hash]) {
+            let new_hashes = hash_blocks(&self.buffer);
+            let mut old_hashes = receiver_segment.take_if(|(start, _)| *start == offset).unwrap_or_default().1;
+            old_hashes.resize(new_hashes.len(), 0);
+            for run in select_runs(new_hashes.len(), HASH_BYTES, |hash| new_hashes[hash.clone()] != old_hashes[hash]) {
                 let [start, end] =
                     [run.start, run.end].map(|at| (at / HASH_BYTES * BLOCK_BYTES).min(self.buffer.len()));
                 let data = ByteBuf::from(&self.buffer[start..end]);

@@ -3,8 +3,8 @@
 //! | file | content |
 //! |---|---|
 //! | `unchanged`, `updated` | the records of the files that the last pass skipped and wrote, each in walk order |
-//! | `DEVICE-INODE.hashes` | the block hashes of a large target file; valid only while a record says so |
-//! | `DEVICE-INODE.fingerprints` | their counterpart for a local copy, which says itself when it is valid |
+//! | `DEVICE-INODE.hashes` | the block hashes of a large target file; valid only while the file's record in those lists marks them valid |
+//! | `DEVICE-INODE.fingerprints` | the block fingerprints of a local copy; valid only while the stamp in the header matches the copy |
 //!
 //! A file's record is dropped before its content changes, and is published again only once that content is complete.
 
@@ -52,8 +52,10 @@ impl State {
             result => result.context("lock", path)?,
         }
         let mut previous = Vec::new();
-        for list in [path.join(UNCHANGED), path.join(UPDATED)] {
-            if let Some(mut reader) = if_present(File::open(&list)).context("open", &list)?.map(FrameReader::new) {
+        for list_path in [path.join(UNCHANGED), path.join(UPDATED)] {
+            if let Some(mut reader) =
+                if_present(File::open(&list_path)).context("open", &list_path)?.map(FrameReader::new)
+            {
                 previous.push((reader.read().ok().flatten(), reader));
             }
         }

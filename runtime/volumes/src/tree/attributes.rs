@@ -16,7 +16,7 @@ use skep_common::confined::descriptor_path;
 use super::inode::Inode;
 use crate::error::invalid_data;
 
-/// The label depends on the host's policy, so it is neither copied nor removed.
+/// The SELinux label depends on the host's policy, so it is neither copied nor removed.
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// The kernel's limit for a value, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -27,7 +27,7 @@ pub(crate) const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 pub(crate) struct Attributes {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Without the file type.
+    /// The permission bits, without the file type.
     pub(crate) mode: u32,
     /// Nanoseconds since 1970.
     pub(crate) mtime: i128,
@@ -50,24 +50,26 @@ impl Attributes {
         })
     }
 
-    /// Sets what differs. Call it after the last write, because writing clears capabilities.
+    /// Sets the attributes that differ from the file's. Call it after the last write, because writing clears capabilities.
     pub(crate) fn apply(&self, handle: &File) -> io::Result<()> {
         if self.uid == u32::MAX || self.gid == u32::MAX {
             return Err(invalid_data("4294967295 is not a valid user or group ID"));
         }
-        let (status, present) = (handle.metadata()?, read_xattrs(&descriptor_path(handle))?);
+        let (status, existing_xattrs) = (handle.metadata()?, read_xattrs(&descriptor_path(handle))?);
         let changes_owner = (status.uid(), status.gid()) != (self.uid, self.gid);
         let mut changes = Changes { owner: changes_owner.then_some((self.uid, self.gid)), ..Changes::default() };
-        let obsolete = present.keys().filter(|name| !self.xattrs.contains_key(*name));
-        changes.xattrs.extend(obsolete.map(|name| (name.as_slice(), None)));
+        let obsolete_names = existing_xattrs.keys().filter(|name| !self.xattrs.contains_key(*name));
+        changes.xattrs.extend(obsolete_names.map(|name| (name.as_slice(), None)));
         for (name, value) in &self.xattrs {
             // chown clears capabilities, so they must be set again even if they match now.
             let is_cleared = changes_owner && name.as_slice() == b"security.capability";
-            if is_copied(name) && (is_cleared || present.get(name) != Some(value)) {
+            if is_copied(name) && (is_cleared || existing_xattrs.get(name) != Some(value)) {
                 changes.xattrs.push((name.as_slice(), Some(value.as_slice())));
             }
         }
-        if !status.is_symlink() && (changes_owner || present != self.xattrs || status.mode() & 0o7777 != self.mode) {
+        if !status.is_symlink()
+            && (changes_owner || existing_xattrs != self.xattrs || status.mode() & 0o7777 != self.mode)
+        {
             changes.mode = Some(self.mode);
         }
         if nanoseconds(status.mtime(), status.mtime_nsec()) != self.mtime {
@@ -82,7 +84,7 @@ impl Attributes {
     }
 }
 
-/// XFS lists each ACL a second time, in its on-disk format.
+/// Whether this extended attribute is copied. XFS lists each ACL a second time in its on-disk format, and that duplicate is skipped.
 fn is_copied(name: &[u8]) -> bool {
     !matches!(name, SELINUX_LABEL | b"trusted.SGI_ACL_FILE" | b"trusted.SGI_ACL_DEFAULT")
 }
@@ -113,9 +115,9 @@ fn read_xattrs(path: &str) -> io::Result<BTreeMap<ByteBuf, ByteBuf>> {
 
 /// Tries a small buffer, then the largest.
 fn read_sized(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
-    let attempt = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
-    match attempt(&mut [0; 512]) {
-        Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_BYTES_MAX]),
+    let try_read = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
+    match try_read(&mut [0; 512]) {
+        Err(Errno::RANGE) => try_read(&mut vec![0; XATTR_BYTES_MAX]),
         result => result,
     }
 }

@@ -12,7 +12,7 @@ pub(crate) const PAGE_BYTES: usize = 4096;
 /// Files are read in aligned segments of this size.
 pub(crate) const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Copies leave this much free, or 5 % of a smaller file system.
+/// The disk space that a copy leaves free, or 5 % of the file system if that is less.
 const HEADROOM_BYTES: u64 = 256 << 20;
 
 pub(crate) fn is_zero(data: &[u8]) -> bool {

@@ -79,9 +79,9 @@ impl Inode {
 
     /// Fails if the file was modified since it was opened.
     pub(crate) fn check_unchanged(&self, path: &Path) -> Result<()> {
-        let version = |status: &Metadata| (status.len(), status.mtime(), status.mtime_nsec());
+        let version_of = |status: &Metadata| (status.len(), status.mtime(), status.mtime_nsec());
         let now = self.handle.metadata().context("read", path)?;
-        if version(&now) == version(&self.status) { Ok(()) } else { Err(Error::changed(path)) }
+        if version_of(&now) == version_of(&self.status) { Ok(()) } else { Err(Error::changed(path)) }
     }
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn create_empty_root(path: &Path) -> Result<File> {
 pub(crate) fn sync_file_system(path: &Path) -> Result<()> {
     let root = open_root(path)?;
     fs::syncfs(&root).context("flush", path)?;
-    // Before Linux 5.8, only this reports a failed file system.
+    // Before Linux 5.8, `syncfs` does not report a failed file system; only this `fsync` does.
     root.sync_all().context("flush", path)
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct Mirror {
     cursor: Cursor,
     stack: Vec<Level>,
     previous: Option<TreePath>,
-    /// Existing inodes with several names that an entry has kept. A second entry must not share one by accident.
+    /// Existing hard-linked inodes that an entry has already reused. A second entry must not share such an inode by accident.
     claimed: HashSet<(u64, u64)>,
 }
 
@@ -73,25 +73,25 @@ impl Mirror {
                 self.stack.push(Level { path: path.clone(), directory, attributes, unvisited });
             }
             Structure::Special(special, attributes) => {
-                let fits = |mirror: &mut Self, inode: &Inode| {
+                let is_reusable = |mirror: &mut Self, inode: &Inode| {
                     Ok(inode.special()?.as_ref() == Some(&special) && mirror.claim(inode))
                 };
-                let inode = match self.keep_if(path, existing, fits)? {
+                let inode = match self.keep_if(path, existing, is_reusable)? {
                     Some(inode) => inode,
                     None => create_special(parent(&self.stack)?, path.name(), &special)?,
                 };
                 attributes.apply(&inode.handle)?;
             }
-            Structure::HardLink(first) => {
-                if first >= *path {
+            Structure::HardLink(link_target) => {
+                if link_target >= *path {
                     return Err(out_of_order());
                 }
                 if self
-                    .keep_if(path, existing, |mirror, inode| Ok(mirror.cursor.open(&first)?.id() == inode.id()))?
+                    .keep_if(path, existing, |mirror, inode| Ok(mirror.cursor.open(&link_target)?.id() == inode.id()))?
                     .is_none()
                 {
-                    let from = self.cursor.open_parent(&first)?;
-                    fs::linkat(from, first.name(), parent(&self.stack)?, path.name(), AtFlags::empty())?;
+                    let target_parent = self.cursor.open_parent(&link_target)?;
+                    fs::linkat(target_parent, link_target.name(), parent(&self.stack)?, path.name(), AtFlags::empty())?;
                 }
             }
         }
@@ -102,22 +102,22 @@ impl Mirror {
         inode.status.nlink() == 1 || self.claimed.insert(inode.id())
     }
 
-    /// Returns the existing entry if it fits, and otherwise removes it.
+    /// Returns the existing entry if the predicate accepts it, and otherwise removes it.
     fn keep_if(
         &mut self,
         path: &TreePath,
         existing: Option<Inode>,
-        fits: impl FnOnce(&mut Self, &Inode) -> io::Result<bool>,
+        is_reusable: impl FnOnce(&mut Self, &Inode) -> io::Result<bool>,
     ) -> io::Result<Option<Inode>> {
         match existing {
-            Some(inode) if !fits(self, &inode)? => {
+            Some(inode) if !is_reusable(self, &inode)? => {
                 remove_tree_at(parent(&self.stack)?.as_fd(), path.name()).map(|()| None)
             }
             existing => Ok(existing),
         }
     }
 
-    /// Removes the entries between the previous path and this one. Returns what exists at this one.
+    /// Removes the entries that sort between the previous path and `path`. Returns the existing inode at `path`, if any.
     fn advance(&mut self, path: &TreePath) -> Result<Option<Inode>> {
         if self.previous.replace(path.clone()).is_some_and(|previous| previous >= *path) {
             return Err(out_of_order()).context("create", path);

@@ -11,7 +11,7 @@ use serde_bytes::ByteBuf;
 
 use crate::error::invalid_data;
 
-/// Each level costs a descriptor in the source and in the target, and the usual limit is 1024.
+/// The maximum directory depth. Each level holds a file descriptor in the source and in the target, and the usual descriptor limit is 1024.
 pub(super) const DEPTH_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 255;
 

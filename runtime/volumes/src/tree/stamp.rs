@@ -19,7 +19,7 @@ use super::attributes::nanoseconds;
 use super::content::{SEGMENT_BYTES, next_data};
 use crate::error::{Context, Result};
 
-/// Longer than the coarsest tick, which is a second on ext4 with small inodes.
+/// The minimum age of a trusted ctime. It exceeds the coarsest timestamp granularity, which is one second on ext4 with small inodes.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The magic numbers of ext4, XFS and btrfs.
 const TRUSTED_FILE_SYSTEMS: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
@@ -30,7 +30,7 @@ pub(crate) type Stamp = u128;
 /// Computes stamps during one pass.
 pub(crate) struct Stamper {
     boot: blake3::Hash,
-    /// The device that was flushed as a whole, and the latest ctime that had settled before that.
+    /// The device that was flushed with `syncfs`, and the latest ctime that was at least `SETTLE_TIME` old before that flush.
     flushed: Option<(u64, i128)>,
 }
 
@@ -64,24 +64,26 @@ impl Stamper {
         Stamp::from_le_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
     }
 
-    /// Returns the stamp if every change that a following read misses will alter it. Call it before reading content and attributes.
+    /// Returns the file's stamp only if any change that a subsequent read misses is certain to alter the stamp. Call it before reading
+    /// content and attributes.
     #[expect(clippy::disallowed_methods, reason = "it is compared with the kernel's file times")]
     pub(crate) fn reliable_stamp(&mut self, file: &File, status: &Metadata) -> io::Result<Option<Stamp>> {
-        let settled = jiff::Timestamp::now().as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
+        let ctime_cutoff = jiff::Timestamp::now().as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
         let ctime = nanoseconds(status.ctime(), status.ctime_nsec());
-        if ctime > settled || !TRUSTED_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(file)?.f_type) {
+        if ctime > ctime_cutoff || !TRUSTED_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(file)?.f_type) {
             return Ok(None);
         }
-        let is_flushed = self.flushed.is_some_and(|(device, until)| device == status.dev() && ctime <= until);
+        let is_flushed =
+            self.flushed.is_some_and(|(device, flushed_until)| device == status.dev() && ctime <= flushed_until);
         if !is_flushed {
             if self.flushed.is_none() {
                 // Each fdatasync would flush the disk's cache, even for a clean file.
                 rustix::fs::syncfs(file)?;
-                self.flushed = Some((status.dev(), settled));
+                self.flushed = Some((status.dev(), ctime_cutoff));
             } else if status.len() >= SEGMENT_BYTES {
                 file.sync_data()?;
             } else {
-                // Reading it again is cheaper than flushing it.
+                // Reading a small file again in the next pass is cheaper than flushing it.
                 return Ok(None);
             }
         }

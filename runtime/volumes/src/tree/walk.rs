@@ -27,12 +27,12 @@ pub(crate) enum Structure {
 /// Device, inode number, size and mtime. The last two detect an inode number that was reused during a walk.
 type LinkKey = (u64, u64, u64, i128);
 
-/// The first names of the files whose other names are still to come.
+/// The first path of each hard-linked file whose other links have not all been visited yet.
 #[derive(Default)]
 pub(crate) struct HardLinks(HashMap<LinkKey, (TreePath, u64)>);
 
 impl HardLinks {
-    /// Records one of a file's `links` names. Returns the first name, unless this is it.
+    /// Records one path of a file that has `links` hard links. Returns the file's first path, or `None` if `path` is the first.
     pub(crate) fn record(&mut self, key: LinkKey, links: u64, path: &TreePath) -> Option<TreePath> {
         if links < 2 {
             return None;
@@ -95,15 +95,19 @@ impl Walk {
 
     /// Describes an entry; `None` for the first name of a regular file. Call it once for each entry.
     pub(crate) fn classify(&mut self, path: &TreePath, inode: &Inode) -> Result<Option<Structure>> {
-        let attributes = || Attributes::read(inode).context("read", path);
+        let read_attributes = || Attributes::read(inode).context("read", path);
         let status = &inode.status;
         if status.is_dir() {
-            return Ok(Some(Structure::Directory(attributes()?)));
+            return Ok(Some(Structure::Directory(read_attributes()?)));
         }
         let key = (status.dev(), status.ino(), status.len(), nanoseconds(status.mtime(), status.mtime_nsec()));
-        if let Some(first) = self.links.record(key, status.nlink(), path) {
-            return Ok(Some(Structure::HardLink(first)));
+        if let Some(first_path) = self.links.record(key, status.nlink(), path) {
+            return Ok(Some(Structure::HardLink(first_path)));
         }
-        inode.special().context("read", path)?.map(|special| Ok(Structure::Special(special, attributes()?))).transpose()
+        inode
+            .special()
+            .context("read", path)?
+            .map(|special| Ok(Structure::Special(special, read_attributes()?)))
+            .transpose()
     }
 }
