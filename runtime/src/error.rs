@@ -105,7 +105,7 @@ pub enum Error {
     /// `start` of a paused container.
     #[error("cannot start a paused container, try unpause instead")]
     StartPaused,
-    /// A restarting container cannot do this.
+    /// The operation is not possible while the container is restarting.
     #[error("Container {0} is restarting, wait until the container is running")]
     Restarting(String),
     /// The container could not be started.
@@ -212,7 +212,7 @@ pub enum Error {
     VolumeBusy {
         /// The volume's name.
         name: String,
-        /// What holds it, and what to do.
+        /// What holds the volume, and what the user can do about it.
         reason: String,
     },
     /// The state of a volume rules out the request, and waiting will not change that.

@@ -7,7 +7,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::error::{Error, Result};
 
-/// The longest a follower waits before polling again: a killed shim changes no file.
+/// The longest time that a follower waits before polling again. Polling is needed because a killed shim changes no file, and so triggers no
+/// notification.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The result of a non-blocking read.
@@ -57,11 +58,11 @@ pub trait Follow {
                 Read::End => return Ok(None),
                 Read::Pending => {}
             }
-            let Some(changes) = self.changes() else {
+            let Some(change_fd) = self.changes() else {
                 std::thread::sleep(self.patience());
                 continue;
             };
-            let mut fds = [PollFd::new(changes, PollFlags::POLLIN)];
+            let mut fds = [PollFd::new(change_fd, PollFlags::POLLIN)];
             match poll(&mut fds, PollTimeout::try_from(self.patience()).unwrap_or(PollTimeout::MAX)) {
                 Ok(_) | Err(nix::errno::Errno::EINTR) => {}
                 Err(errno) => return Err(Error::syscall_error("poll")(errno.into())),

@@ -1,7 +1,7 @@
 //! launch.json, the shim's configuration: rewritten by every start and lost at reboot.
 //!
-//! Written by the starting process, read by the shim (at its start and at every restart), by `exec` and by the cleanup
-//! after a killed shim. Invariant: it is on disk before the kernel holds anything for the container but its network.
+//! The starting process writes this file. The shim reads it at its start and at every restart, as do `exec` and the cleanup after a killed
+//! shim. Invariant: the file is written before any kernel resource of the container is created, except for its network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,10 +31,10 @@ pub(crate) struct Launch {
     pub(crate) joined: Vec<ProcessId>,
     pub(crate) restart: RestartPolicy,
     pub(crate) auto_remove: bool,
-    /// The shim skips the removal while `restart` holds its lock. Shims of 0.1.0 do not.
+    /// Whether the shim skips the container's auto-removal while `restart` holds its lock. Shims of 0.1.0 do not.
     #[serde(default)]
     pub(crate) honors_restart_lock: bool,
-    /// It was read from sandbox.json: the container's shim is of the first release, and reads that file.
+    /// Whether this configuration was read from `sandbox.json`. The container's shim is then from the first release, and reads that file.
     #[serde(skip)]
     pub(crate) is_legacy: bool,
     /// Whether it is a swarm task.
@@ -52,8 +52,8 @@ pub(crate) struct Launch {
     /// The DNS server at 127.0.0.11, for networks that resolve container names.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
-    /// The resolv.conf it was given without the embedded DNS server: the host's file may have changed by the time it
-    /// gets that server.
+    /// The `resolv.conf` that the container got without the embedded DNS server. It is stored because the host's file may have changed by
+    /// the time the container gets that server.
     #[serde(default)]
     pub(crate) resolv_conf: Option<String>,
     /// Published ports, as they are on the host.
@@ -94,7 +94,7 @@ impl Launch {
         }))
     }
 
-    /// Writes it where, and in the format in which, the container's shim reads it.
+    /// Writes the launch configuration to the file, and in the format, that the container's shim reads.
     ///
     /// # Errors
     /// The file cannot be written.

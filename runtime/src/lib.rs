@@ -16,8 +16,7 @@
 //!
 //! Invariants:
 //! - **One writer for each file**, and no file is edited in place.
-//! - **A container recorded as running has a live shim**; one that has not is repaired by the next command that reads
-//!   it.
+//! - **A container recorded as running has a live shim.** If the shim is dead, the next command that reads the container repairs it.
 //! - **A process that touches a container has one thread.**
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]

@@ -74,7 +74,7 @@ pub fn dispatch() -> Option<i32> {
     reason = "hidden commands are arguments of this process, before any other is read"
 )]
 pub fn dispatch_hidden_commands() -> Option<i32> {
-    // If this fails, the long-lived helpers still close them.
+    // If this fails, the long-lived helpers still close the inherited descriptors.
     sys::set_close_on_exec_from(3).ok();
     sys::reset_sigchld();
     let mut arguments = std::env::args_os();

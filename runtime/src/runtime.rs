@@ -54,12 +54,12 @@ impl RuntimeCache {
         if let Some(cached) = self.hierarchies.get() {
             return Ok(cached.clone());
         }
-        let found = cgroup::discover_hierarchies()?;
-        if found.is_empty() {
+        let discovered_hierarchies = cgroup::discover_hierarchies()?;
+        if discovered_hierarchies.is_empty() {
             // Do not cache an empty result: a rootless user may get cgroups later.
-            return Ok(found);
+            return Ok(discovered_hierarchies);
         }
-        Ok(self.hierarchies.get_or_init(|| found).clone())
+        Ok(self.hierarchies.get_or_init(|| discovered_hierarchies).clone())
     }
 }
 
@@ -79,10 +79,10 @@ impl Runtime {
 
     /// Opens a node's state without starting anything.
     pub(crate) fn open_existing(roots: Roots) -> Result<Self> {
-        let absolute = |path: &PathBuf| std::path::absolute(path).map_err(Error::file_error("find", path));
+        let to_absolute = |path: &PathBuf| std::path::absolute(path).map_err(Error::file_error("find", path));
         let roots = Roots {
-            root: absolute(&roots.root)?,
-            run_root: absolute(&roots.run_root)?,
+            root: to_absolute(&roots.root)?,
+            run_root: to_absolute(&roots.run_root)?,
             cgroup_parent: normalize_cgroup_parent(&roots.cgroup_parent)?,
         };
         roots.ensure_owned_directories()?;
@@ -134,9 +134,9 @@ impl Runtime {
     /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
     pub fn resolve(&self, name_or_id: &str) -> Result<String> {
         let reference = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
-        let missing = || Error::NoSuchContainer(name_or_id.to_owned());
+        let not_found_error = || Error::NoSuchContainer(name_or_id.to_owned());
         if reference.is_empty() || reference.contains('/') {
-            return Err(missing());
+            return Err(not_found_error());
         }
         if names::is_id(reference) && self.container_paths(reference).config_file().exists() {
             return Ok(reference.to_owned());
@@ -145,14 +145,14 @@ impl Runtime {
             return Ok(id);
         }
         if names::is_id(reference) || !reference.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(missing());
+            return Err(not_found_error());
         }
         let ids = self.all_container_ids()?;
-        let mut matching = ids.iter().filter(|id| id.starts_with(reference));
-        match (matching.next(), matching.next()) {
+        let mut matching_ids = ids.iter().filter(|id| id.starts_with(reference));
+        match (matching_ids.next(), matching_ids.next()) {
             (Some(id), None) => Ok(id.clone()),
             (Some(_), Some(_)) => Err(Error::AmbiguousId(name_or_id.to_owned())),
-            (None, _) => Err(missing()),
+            (None, _) => Err(not_found_error()),
         }
     }
 
@@ -168,13 +168,13 @@ impl Runtime {
                 return Err(error);
             }
             // The repair may keep failing, and the agent still has to learn that its task has exited.
-            let found = self
+            let record_and_state = self
                 .load_record_and_state(&id)?
                 .map(|(record, state)| (record, self.state_after_failed_repair(&id, state)));
-            return found.filter(|(_, state)| !state.status.is_active()).ok_or(error);
+            return record_and_state.filter(|(_, state)| !state.status.is_active()).ok_or(error);
         }
         match self.load_record_and_state(&id)? {
-            Some(found) => Ok(found),
+            Some(record_and_state) => Ok(record_and_state),
             None => Err(Error::NoSuchContainer(name_or_id.to_owned())),
         }
     }
@@ -184,16 +184,16 @@ impl Runtime {
     /// # Errors
     /// The containers cannot be read.
     pub fn containers_with_label(&self, label: &str) -> Result<Vec<(String, String)>> {
-        let value = |mut record: ContainerRecord| Some((record.config.labels.remove(label)?, record.id));
-        Ok(self.load_all_records()?.into_iter().filter_map(value).collect())
+        let label_value_and_id = |mut record: ContainerRecord| Some((record.config.labels.remove(label)?, record.id));
+        Ok(self.load_all_records()?.into_iter().filter_map(label_value_and_id).collect())
     }
 
     /// The containers that were created from an image or mount it, as needed by [`ImageStore::remove`].
     pub fn image_users(&self, image: &ImageId) -> Vec<ImageUser> {
         let image = image.to_string();
-        let is_mounted = |point: &MountPoint| matches!(&point.kind, MountType::Image { id, .. } if *id == image);
-        let uses = |record: &ContainerRecord| record.image_id == image || record.mounts.iter().any(is_mounted);
-        let records = self.load_all_records().unwrap_or_default().into_iter().filter(uses);
+        let mounts_image = |point: &MountPoint| matches!(&point.kind, MountType::Image { id, .. } if *id == image);
+        let uses_image = |record: &ContainerRecord| record.image_id == image || record.mounts.iter().any(mounts_image);
+        let records = self.load_all_records().unwrap_or_default().into_iter().filter(uses_image);
         records
             .map(|record| {
                 let state = self.load_container_state(&record.id).ok().flatten().unwrap_or_default();
@@ -211,7 +211,7 @@ impl Runtime {
         self.cache.ids.get(&self.roots.containers(), list_container_ids_in)
     }
 
-    /// The ids of the containers that have something in the run root, in order.
+    /// The sorted IDs of the containers that have an entry in the run root.
     pub(crate) fn run_root_container_ids(&self) -> Result<Arc<Vec<String>>> {
         self.cache.run_ids.get(&self.roots.container_run_root(), list_container_ids_in)
     }
@@ -244,12 +244,12 @@ impl Runtime {
     /// Adds the latest health probe results, which are only kept in the run root: there are too many to write each to
     /// disk.
     pub(crate) fn add_latest_health_results(&self, id: &str, state: ContainerState) -> ContainerState {
-        let latest = if state.health.is_some() {
+        let latest_health = if state.health.is_some() {
             files::load_json(&self.container_paths(id).health_file()).unwrap_or_default()
         } else {
             None
         };
-        ContainerState { health: latest.or(state.health), ..state }
+        ContainerState { health: latest_health.or(state.health), ..state }
     }
 
     /// Takes the lock that is needed to change the container.
@@ -291,8 +291,8 @@ impl Runtime {
         if !names::is_object_name(name) {
             return Err(Error::InvalidName(name.to_owned()));
         }
-        // The process creating or removing the name's holder may have been killed. Done before taking the lock, which
-        // recovery needs to release the name.
+        // The process that was creating or removing the container with this name may have been killed. Recover that container before taking
+        // the lock, which recovery needs to release the name.
         if let Some(holder) =
             self.name_reservation_holder(name).filter(|holder| !self.container_paths(holder).config_file().exists())
         {
@@ -323,7 +323,7 @@ impl Runtime {
     }
 }
 
-/// The names in a directory that are ids of containers, in order.
+/// The names of a directory's entries that are container IDs, sorted.
 fn list_container_ids_in(directory: &Path) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::file_error("read", directory))? {

@@ -1,6 +1,6 @@
 //! The log file of shims and other background helpers, which have no terminal or caller to report to.
 //!
-//! One file for the host, ROOT/shims.log, to which each appends whole lines. It is rotated when it grows too large.
+//! All these processes append whole lines to one file per host, ROOT/shims.log. It is rotated when it grows too large.
 
 use std::fmt::{self, Write as _};
 use std::fs::{self, File};
@@ -30,7 +30,8 @@ pub(crate) fn init(root: &Path) {
 /// A tracing subscriber that writes events and ignores spans, which would take a quarter of a shim's memory.
 struct FileSubscriber {
     file: File,
-    /// The owning process. Its forks enter containers, where its descriptors are closed and their numbers reused.
+    /// The PID of the process that opened the log. Its forked children enter containers, where its descriptors are closed and their numbers
+    /// reused.
     owner: u32,
 }
 

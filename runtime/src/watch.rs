@@ -13,8 +13,8 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use crate::error::{Error, Result};
 use crate::runtime::Runtime;
 
-/// Maximum number of followers in one process that use inotify; others poll. On many hosts a user has 128 instances for
-/// all programs.
+/// Maximum number of followers in one process that use inotify; the others poll. Many hosts limit a user to 128 inotify instances across
+/// all processes.
 const FOLLOWERS_MAX: usize = 32;
 static FOLLOWERS: PermitCounter = PermitCounter(AtomicUsize::new(0));
 
@@ -48,8 +48,8 @@ impl Drop for Permit {
 }
 
 impl Watch {
-    /// Watches the files in a directory for a long-lived follower; `None` if there are too many already, or the kernel
-    /// has no instance left.
+    /// Watches the files in a directory for a long-lived follower. Returns `None` if there are too many followers already, or the kernel
+    /// has no inotify instance left.
     pub(crate) fn for_follower(directory: &Path) -> Option<Self> {
         let permit = FOLLOWERS.try_acquire(FOLLOWERS_MAX)?;
         match Self::new(directory) {

@@ -41,7 +41,7 @@ impl Devices {
 
     /// The device names (`vendor.com/class=name`), sorted.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.found.iter().filter(|(_, found)| !found.is_disputed).map(|(name, _)| name.as_str())
+        self.found.iter().filter(|(_, entry)| !entry.is_disputed).map(|(name, _)| name.as_str())
     }
 
     /// Error messages for unusable spec files and devices.
@@ -51,8 +51,8 @@ impl Devices {
 
     /// A device's container edits, and those common to all devices in its spec file.
     pub(super) fn get(&self, name: &str) -> Option<(&Arc<Spec>, &Device)> {
-        let found = self.found.get(name).filter(|found| !found.is_disputed)?;
-        Some((&found.spec, found.spec.devices.get(found.index)?))
+        let entry = self.found.get(name).filter(|entry| !entry.is_disputed)?;
+        Some((&entry.spec, entry.spec.devices.get(entry.index)?))
     }
 
     fn load_spec_directory(&mut self, directory: &Path) {
@@ -61,7 +61,7 @@ impl Devices {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
             Err(error) => return self.problems.push(format!("{}: {error}", directory.display())),
         };
-        let is_spec = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "json" || ending == "yaml");
+        let is_spec = |path: &PathBuf| path.extension().is_some_and(|ext| ext == "json" || ext == "yaml");
         let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_spec).collect();
         paths.sort();
         for path in paths {
@@ -84,9 +84,9 @@ impl Devices {
                 // Already defined in a directory of higher priority.
                 Some(_) => {}
                 None => {
-                    let found =
+                    let device_entry =
                         DeviceEntry { spec: Arc::clone(&spec), index, path: path.to_owned(), is_disputed: false };
-                    self.found.insert(name, found);
+                    self.found.insert(name, device_entry);
                 }
             }
         }
@@ -104,7 +104,7 @@ fn read_spec(path: &Path) -> Result<Spec, String> {
     if text.len() as u64 > SIZE_MAX {
         return Err(format!("it is larger than {} MiB", SIZE_MAX >> 20));
     }
-    let spec: Spec = match path.extension().is_some_and(|ending| ending == "json") {
+    let spec: Spec = match path.extension().is_some_and(|ext| ext == "json") {
         true => serde_json::from_str(&text).map_err(|error| error.to_string())?,
         false => yaml_serde::from_str(&text).map_err(|error| error.to_string())?,
     };

@@ -18,13 +18,13 @@ const MAX_REPORTED_PROBLEMS: usize = 3;
 /// Adds the requested devices to a container.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`]: there is no such device, the host lacks what it needs, or it needs what skep does not do.
+/// [`Error::InvalidConfig`] if a device does not exist, needs something that the host lacks, or needs a feature that skep does not support.
 pub(crate) fn inject_cdi_devices(
     container: &mut KernelConfig,
     requests: &[DeviceRequest],
     devices: &Devices,
 ) -> Result<()> {
-    let failed = |problem: String| Error::InvalidConfig(format!("CDI device injection failed: {problem}"));
+    let injection_error = |problem: String| Error::InvalidConfig(format!("CDI device injection failed: {problem}"));
     let mut names = Vec::new();
     for request in requests {
         names.extend(request.resolve_device_names(devices)?);
@@ -33,17 +33,17 @@ pub(crate) fn inject_cdi_devices(
     if !missing.is_empty() {
         let problems = devices.problems().iter().take(MAX_REPORTED_PROBLEMS).map(|problem| format!("; {problem}"));
         let problems: String = problems.collect();
-        return Err(failed(format!("unresolvable CDI devices {}{problems}", missing.join(", "))));
+        return Err(injection_error(format!("unresolvable CDI devices {}{problems}", missing.join(", "))));
     }
     // A spec file's shared edits are applied only once.
     let mut files: Vec<&Arc<Spec>> = Vec::new();
     for (name, (spec, device)) in names.iter().filter_map(|name| Some((name, devices.get(name)?))) {
-        let of_name = |problem: String| failed(format!("{name}: {problem}"));
+        let device_error = |problem: String| injection_error(format!("{name}: {problem}"));
         if !files.iter().any(|file| Arc::ptr_eq(file, spec)) {
             files.push(spec);
-            apply_edits(container, &spec.container_edits).map_err(of_name)?;
+            apply_edits(container, &spec.container_edits).map_err(device_error)?;
         }
-        apply_edits(container, &device.container_edits).map_err(of_name)?;
+        apply_edits(container, &device.container_edits).map_err(device_error)?;
     }
     Ok(())
 }
@@ -91,18 +91,19 @@ fn to_device_node(edit: &spec::DeviceNode) -> Result<DeviceNode, String> {
         other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", edit.path)),
     };
     let device = Device { source, target: edit.path.clone(), permissions: String::new() };
-    let found = stat_device_node(&device);
+    let host_node = stat_device_node(&device);
     let explicit = kind.filter(|_| edit.major != 0).map(|kind| (kind, edit.major, edit.minor));
-    let (kind, major, minor) = match (explicit, &found) {
+    let (kind, major, minor) = match (explicit, &host_node) {
         (Some(explicit), _) => explicit,
-        (None, Ok(found)) if kind.is_some_and(|kind| kind != found.kind) => {
+        (None, Ok(host_node)) if kind.is_some_and(|kind| kind != host_node.kind) => {
             return Err(format!("{} is not a device of type {:?}", device.source.display(), edit.kind));
         }
-        (None, Ok(found)) if edit.major != 0 => (found.kind, edit.major, edit.minor),
-        (None, Ok(found)) => (found.kind, found.major, found.minor),
+        (None, Ok(host_node)) if edit.major != 0 => (host_node.kind, edit.major, edit.minor),
+        (None, Ok(host_node)) => (host_node.kind, host_node.major, host_node.minor),
         (None, Err(error)) => return Err(DisplayChain(error).to_string()),
     };
-    let mode = edit.file_mode.or_else(|| found.as_ref().ok().map(|found| found.mode)).unwrap_or(0o666) & 0o777;
+    let mode =
+        edit.file_mode.or_else(|| host_node.as_ref().ok().map(|host_node| host_node.mode)).unwrap_or(0o666) & 0o777;
     let permissions = match edit.permissions.as_str() {
         "" => "rwm",
         "none" => "",

@@ -41,22 +41,22 @@ impl DeviceRequest {
     /// # Errors
     /// [`Error::InvalidConfig`].
     pub(crate) fn validate(&self) -> Result<()> {
-        let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
+        let config_error = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         if self.driver == "cdi" {
             if self.count != 0 {
-                return invalid("unexpected count in CDI device request");
+                return config_error("unexpected count in CDI device request");
             }
             if let Some(id) = self.ids.iter().find(|id| !names::is_cdi_device(id)) {
-                return invalid(&format!("invalid CDI device name {id:?}: use vendor.com/class=name"));
+                return config_error(&format!("invalid CDI device name {id:?}: use vendor.com/class=name"));
             }
         } else if !self.is_for_gpus() {
             return Err(self.driver_selection_error(""));
         }
         if !self.options.is_empty() {
-            return invalid("unexpected options in CDI device request");
+            return config_error("unexpected options in CDI device request");
         }
         if self.count != 0 && !self.ids.is_empty() {
-            return invalid("cannot set both Count and DeviceIDs on device request");
+            return config_error("cannot set both Count and DeviceIDs on device request");
         }
         Ok(())
     }
@@ -79,12 +79,12 @@ impl DeviceRequest {
         let is_available = |kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*kind));
         let matches_driver = |kind: &&str| self.driver.is_empty() || kind.starts_with(&self.driver);
         let kind = GPUS.into_iter().filter(matches_driver).find(is_available);
-        let full = |id: String| match (id.contains('='), kind) {
+        let qualify_name = |id: String| match (id.contains('='), kind) {
             (true, _) => Ok(id),
             (false, Some(kind)) => Ok(format!("{kind}={id}")),
             (false, None) => Err(self.driver_selection_error(": no CDI spec file defines a GPU")),
         };
-        ids.into_iter().map(full).collect()
+        ids.into_iter().map(qualify_name).collect()
     }
 
     fn is_for_gpus(&self) -> bool {

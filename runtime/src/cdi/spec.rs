@@ -164,25 +164,28 @@ impl Spec {
 
     /// The minimum version that supports all features used, and the newest of those features.
     fn minimum_required_version(&self) -> (Version, &'static str) {
-        let any = |test: fn(&Edits) -> bool| self.all_container_edits().any(test);
-        let annotated = |device: &Device| !device.annotations.is_empty();
+        let any_edits = |test: fn(&Edits) -> bool| self.all_container_edits().any(test);
+        let has_annotations = |device: &Device| !device.annotations.is_empty();
         let starts_with_digit = |device: &Device| device.name.starts_with(|c: char| c.is_ascii_digit());
         let class = self.kind.split_once('/').map_or("", |(_, class)| class);
-        let newest_of_rdt = |edits: &Edits| {
+        let uses_new_rdt_fields = |edits: &Edits| {
             edits.intel_rdt.iter().any(|rdt| rdt.contains_key("schemata") || rdt.contains_key("enableMonitoring"))
         };
-        let needs = [
-            ((1, 1), "netDevices", any(|edits| !edits.net_devices.is_empty())),
-            ((1, 1), "intelRdt with schemata", any(newest_of_rdt)),
-            ((0, 7), "intelRdt", any(|edits| edits.intel_rdt.is_some())),
-            ((0, 7), "additionalGids", any(|edits| !edits.additional_gids.is_empty())),
-            ((0, 6), "annotations", !self.annotations.is_empty() || self.devices.iter().any(annotated)),
+        let requirements = [
+            ((1, 1), "netDevices", any_edits(|edits| !edits.net_devices.is_empty())),
+            ((1, 1), "intelRdt with schemata", any_edits(uses_new_rdt_fields)),
+            ((0, 7), "intelRdt", any_edits(|edits| edits.intel_rdt.is_some())),
+            ((0, 7), "additionalGids", any_edits(|edits| !edits.additional_gids.is_empty())),
+            ((0, 6), "annotations", !self.annotations.is_empty() || self.devices.iter().any(has_annotations)),
             ((0, 6), "a class with a dot", class.contains('.')),
             ((0, 5), "a device's name that begins with a digit", self.devices.iter().any(starts_with_digit)),
-            ((0, 5), "hostPath", any(|edits| edits.device_nodes.iter().any(|node| node.host_path.is_some()))),
-            ((0, 4), "a mount's type", any(|edits| edits.mounts.iter().any(|mount| !mount.kind.is_empty()))),
+            ((0, 5), "hostPath", any_edits(|edits| edits.device_nodes.iter().any(|node| node.host_path.is_some()))),
+            ((0, 4), "a mount's type", any_edits(|edits| edits.mounts.iter().any(|mount| !mount.kind.is_empty()))),
         ];
-        needs.into_iter().find(|(_, _, used)| *used).map_or(((0, 0), ""), |(version, feature, _)| (version, feature))
+        requirements
+            .into_iter()
+            .find(|(_, _, used)| *used)
+            .map_or(((0, 0), ""), |(version, feature, _)| (version, feature))
     }
 }
 

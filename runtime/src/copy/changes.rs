@@ -60,7 +60,8 @@ pub(super) fn diff_upper_against_image(
 
 struct Comparison<'a> {
     on_change: &'a mut dyn FnMut(&Change<'_>) -> io::Result<()>,
-    /// Ancestor directories that count as changed only if something inside them is: their parents and names.
+    /// Ancestor directories that are reported as changed only if something inside them has changed. Each is stored with its parent
+    /// directory, name and path.
     silent: Vec<(Rc<File>, CString, PathBuf)>,
     /// The xattr that marks opaque directories.
     opaque: &'static str,
@@ -75,17 +76,17 @@ impl Comparison<'_> {
         (self.on_change)(&Change { kind, path, parent: parent.as_fd(), entry_name })
     }
 
-    /// Compares a directory. `hidden` means that it or an ancestor is opaque: only the topmost one is marked.
+    /// Compares a directory. `is_opaque` means that it or an ancestor is opaque, since only the topmost opaque directory is marked.
     fn compare_directory(
         &mut self,
         upper: &Rc<File>,
         image: Option<&File>,
         path: &Path,
-        hidden: bool,
+        is_opaque: bool,
     ) -> io::Result<()> {
         let mut names = sorted_directory_names(upper.as_fd())?;
-        let hidden = hidden || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
-        if let Some(image) = image.filter(|_| hidden) {
+        let is_opaque = is_opaque || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
+        if let Some(image) = image.filter(|_| is_opaque) {
             let deleted =
                 sorted_directory_names(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
             let deleted: Vec<CString> = deleted.collect();
@@ -98,7 +99,7 @@ impl Comparison<'_> {
                 image,
                 &entry_name,
                 &path.join(OsStr::from_bytes(entry_name.to_bytes())),
-                hidden,
+                is_opaque,
             ) {
                 // The entry was removed during the comparison.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -120,7 +121,7 @@ impl Comparison<'_> {
         if path.components().count() > LEVELS_MAX {
             return Err(nesting_too_deep_error());
         }
-        let before =
+        let image_status =
             image.and_then(|image| lstat_at(image.as_fd(), entry_name).ok()).filter(|status| !is_whiteout(status));
         let now = match lstat_at(upper.as_fd(), entry_name) {
             Ok(status) => Some(status).filter(|status| !is_whiteout(status)),
@@ -128,14 +129,14 @@ impl Comparison<'_> {
             Err(error) => return Err(error),
         };
         let Some(now) = now else {
-            return match before {
+            return match image_status {
                 Some(_) => self.report_change(ChangeKind::Deleted, upper, entry_name, path),
                 None => Ok(()),
             };
         };
-        let reported = match (&before, image) {
-            (Some(before), Some(image))
-                if has_same_metadata(before, &now) && has_same_content(image, upper, entry_name, &now)? =>
+        let reported = match (&image_status, image) {
+            (Some(image_status), Some(image))
+                if has_same_metadata(image_status, &now) && has_same_content(image, upper, entry_name, &now)? =>
             {
                 false
             }
@@ -153,15 +154,15 @@ impl Comparison<'_> {
             return Ok(());
         }
         let subdirectory = Rc::new(open_directory(upper.as_fd(), entry_name)?);
-        let was_directory = before.is_some_and(|before| file_type_of(&before) == SFlag::S_IFDIR);
+        let was_directory = image_status.is_some_and(|image_status| file_type_of(&image_status) == SFlag::S_IFDIR);
         let image =
             image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), entry_name)).transpose()?;
-        let waiting = self.silent.len();
+        let pending_count = self.silent.len();
         if !reported {
             self.silent.push((Rc::clone(upper), entry_name.to_owned(), path.to_owned()));
         }
         self.compare_directory(&subdirectory, image.as_ref(), path, hidden)?;
-        self.silent.truncate(waiting);
+        self.silent.truncate(pending_count);
         Ok(())
     }
 }
@@ -176,13 +177,13 @@ fn is_whiteout(status: &FileStat) -> bool {
 }
 
 /// Whether two files match in all metadata that is cheap to compare.
-fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
-    let common = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
+fn has_same_metadata(old: &FileStat, new: &FileStat) -> bool {
+    let common_fields = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
     // Archives may lack sub-second timestamps.
-    let is_same_time = before.st_mtime == now.st_mtime
-        && (before.st_mtime_nsec == now.st_mtime_nsec || before.st_mtime_nsec == 0 || now.st_mtime_nsec == 0);
-    common(before) == common(now)
-        && (file_type_of(now) == SFlag::S_IFDIR || (is_same_time && before.st_size == now.st_size))
+    let is_same_time = old.st_mtime == new.st_mtime
+        && (old.st_mtime_nsec == new.st_mtime_nsec || old.st_mtime_nsec == 0 || new.st_mtime_nsec == 0);
+    common_fields(old) == common_fields(new)
+        && (file_type_of(new) == SFlag::S_IFDIR || (is_same_time && old.st_size == new.st_size))
 }
 
 /// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a
@@ -191,27 +192,29 @@ fn has_same_content(image: &File, upper: &File, entry_name: &CStr, status: &File
     match file_type_of(status) {
         SFlag::S_IFLNK => Ok(readlinkat(image, entry_name)? == readlinkat(upper, entry_name)?),
         SFlag::S_IFREG => {
-            let (before, now) = (open_file(image.as_fd(), entry_name)?, open_file(upper.as_fd(), entry_name)?);
+            let (image_file, upper_file) =
+                (open_file(image.as_fd(), entry_name)?, open_file(upper.as_fd(), entry_name)?);
             let capability = |file: &File| file.get_xattr(CAPABILITY).unwrap_or_default();
-            Ok(capability(&before) == capability(&now) && has_same_bytes(before, now)?)
+            Ok(capability(&image_file) == capability(&upper_file) && has_same_bytes(image_file, upper_file)?)
         }
         _ => Ok(true),
     }
 }
 
-fn has_same_bytes(before: File, now: File) -> io::Result<bool> {
-    let (mut before, mut now) = (BufReader::with_capacity(CHUNK, before), BufReader::with_capacity(CHUNK, now));
+fn has_same_bytes(old_file: File, new_file: File) -> io::Result<bool> {
+    let (mut old_file, mut new_file) =
+        (BufReader::with_capacity(CHUNK, old_file), BufReader::with_capacity(CHUNK, new_file));
     loop {
-        let (left, right) = (before.fill_buf()?, now.fill_buf()?);
-        let common = left.len().min(right.len());
-        if left[..common] != right[..common] {
+        let (left, right) = (old_file.fill_buf()?, new_file.fill_buf()?);
+        let common_len = left.len().min(right.len());
+        if left[..common_len] != right[..common_len] {
             return Ok(false);
         }
-        if common == 0 {
+        if common_len == 0 {
             return Ok(left.is_empty() && right.is_empty());
         }
-        before.consume(common);
-        now.consume(common);
+        old_file.consume(common_len);
+        new_file.consume(common_len);
     }
 }
 

@@ -68,12 +68,12 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchPath`].
     pub fn path_status(&self, name_or_id: &str, path: &str) -> Result<PathStatus> {
-        let mut found = None;
+        let mut path_stat = None;
         self.with_container_root(name_or_id, path, FileScope::All, |root| {
-            found = Some(status::stat_path(root, path)?);
+            path_stat = Some(status::stat_path(root, path)?);
             Ok(())
         })?;
-        found.ok_or_else(|| Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() })
+        path_stat.ok_or_else(|| Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() })
     }
 
     /// Writes `path` in a container to `archive`, with `path` itself as the first entry. The container need not run.
@@ -120,12 +120,12 @@ impl Runtime {
     /// # Errors
     /// [`Error::InvalidConfig`] for an unknown user or group.
     pub fn check_user(&self, name_or_id: &str, user: &str) -> Result<()> {
-        let mut unknown = None;
+        let mut resolve_error = None;
         self.with_container_root(name_or_id, "/etc/passwd", FileScope::All, |root| {
-            unknown = resolve_in_root(root, &User { spec: user.to_owned(), ..User::default() }).err();
+            resolve_error = resolve_in_root(root, &User { spec: user.to_owned(), ..User::default() }).err();
             Ok(())
         })?;
-        unknown.map_or(Ok(()), |error| Err(Error::InvalidConfig(error.message)))
+        resolve_error.map_or(Ok(()), |error| Err(Error::InvalidConfig(error.message)))
     }
 
     /// Writes all files of a container to `archive`, excluding volumes and other mounts. The container need not be running.
@@ -198,9 +198,9 @@ impl Runtime {
             if self.wait_for_stable_state(id)?.is_some_and(|state| state.status.is_active()) {
                 return Err(Error::Busy(id.to_owned()));
             }
-            let done = work();
+            let result = work();
             // The files were mounted in the run directory. Remove it: for a stopped container, leftovers there mean that it was killed.
-            done.and(self.container_paths(id).remove_run_directory())
+            result.and(self.container_paths(id).remove_run_directory())
         })
     }
 
@@ -218,10 +218,10 @@ impl Runtime {
     ) -> Result<()> {
         let (paths, layers) = (self.container_paths(&record.id), self.image_layers_by_id(&record.image_id)?);
         in_private_mount_namespace(&record.id, || {
-            let done = layers
+            let result = layers
                 .mount_read_only(&paths.image_mount_point())
                 .and_then(|image| work(&paths.overlay_upper_dir(), image.path()));
-            done.map_err(|source| Error::Copy { path: "/".to_owned(), source })
+            result.map_err(|source| Error::Copy { path: "/".to_owned(), source })
         })
     }
 
@@ -234,7 +234,7 @@ impl Runtime {
         work: impl FnOnce(&Root) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
-        let failed = |source: io::Error| match source.kind() {
+        let to_copy_error = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() },
             _ => Error::Copy { path: path.to_owned(), source },
         };
@@ -248,19 +248,19 @@ impl Runtime {
                 FileScope::All => {
                     let root = proc_path("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
                     let root = root.filter(|_| init.is_alive()).ok_or_else(not_running)?;
-                    let worked = match ids {
+                    let result = match ids {
                         Some(id_range) => {
                             id_range.run_as_container_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err)
                         }
                         None => work(&root),
                     };
-                    worked.map_err(failed)?;
+                    result.map_err(to_copy_error)?;
                 }
                 FileScope::Own => {
                     let mounts = proc_path("ns/mnt").and_then(|path| File::open(path).ok());
                     let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(not_running)?;
                     let work = || open_rootfs_without_submounts(&mounts, ids).and_then(|root| work(&root));
-                    in_private_mount_namespace(&record.id, || work().map_err(failed))?;
+                    in_private_mount_namespace(&record.id, || work().map_err(to_copy_error))?;
                 }
             }
             self.ensure_not_removed(&record.id)?;
@@ -278,7 +278,7 @@ impl Runtime {
                     self.mount_volumes_for_thread(&record)?;
                 }
                 let root = mount_stopped_container_files(&rootfs, &mounts)?;
-                work(&root).map_err(failed)
+                work(&root).map_err(to_copy_error)
             })
         })?;
         Ok(record)
@@ -296,12 +296,12 @@ enum FileScope {
 
 /// Runs a closure on a thread with its own mount namespace and working directory, which end with it.
 fn in_private_mount_namespace(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-    let working = || {
+    let thread_main = || {
         unshare_mounts().map_err(syscall_error("unshare"))?;
         work()
     };
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, working);
+        let thread = std::thread::Builder::new().spawn_scoped(scope, thread_main);
         let thread = thread.map_err(|source| Error::System { call: "clone", source })?;
         thread.join().unwrap_or_else(|_| Err(Error::Busy(id.to_owned())))
     })
@@ -347,11 +347,11 @@ fn means_directory_contents(path: &str) -> bool {
 
 /// Opens `split`, following links. A path that ends in `/` or `/.` must be a directory.
 fn open_following_links(root: &Root, split: &SplitPath) -> io::Result<OwnedFd> {
-    let found = root.resolve_path(&split.path(), Links::Follow, Missing::Fail)?;
-    if split.as_directory && file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
+    let fd = root.resolve_path(&split.path(), Links::Follow, Missing::Fail)?;
+    if split.as_directory && file_type_of(&fstat(&fd)?) != SFlag::S_IFDIR {
         return Err(not_a_directory_error());
     }
-    Ok(found)
+    Ok(fd)
 }
 
 fn not_a_directory_error() -> io::Error {
@@ -373,16 +373,16 @@ impl SplitPath {
     /// Parses a path, resolving `..` lexically and never above the root.
     fn parse(path: &str) -> Self {
         let content = means_directory_contents(path);
-        let mut steps: Vec<&str> = Vec::new();
+        let mut components: Vec<&str> = Vec::new();
         for step in path.split('/') {
             match step {
                 "" | "." => {}
-                ".." => drop(steps.pop()),
-                step => steps.push(step),
+                ".." => drop(components.pop()),
+                step => components.push(step),
             }
         }
-        let name = if content { None } else { steps.pop().map(str::to_owned) };
-        Self { parent: format!("/{}", steps.join("/")), name, as_directory: content || path.ends_with('/') }
+        let name = if content { None } else { components.pop().map(str::to_owned) };
+        Self { parent: format!("/{}", components.join("/")), name, as_directory: content || path.ends_with('/') }
     }
 
     /// The target of a link in `directory`. Here `..` is resolved physically, not lexically.

@@ -30,7 +30,7 @@ pub(super) const CAPABILITY: &str = "security.capability";
 pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
     let split = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
-    let found = match &split.name {
+    let target = match &split.name {
         None => None,
         Some(name) => {
             let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
@@ -40,11 +40,11 @@ pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn
             (!stands_for_another && !split.as_directory).then_some((parent, entry_name, PathBuf::from(name)))
         }
     };
-    match found {
+    match target {
         Some((parent, entry_name, name)) => packer.append_tree(parent.as_fd(), &entry_name, &name)?,
         None => {
-            let found = super::open_following_links(root, &split)?;
-            packer.append_link_target(&found, Path::new(split.base_name(path)))?;
+            let target = super::open_following_links(root, &split)?;
+            packer.append_link_target(&target, Path::new(split.base_name(path)))?;
         }
     }
     packer.finish()
@@ -53,8 +53,8 @@ pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn
 /// Packs the contents of `directory`, without an entry for the directory itself.
 pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, directory.ids);
-    let top = directory.resolve_path("/", Links::Refuse, Missing::Fail)?;
-    packer.append_children(&open_directory(top.as_fd(), c".")?, Path::new(""))?;
+    let root_fd = directory.resolve_path("/", Links::Refuse, Missing::Fail)?;
+    packer.append_children(&open_directory(root_fd.as_fd(), c".")?, Path::new(""))?;
     packer.finish()
 }
 
@@ -168,7 +168,7 @@ impl<'a> Packer<'a> {
             {
                 // The entry was removed while earlier ones were packed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                packed => packed?,
+                result => result?,
             }
         }
         Ok(())
@@ -181,16 +181,16 @@ impl<'a> Packer<'a> {
         }
         if status.st_nlink > 1 {
             match self.names.entry((status.st_dev, status.st_ino)) {
-                Entry::Occupied(mut first) => {
-                    let (first_name, remaining) = first.get_mut();
+                Entry::Occupied(mut first_link) => {
+                    let (first_name, remaining) = first_link.get_mut();
                     *remaining -= 1;
                     append_pax_header(&mut self.archive, name, None)?;
                     let mut header = tar_header_from_stat(&status, EntryType::Link, self.ids);
-                    let packed = self.archive.append_link(&mut header, name, first_name);
+                    let result = self.archive.append_link(&mut header, name, first_name);
                     if *remaining == 0 {
-                        first.remove();
+                        first_link.remove();
                     }
-                    return packed;
+                    return result;
                 }
                 Entry::Vacant(vacant) => _ = vacant.insert((name.to_owned(), status.st_nlink - 1)),
             }
@@ -212,10 +212,11 @@ impl<'a> Packer<'a> {
             _ => return Ok(()),
         };
         let mut header = tar_header_from_stat(status, kind, self.ids);
-        let part = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("its device number is too large"));
+        let to_u32 =
+            |number: u64| u32::try_from(number).map_err(|_| io::Error::other("its device number is too large"));
         if kind != EntryType::Fifo {
-            header.set_device_major(part(major(status.st_rdev))?)?;
-            header.set_device_minor(part(minor(status.st_rdev))?)?;
+            header.set_device_major(to_u32(major(status.st_rdev))?)?;
+            header.set_device_minor(to_u32(minor(status.st_rdev))?)?;
         }
         append_pax_header(&mut self.archive, name, None)?;
         self.archive.append_data(&mut header, name, io::empty())
@@ -248,16 +249,16 @@ fn tar_header_from_stat(status: &FileStat, kind: EntryType, ids: Option<OwnIds>)
 /// copied as empty, as in a stopped container.
 fn is_pseudo_filesystem(directory: &File) -> bool {
     let kinds = [PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC];
-    fstatfs(directory).is_ok_and(|found| kinds.contains(&found.filesystem_type()))
+    fstatfs(directory).is_ok_and(|fs_stat| kinds.contains(&fs_stat.filesystem_type()))
 }
 
 /// A directory's entry names, sorted.
 pub(super) fn sorted_directory_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut names: Vec<CString> = Vec::new();
-    for found in Dir::from_fd(open_directory(directory, c".")?.into())?.iter() {
-        let found = found?.file_name().to_owned();
-        if !matches!(found.to_bytes(), b"." | b"..") {
-            names.push(found);
+    for entry in Dir::from_fd(open_directory(directory, c".")?.into())?.iter() {
+        let entry = entry?.file_name().to_owned();
+        if !matches!(entry.to_bytes(), b"." | b"..") {
+            names.push(entry);
         }
     }
     names.sort();

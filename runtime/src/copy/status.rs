@@ -51,8 +51,9 @@ pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
 
 /// A link's resolved target, or its literal target if it is dangling.
 fn resolve_link_target(root: &Root, split: &SplitPath, link: &str) -> String {
-    let found =
-        root.resolve_path(&split.path(), Links::Follow, Missing::Fail).and_then(|found| root.real_path_in_root(&found));
+    let resolved = root
+        .resolve_path(&split.path(), Links::Follow, Missing::Fail)
+        .and_then(|resolved| root.real_path_in_root(&resolved));
     let lexical_target = || SplitPath::parse(&SplitPath::from_link_target(&split.parent, link).path()).path();
-    found.map_or_else(|_| lexical_target(), |path| path.display().to_string())
+    resolved.map_or_else(|_| lexical_target(), |path| path.display().to_string())
 }

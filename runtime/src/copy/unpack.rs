@@ -91,9 +91,17 @@ fn unpack_archive(
     let is_directory = next.as_ref().is_none_or(|entry| entry.kind == Kind::Directory);
     let target = resolve_copy_destination(root, path, is_directory, placement)?;
     let (root, directory) = open_destination(&target)?;
-    let replaces = placement == Placement::InPlaceOf;
-    let mut unpacker =
-        Unpacker { root, directory, base: None, owners, replaces, parent: None, times: Vec::new(), left_out: 0 };
+    let may_replace_kind = placement == Placement::InPlaceOf;
+    let mut unpacker = Unpacker {
+        root,
+        directory,
+        base: None,
+        owners,
+        replaces: may_replace_kind,
+        parent: None,
+        times: Vec::new(),
+        left_out: 0,
+    };
     if let (Some(name), Some(entry)) = (target.name, &next) {
         unpacker.base = Some((path_components(&entry.path)?, name));
     }
@@ -115,11 +123,11 @@ fn next_known_entry(archive: &mut Archive<impl BufRead>) -> io::Result<Option<En
 }
 
 /// Determines the name of a copy at its destination, as `docker cp` does.
-fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
+fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placement: Placement) -> io::Result<Target> {
     let (mut path, mut split) = (path.to_owned(), SplitPath::parse(path));
     for _ in 0..LINKS_MAX {
         let status = match root.resolve_path(&path, Links::Follow, Missing::Fail) {
-            Ok(found) => Some(fstat(&found)?),
+            Ok(fd) => Some(fstat(&fd)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
@@ -130,13 +138,13 @@ fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placeme
         if placement != Placement::Onto {
             return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
         }
-        if is_directory.is_none() && split.as_directory && !of_directory {
+        if is_directory.is_none() && split.as_directory && !source_is_dir {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
                 "the destination has to be a directory that exists",
             ));
         }
-        if is_directory == Some(false) && of_directory {
+        if is_directory == Some(false) && source_is_dir {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "cannot copy a directory onto a file"));
         }
         let Some(name) = split.name.clone() else { return Err(Errno::ENOENT.into()) };
@@ -178,35 +186,36 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
         let name = String::from_utf8_lossy(name).into_owned();
         io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not valid UTF-8"))
     })?;
-    let steps: Vec<String> = name.split('/').filter(|step| !matches!(*step, "" | ".")).map(str::to_owned).collect();
-    if steps.len() > LEVELS_MAX {
+    let components: Vec<String> =
+        name.split('/').filter(|step| !matches!(*step, "" | ".")).map(str::to_owned).collect();
+    if components.len() > LEVELS_MAX {
         return Err(nesting_too_deep_error());
     }
-    match steps.iter().any(|step| step == "..") {
+    match components.iter().any(|step| step == "..") {
         true => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!("archive entry {name:?} escapes the destination directory"),
         )),
-        false => Ok(steps),
+        false => Ok(components),
     }
 }
 
 impl Unpacker {
     /// Where an entry goes, below the root.
-    fn rebase_entry_path(&self, mut steps: Vec<String>) -> Vec<String> {
+    fn rebase_entry_path(&self, mut components: Vec<String>) -> Vec<String> {
         if let Some((base, name)) = &self.base
-            && steps.starts_with(base)
+            && components.starts_with(base)
         {
-            steps.splice(..base.len(), [name.clone()]);
+            components.splice(..base.len(), [name.clone()]);
         }
-        steps
+        components
     }
 
     fn unpack_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> io::Result<()> {
-        let mut steps = self.rebase_entry_path(path_components(&entry.path)?);
+        let mut components = self.rebase_entry_path(path_components(&entry.path)?);
         // The entry is the destination directory itself, which already exists.
-        let Some(name) = steps.pop() else { return Ok(()) };
-        let parent = format!("{}/{}", self.directory.trim_end_matches('/'), steps.join("/"));
+        let Some(name) = components.pop() else { return Ok(()) };
+        let parent = format!("{}/{}", self.directory.trim_end_matches('/'), components.join("/"));
         let path = format!("{}/{name}", parent.trim_end_matches('/'));
         self.create_entry(archive, entry, parent, &name, &path).map_err(with_path_context(&path))
     }
@@ -225,22 +234,22 @@ impl Unpacker {
             return Ok(());
         }
         if self.parent.as_ref().is_none_or(|(cached, _)| *cached != parent) {
-            let found = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
-            self.parent = Some((parent, found));
+            let parent_fd = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
+            self.parent = Some((parent, parent_fd));
         }
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let entry_name = CString::new(name)?;
-        let present = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges =
-            remove_conflicting_entry(parent, &entry_name, present.as_ref(), kind == Kind::Directory, self.replaces)?;
-        let private = Mode::S_IRUSR | Mode::S_IWUSR;
-        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, private, device);
+        let existing = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let merges_directory =
+            remove_conflicting_entry(parent, &entry_name, existing.as_ref(), kind == Kind::Directory, self.replaces)?;
+        let owner_only_mode = Mode::S_IRUSR | Mode::S_IWUSR;
+        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, owner_only_mode, device);
         match kind {
-            Kind::Directory if merges => {}
+            Kind::Directory if merges_directory => {}
             Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let file = File::from(openat(parent, entry_name.as_c_str(), flags, private)?);
+                let file = File::from(openat(parent, entry_name.as_c_str(), flags, owner_only_mode)?);
                 write_content(archive, entry, &file)?;
                 return self.apply_attributes(entry, attributes::Target::Open(file.as_fd()));
             }
@@ -267,14 +276,14 @@ impl Unpacker {
             Owners::Caller => None,
         };
         // Drop setuid and setgid, so that a program does not run as the user who copied it.
-        let allowed = if owner.is_some() { 0o7777 } else { 0o1777 };
+        let mode_mask = if owner.is_some() { 0o7777 } else { 0o1777 };
         let keeps_capabilities = owner.is_some() && entry.kind == Kind::File;
         let xattrs = entry.xattrs.iter().filter(|(name, _)| keeps_capabilities && name == CAPABILITY.as_bytes());
         let changes = Changes {
             owner,
             xattrs: xattrs.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
             ignored_xattr_errors: &[],
-            mode: (entry.kind != Kind::Symlink).then_some(entry.mode & allowed),
+            mode: (entry.kind != Kind::Symlink).then_some(entry.mode & mode_mask),
             atime: Some(entry.mtime),
             mtime: Some(entry.mtime),
         };
@@ -288,25 +297,27 @@ impl Unpacker {
     }
 
     /// Creates a hard link to a previously unpacked file.
-    fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, entry_name: &CString) -> io::Result<()> {
-        let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
-        let mut first = self.rebase_entry_path(path_components(first)?);
-        let name = CString::new(first.pop().ok_or_else(missing)?)?;
-        let path = format!("{}/{}", self.directory.trim_end_matches('/'), first.join("/"));
-        let directory = self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing())?;
+    fn create_hard_link(&self, link_target: &[u8], parent: &OwnedFd, entry_name: &CString) -> io::Result<()> {
+        let missing_target_error =
+            || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
+        let mut link_target = self.rebase_entry_path(path_components(link_target)?);
+        let name = CString::new(link_target.pop().ok_or_else(missing_target_error)?)?;
+        let path = format!("{}/{}", self.directory.trim_end_matches('/'), link_target.join("/"));
+        let directory =
+            self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing_target_error())?;
         // If the source is a symlink, link to the symlink itself and not to its target.
         match linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty()) {
-            Err(Errno::ENOENT) => Err(missing()),
-            linked => Ok(linked?),
+            Err(Errno::ENOENT) => Err(missing_target_error()),
+            result => Ok(result?),
         }
     }
 
     /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
     fn restore_directory_times(self) -> usize {
         for (path, time) in self.times.iter().rev() {
-            if let Ok(found) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
+            if let Ok(dir_fd) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
                 let changes = Changes { atime: Some(*time), mtime: Some(*time), ..Changes::default() };
-                changes.apply(attributes::Target::Handle(found.as_fd())).ok();
+                changes.apply(attributes::Target::Handle(dir_fd.as_fd())).ok();
             }
         }
         self.left_out
@@ -317,7 +328,7 @@ impl Unpacker {
 fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File) -> io::Result<()> {
     for &(mut offset, length) in entry.sparse.as_deref().unwrap_or(&[(0, entry.size)]) {
         archive
-            .read_entry_data(length, |piece| file.write_all_at(piece, offset).map(|()| offset += piece.len() as u64))?;
+            .read_entry_data(length, |chunk| file.write_all_at(chunk, offset).map(|()| offset += chunk.len() as u64))?;
     }
     if entry.sparse.is_some() { file.set_len(entry.size) } else { Ok(()) }
 }
@@ -327,17 +338,17 @@ fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File
 fn remove_conflicting_entry(
     parent: &OwnedFd,
     entry_name: &CString,
-    present: Option<&FileStat>,
+    existing: Option<&FileStat>,
     by_directory: bool,
     replaces: bool,
 ) -> io::Result<bool> {
-    let refused = |message: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
-    let Some(present) = present else { return Ok(false) };
-    let is_directory = file_type_of(present) == SFlag::S_IFDIR;
+    let conflict_error = |message: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
+    let Some(existing) = existing else { return Ok(false) };
+    let is_directory = file_type_of(existing) == SFlag::S_IFDIR;
     match (is_directory, by_directory) {
         (true, true) => return Ok(true),
-        (true, false) if !replaces => return refused("cannot overwrite a directory with a non-directory"),
-        (false, true) if !replaces => return refused("cannot overwrite a non-directory with a directory"),
+        (true, false) if !replaces => return conflict_error("cannot overwrite a directory with a non-directory"),
+        (false, true) if !replaces => return conflict_error("cannot overwrite a non-directory with a directory"),
         _ => {}
     }
     match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(entry_name.as_bytes())) {

@@ -36,9 +36,9 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
     if let Some(warning) = roots.replaced_socket_warning(source) {
         tracing::warn!(container.id = %id, "{warning}");
     }
-    let like = fs::metadata(source).ok().filter(|found| !found.is_dir() && roots.is_skep_socket(source));
+    let source_metadata = fs::metadata(source).ok().filter(|stat| !stat.is_dir() && roots.is_skep_socket(source));
     let (group, mode) =
-        like.map_or_else(|| (docker_group_id(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
+        source_metadata.map_or_else(|| (docker_group_id(), 0o660), |stat| (Some(stat.gid()), stat.mode() & 0o777));
     files::remove_file(&path)?;
     let listen = || {
         installed_api::check_available()?;
@@ -77,7 +77,7 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     // After an upgrade, the kernel appends this to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
     let path = roots.container_paths(id).api_socket();
-    let inode = || fs::metadata(&path).map(|found| found.ino()).ok();
+    let inode = || fs::metadata(&path).map(|stat| stat.ino()).ok();
     let initial_inode = inode();
     let (mut api, mut next_start) = (None::<Child>, Instant::now());
     kernel::trim_memory();
@@ -85,12 +85,12 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     while initial_inode.is_some() && inode() == initial_inode {
         api.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         let may_start = api.is_none() && Instant::now() >= next_start;
-        let mut watched: Vec<_> =
+        let mut poll_fds: Vec<_> =
             may_start.then(|| PollFd::new(listener.as_fd(), PollFlags::POLLIN)).into_iter().collect();
-        if poll(&mut watched, CHECK_INTERVAL_MS).is_ok_and(|ready| ready > 0) {
+        if poll(&mut poll_fds, CHECK_INTERVAL_MS).is_ok_and(|ready| ready > 0) {
             next_start = Instant::now() + RESTART_DELAY;
-            let started = start_api(&program, roots, &listener);
-            api = started
+            let spawn_result = start_api(&program, roots, &listener);
+            api = spawn_result
                 .inspect_err(|error| tracing::warn!(container.id = %id, %error, program, "cannot start the API"))
                 .ok();
         }
@@ -101,7 +101,7 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// `dispatch` recognises exactly these arguments.
+/// Starts the API server. `dispatch` recognises exactly the arguments passed here.
 fn start_api(program: &str, roots: &Roots, listener: &OwnedFd) -> io::Result<Child> {
     let mut command = Command::new(program);
     command.arg("--root").arg(&roots.root).arg("--run-root").arg(&roots.run_root);

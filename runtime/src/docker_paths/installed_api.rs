@@ -45,7 +45,7 @@ fn find_in(search_path: &OsStr) -> io::Result<PathBuf> {
     directories
         .map(|directory| directory.join("skep"))
         .find(|path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0))
-        // A program that is installed under that name would execute itself forever.
+        // Skip this program's own binary: if it is installed as `skep`, it would execute itself forever.
         .filter(|path| identity(path) != identity(Path::new("/proc/self/exe")))
         .ok_or_else(|| {
             io::Error::other(format!(

@@ -64,9 +64,10 @@ impl Roots {
         ))
     }
 
-    /// `source` resolves to the API socket. The stopped program may be a proxy that allows less than the API does.
+    /// The warning for a `source` that resolves to skep's API socket in place of a stopped program's socket. That program may be a proxy
+    /// that allows less than the API does.
     fn replaced_socket_warning(&self, source: &Path) -> Option<String> {
-        let is_socket = fs::metadata(source).is_ok_and(|found| found.file_type().is_socket());
+        let is_socket = fs::metadata(source).is_ok_and(|stat| stat.file_type().is_socket());
         (is_socket && !self.is_skep_socket(source)).then(|| {
             format!(
                 "{} is the socket of a program that is not running, so the container gets skep's unrestricted API instead. \
@@ -89,23 +90,27 @@ impl Roots {
     }
 
     fn is_skep_socket(&self, source: &Path) -> bool {
-        // `skep api` lists the sockets of its --listen flags there.
-        let others = fs::read_to_string(self.run_root.join("docker-sockets")).unwrap_or_default();
-        let skep_sockets: Vec<PathBuf> = others.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
-        let spellings = [Some(source.to_owned()), fs::read_link(source).ok(), fs::canonicalize(source).ok()];
-        spellings.into_iter().flatten().any(|path| skep_sockets.contains(&path))
+        // `skep api` lists the sockets of its `--listen` flags in this file.
+        let listed_sockets = fs::read_to_string(self.run_root.join("docker-sockets")).unwrap_or_default();
+        let skep_sockets: Vec<PathBuf> = listed_sockets.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
+        let path_variants = [Some(source.to_owned()), fs::read_link(source).ok(), fs::canonicalize(source).ok()];
+        path_variants.into_iter().flatten().any(|path| skep_sockets.contains(&path))
     }
 
-    /// The equivalent of a path in Docker's data directory. The whole directory has one only if it is mounted read-only: a nested
-    /// dockerd must not take over skep's.
+    /// Maps a path in Docker's data directory to skep's equivalent. The data directory itself is mapped only if it is mounted read-only, so
+    /// that a nested dockerd cannot take over skep's data.
     fn translate_docker_data_path(&self, source: &Path, read_only: bool) -> Option<PathBuf> {
-        let rest = source.strip_prefix(DOCKER_ROOT).ok().filter(|rest| rest.iter().all(|part| part != ".."))?;
-        let has_same_layout = rest.starts_with("volumes") || rest.starts_with("containers");
-        (has_same_layout || (read_only && rest == Path::new(""))).then(|| self.root.join(rest))
+        let relative_path = source
+            .strip_prefix(DOCKER_ROOT)
+            .ok()
+            .filter(|relative_path| relative_path.iter().all(|part| part != ".."))?;
+        let has_same_layout = relative_path.starts_with("volumes") || relative_path.starts_with("containers");
+        (has_same_layout || (read_only && relative_path == Path::new(""))).then(|| self.root.join(relative_path))
     }
 }
 
-/// Other failures, such as a denial by a security module, do not show that the socket is unused.
+/// Whether nothing listens on the socket. Unrelated connection failures, such as a denial by a security module, do not show that the socket
+/// is unused.
 fn has_no_listener(socket: &Path) -> bool {
     UnixStream::connect(socket)
         .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))

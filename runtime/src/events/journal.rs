@@ -17,10 +17,10 @@ use crate::records::roots::Roots;
 /// The size in bytes at which the journal is rotated: a few thousand events; Docker keeps 256.
 pub(super) const SIZE_MAX: u64 = 1 << 20;
 
-/// Maximum size of one event, in bytes. A larger one is recorded without its long texts.
+/// The maximum size of one event, in bytes. A larger event is shortened as described for `TEXT_MAX`.
 const LINE_MAX: usize = 64 << 10;
 
-/// The length in bytes above which a text counts as long.
+/// In an oversized event, attributes longer than this many bytes are dropped, and the action is truncated to this many characters.
 const TEXT_MAX: usize = 512;
 
 /// The journal of one node.
@@ -41,7 +41,7 @@ impl Journal {
         Ok(&self.directory)
     }
 
-    /// The file that is written.
+    /// The path of the journal file that new events are appended to.
     pub(super) fn current_file_path(&self) -> PathBuf {
         self.directory.join("journal")
     }
@@ -76,13 +76,13 @@ impl Journal {
     }
 
     fn open(&self) -> io::Result<File> {
-        let open = || File::options().create(true).append(true).mode(0o600).open(self.current_file_path());
-        match open() {
+        let open_file = || File::options().create(true).append(true).mode(0o600).open(self.current_file_path());
+        match open_file() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.ensure_directory().map_err(io::Error::other)?;
-                open()
+                open_file()
             }
-            opened => opened,
+            open_result => open_result,
         }
     }
 

@@ -6,9 +6,9 @@
 //! RUN_ROOT/events/lock         held by the process that rotates
 //! ```
 //!
-//! Events are written where they happen, after the change is done and recorded: a kill in between loses an event, and
-//! none is spurious. **The journal never blocks**: writers do not wait for each other, nothing is synced, and a failed
-//! write is ignored.
+//! The process that makes a change writes its event, after the change is complete and stored. A kill in between loses the event, but no
+//! event is ever spurious. **The journal never blocks**: writers do not wait for each other, nothing is synced, and a failed write is
+//! ignored.
 
 mod journal;
 mod reader;
@@ -143,11 +143,11 @@ impl Journal {
 
     /// Records that a container's volumes were mounted.
     pub(crate) fn record_volume_mount_events(&self, record: &ContainerRecord) {
-        for (name, point) in volume_mounts(record) {
-            let writable = if point.read_only { "false" } else { "true" };
+        for (name, mount_point) in volume_mounts(record) {
+            let writable = if mount_point.read_only { "false" } else { "true" };
             let attributes = [
                 ("container", record.id.as_str()),
-                ("destination", &point.target),
+                ("destination", &mount_point.target),
                 ("driver", "local"),
                 ("propagation", ""),
                 ("read/write", writable),
@@ -166,8 +166,8 @@ impl Journal {
 }
 
 fn volume_mounts(record: &ContainerRecord) -> impl Iterator<Item = (&str, &MountPoint)> {
-    record.mounts.iter().filter_map(|point| match &point.kind {
-        MountType::Volume { name, .. } => Some((name.as_str(), point)),
+    record.mounts.iter().filter_map(|mount_point| match &mount_point.kind {
+        MountType::Volume { name, .. } => Some((name.as_str(), mount_point)),
         MountType::Bind { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => None,
     })
 }

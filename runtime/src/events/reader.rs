@@ -76,8 +76,8 @@ impl Journal {
             EventReader { journal, since, until, parts: Vec::new(), ready: VecDeque::new(), watch, ended: false };
         if since.is_none() && until.is_none() {
             reader.parts = reader.open_new_files()?;
-            for part in &mut reader.parts {
-                part.file.seek(SeekFrom::End(0)).map_err(Error::file_error("read", directory))?;
+            for journal_file in &mut reader.parts {
+                journal_file.file.seek(SeekFrom::End(0)).map_err(Error::file_error("read", directory))?;
             }
         }
         Ok(reader)
@@ -102,37 +102,37 @@ impl Journal {
 impl EventReader {
     /// Opens new journal files, newest first, so that a file rotated meanwhile is seen twice instead of missed.
     fn open_new_files(&self) -> Result<Vec<JournalFile>> {
-        let mut appeared: Vec<JournalFile> = Vec::new();
+        let mut new_files: Vec<JournalFile> = Vec::new();
         for path in [self.journal.current_file_path(), self.journal.rotated_file_path()] {
             let file = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(Error::file_error("open", &path))?,
+                open_result => open_result.map_err(Error::file_error("open", &path))?,
             };
             let inode = file.metadata().map_err(Error::file_error("read", &path))?.ino();
-            if self.parts.iter().chain(&appeared).all(|part| part.inode != inode) {
-                appeared.insert(0, JournalFile { file, inode, line: Vec::new() });
+            if self.parts.iter().chain(&new_files).all(|journal_file| journal_file.inode != inode) {
+                new_files.insert(0, JournalFile { file, inode, line: Vec::new() });
             }
         }
-        Ok(appeared)
+        Ok(new_files)
     }
 
     fn read_new_events(&mut self) -> Result<()> {
-        let mut found = Vec::new();
+        let mut new_events = Vec::new();
         let previous_count = self.parts.len();
-        let appeared = self.open_new_files()?;
-        self.parts.extend(appeared);
-        for part in &mut self.parts {
-            part.read(&mut found).map_err(Error::file_error("read", self.journal.current_file_path()))?;
+        let new_files = self.open_new_files()?;
+        self.parts.extend(new_files);
+        for journal_file in &mut self.parts {
+            journal_file.read(&mut new_events).map_err(Error::file_error("read", self.journal.current_file_path()))?;
         }
         if self.parts.len() > previous_count {
             self.parts.drain(..self.parts.len().saturating_sub(ACTIVE_FILES));
         }
-        found.retain(|event| {
+        new_events.retain(|event| {
             self.since.is_none_or(|since| event.time >= since) && self.until.is_none_or(|until| event.time <= until)
         });
         // Concurrent writers may have appended out of order.
-        found.sort_by_key(|event| event.time);
-        self.ready.extend(found);
+        new_events.sort_by_key(|event| event.time);
+        self.ready.extend(new_events);
         Ok(())
     }
 }

@@ -57,8 +57,8 @@ pub(crate) fn is_in_bounding_set(capability: u32) -> bool {
 /// Number of a capability, with or without `CAP_`, in any case.
 pub(crate) fn parse_capability_name(name: &str) -> Result<u32> {
     let upper = name.to_ascii_uppercase();
-    let full = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };
-    caps::Capability::from_str(&full)
+    let full_name = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };
+    caps::Capability::from_str(&full_name)
         .map(|capability| u32::from(capability.index()))
         .map_err(|_| KernelError::Config(format!("invalid capability: {name:?}")))
 }
@@ -74,11 +74,11 @@ pub(crate) fn resolve_available_capabilities(
     } else {
         names.iter().map(|name| parse_capability_name(name)).collect::<Result<_>>()?
     };
-    let mut set = 0;
+    let mut capability_mask = 0;
     let mut missing = Vec::new();
     for capability in requested {
         match sys::has_bounding_capability(capability) {
-            Ok(true) => set |= 1u64 << capability,
+            Ok(true) => capability_mask |= 1u64 << capability,
             Ok(false) => missing.push(capability_name(capability)),
             // Ignore a capability that is newer than this kernel: it guards nothing here.
             Err(_) => {}
@@ -90,7 +90,7 @@ pub(crate) fn resolve_available_capabilities(
             missing.join(", ")
         ));
     }
-    Ok(set)
+    Ok(capability_mask)
 }
 
 /// Permanently drops every capability that neither the program nor the pre-exec setup needs. `extra` is an extra one

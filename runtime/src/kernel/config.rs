@@ -47,7 +47,7 @@ pub struct KernelConfig {
     /// Files that are in memory only.
     #[serde(default)]
     pub memory_files: Vec<MemoryFile>,
-    /// The contents of those files. Not serialised with the rest: the process that creates the container supplies them.
+    /// The contents of `memory_files`. They are not serialised with the rest, so the process that creates the container supplies them.
     #[serde(skip)]
     pub contents: Contents,
     /// Where `/dev/shm` comes from.
@@ -79,7 +79,7 @@ pub struct KernelConfig {
     pub hooks: Vec<Hook>,
     /// Full access: all capabilities and devices, no seccomp filter, writable `/sys`.
     ///
-    /// The lists `masked_paths` and `read_only_paths` have to be left empty by the caller.
+    /// Whether the container is privileged. If so, the caller must leave `masked_paths` and `read_only_paths` empty.
     #[serde(default)]
     pub privileged: bool,
     /// The container's cgroups are writable, as in a privileged container.
@@ -219,7 +219,7 @@ pub struct Namespaces {
 pub struct Mount {
     /// Absolute path inside the container; created when missing.
     pub target: String,
-    /// The container may only read.
+    /// Whether the mount is read-only in the container.
     #[serde(default)]
     pub read_only: bool,
     /// The mount's type and source.
@@ -305,7 +305,7 @@ pub struct FileBind {
     pub source: PathBuf,
     /// Absolute path inside the container; created when missing.
     pub target: String,
-    /// The container may only read.
+    /// Whether the file is read-only in the container.
     #[serde(default)]
     pub read_only: bool,
 }
@@ -434,7 +434,7 @@ pub enum HookStage {
 pub struct CgroupLimits {
     /// The memory limit, in bytes.
     pub memory: Option<i64>,
-    /// Memory under pressure, bytes (soft limit).
+    /// The soft memory limit in bytes, which applies under memory pressure.
     pub memory_reservation: Option<i64>,
     /// Memory plus swap, bytes; -1 is unlimited swap; `None` is twice the memory.
     pub memory_swap: Option<i64>,
@@ -539,7 +539,7 @@ pub fn default_capabilities() -> Vec<String> {
 
 /// The paths Docker hides from a container that is not privileged.
 pub fn default_masked_paths() -> Vec<String> {
-    let fixed = [
+    let static_paths = [
         "/proc/acpi",
         "/proc/asound",
         "/proc/interrupts",
@@ -553,18 +553,22 @@ pub fn default_masked_paths() -> Vec<String> {
         "/sys/devices/virtual/powercap",
         "/sys/firmware",
     ];
-    fixed.map(str::to_owned).into_iter().chain(thermal_throttle_paths(Path::new("/sys/devices/system/cpu"))).collect()
+    static_paths
+        .map(str::to_owned)
+        .into_iter()
+        .chain(thermal_throttle_paths(Path::new("/sys/devices/system/cpu")))
+        .collect()
 }
 
 /// The thermal throttle directory of each CPU, which would reveal its load. Not every host has them.
 fn thermal_throttle_paths(cpus: &Path) -> Vec<String> {
-    let throttle = |cpu: &str| cpus.join(cpu).join("thermal_throttle");
-    if !throttle("cpu0").exists() {
+    let throttle_path = |cpu: &str| cpus.join(cpu).join("thermal_throttle");
+    if !throttle_path("cpu0").exists() {
         return Vec::new();
     }
     let cpus = std::fs::read_dir(cpus).into_iter().flatten().flatten();
-    let throttles = cpus.map(|entry| throttle(&entry.file_name().to_string_lossy()));
-    throttles.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
+    let throttle_paths = cpus.map(|entry| throttle_path(&entry.file_name().to_string_lossy()));
+    throttle_paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
 }
 
 /// The paths that Docker makes read-only in an unprivileged container.

@@ -64,7 +64,8 @@ pub struct Created {
     pub warnings: Vec<String>,
     /// Handle for updating the container's in-memory files later.
     pub(crate) memory_files: Option<MemoryFiles>,
-    /// The enclosing fence, if any. It is the caller's child in place of the first process.
+    /// The PID of the fence process that encloses the container, if any. The fence is then the caller's child, instead of the container's
+    /// first process.
     pub(crate) fence_pid: Option<i32>,
     creator: Creator,
     channel: OwnedFd,
@@ -137,7 +138,7 @@ fn create_container(
     };
     let (plan, cgroups) = prepare_plan_and_cgroups(config, &mut warnings)?;
     if let Some(ids) = config.namespaces.user {
-        let CreatedContainer { waiting, launched, memory_files } =
+        let CreatedContainer { waiting: pending_start, launched, memory_files } =
             userns::create_userns_container(config, ids, plan, bundle, stdio, &mut warnings)?;
         return Ok(Created {
             init_pid: launched.pid,
@@ -146,13 +147,13 @@ fn create_container(
             warnings,
             memory_files,
             fence_pid: None,
-            creator: Creator::Us(Box::new(waiting)),
+            creator: Creator::Us(Box::new(pending_start)),
             channel: launched.channel,
         });
     }
     let cgroup_handles = cgroups.open_join_handles()?;
     let PreparedMounts { deferred, memory_files } = mounts::prepare_mount_tree(config)?;
-    let inside = PostPivotConfig {
+    let post_pivot = PostPivotConfig {
         custom_mqueue: deferred.iter().any(|deferred| deferred.target.trim_matches('/') == "dev")
             || config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == "/dev/mqueue"),
         private_ipc: config.namespaces.ipc == super::config::Namespace::Private,
@@ -179,20 +180,20 @@ fn create_container(
         cgroup_namespace: CgroupNamespace::open(&config.namespaces.cgroup)?,
         plan: Rc::new(plan),
         init: config.init,
-        inside: Rc::new(inside),
+        inside: Rc::new(post_pivot),
         found: Rc::default(),
         terminal: Rc::default(),
     };
-    let cover = CgroupMask::new(bundle)?;
-    spec::write_config_json(config, bundle, cover.dummy_cgroup_path())?;
-    let built = build_with_libcontainer(config, bundle, stdio, executor);
-    drop((far_end, cgroup_handles, cover));
+    let cgroup_mask = CgroupMask::new(bundle)?;
+    spec::write_config_json(config, bundle, cgroup_mask.dummy_cgroup_path())?;
+    let build_result = build_with_libcontainer(config, bundle, stdio, executor);
+    drop((far_end, cgroup_handles, cgroup_mask));
 
     let mut report = Report::default();
-    let container = match built {
+    let container = match build_result {
         Ok(container) => container,
         Err(error) => {
-            // // The init process's own error is more specific.
+            // The init process's own error is more specific.
             read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
             return Err(report.failure.map_or(error, KernelError::Process));
         }
@@ -200,13 +201,13 @@ fn create_container(
     if config.process.terminal {
         read_messages(&channel, &mut report, |report| report.terminal.is_some()).map_err(syscall_error("recvmsg"))?;
     }
-    let not_running = || KernelError::NotRunning(config.id.clone());
-    let child = container.pid().ok_or_else(not_running)?.as_raw();
+    let not_running_error = || KernelError::NotRunning(config.id.clone());
+    let child = container.pid().ok_or_else(not_running_error)?.as_raw();
     let fence_pid = fence_timer.map(|_| child);
-    let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(not_running)?;
+    let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(not_running_error)?;
     Ok(Created {
         init_pid,
-        init_start_time: super::start_time(init_pid).ok_or_else(not_running)?,
+        init_start_time: super::start_time(init_pid).ok_or_else(not_running_error)?,
         pty_master: report.terminal,
         warnings,
         memory_files,
@@ -224,9 +225,10 @@ fn prepare_plan_and_cgroups(config: &KernelConfig, warnings: &mut Vec<String>) -
     let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&config.cgroup)?;
     let mut resources = config.resources.clone();
-    let usable = config.device_nodes.iter().filter(|node| !node.permissions.is_empty());
-    let rule = |node: &DeviceNode| format!("{} {}:{} {}", node.kind, node.major, node.minor, node.permissions);
-    resources.device_rules.extend(usable.map(rule));
+    let usable_devices = config.device_nodes.iter().filter(|node| !node.permissions.is_empty());
+    let to_device_rule =
+        |node: &DeviceNode| format!("{} {}:{} {}", node.kind, node.major, node.minor, node.permissions);
+    resources.device_rules.extend(usable_devices.map(to_device_rule));
     cgroups.create(&resources, &config.devices, config.privileged, warnings)?;
     mounts::unmount_rootfs(&config.rootfs)?;
     Ok((plan, cgroups))
@@ -243,7 +245,7 @@ fn build_with_libcontainer(
     executor: InitExecutor,
 ) -> Result<Container> {
     let hooks: Vec<String> = config.hooks.iter().map(|hook| hook.path.display().to_string()).collect();
-    let create = |error| match (strip_cleanup_error(error), hooks.is_empty()) {
+    let create_error = |error| match (strip_cleanup_error(error), hooks.is_empty()) {
         (source, true) => KernelError::Create(source),
         (source, false) => KernelError::CreateWithHooks { hooks: hooks.join(", "), source },
     };
@@ -253,10 +255,10 @@ fn build_with_libcontainer(
     }
     let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
         .with_root_path(&config.state_dir)
-        .map_err(create)?
+        .map_err(create_error)?
         .with_executor(executor)
         .validate_id()
-        .map_err(create)?;
+        .map_err(create_error)?;
     let (stdin, stdout, stderr) = match stdio {
         Stdio::Fds { stdin, stdout, stderr } => (stdin, stdout, stderr),
         Stdio::Terminal => (None, None, None),
@@ -265,7 +267,7 @@ fn build_with_libcontainer(
         .with_stdin(stdio_descriptor(stdin)?)
         .with_stdout(stdio_descriptor(stdout)?)
         .with_stderr(stdio_descriptor(stderr)?);
-    builder.as_init(bundle).with_systemd(false).build().map_err(create)
+    builder.as_init(bundle).with_systemd(false).build().map_err(create_error)
 }
 
 /// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.
@@ -298,9 +300,9 @@ pub fn start(created: &mut Created) -> Result<()> {
         Creator::Libcontainer(container) => {
             container.start().map_err(|error| KernelError::Create(Box::new(error)))?;
         }
-        Creator::Us(waiting) => {
+        Creator::Us(pending_start) => {
             status::resume_child(&created.channel).map_err(syscall_error("sendmsg"))?;
-            waiting.release_and_run_hooks(created.init_pid)?;
+            pending_start.release_and_run_hooks(created.init_pid)?;
         }
     }
     let mut report = Report::default();
@@ -320,10 +322,10 @@ pub fn start(created: &mut Created) -> Result<()> {
 /// # Errors
 /// The first failure; the rest is still removed.
 pub fn delete(config: &KernelConfig) -> Result<()> {
-    let cgroups = Paths::find(&config.cgroup).and_then(|cgroups| cgroups.kill_and_remove_cgroups());
+    let cgroup_state = Paths::find(&config.cgroup).and_then(|cgroup_state| cgroup_state.kill_and_remove_cgroups());
     let mounts = mounts::unmount_rootfs(&config.rootfs);
     let state = remove_libcontainer_state(config);
-    cgroups.and(mounts).and(state)
+    cgroup_state.and(mounts).and(state)
 }
 
 fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {

@@ -34,13 +34,14 @@ use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 /// The failure, prefixed with its path relative to `source`.
 pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let (source, target) = (open_directory(source, c".")?, open_directory(target, c".")?);
-    let mut tree = TreeCopier {
+    let mut copier = TreeCopier {
         root: Root::from_fd(target.try_clone()?.into()),
         first_copies: HashMap::new(),
         path: PathBuf::new(),
     };
-    let copied = tree.copy_children(source.as_fd(), target.as_fd()).and_then(|()| copy_attributes(&source, &target));
-    copied.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", tree.path.display())))
+    let copy_result =
+        copier.copy_children(source.as_fd(), target.as_fd()).and_then(|()| copy_attributes(&source, &target));
+    copy_result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", copier.path.display())))
 }
 
 /// The state of a copy in progress.
@@ -80,7 +81,7 @@ impl TreeCopier {
     }
 
     fn copy_directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
-        let from = open_directory(source, name)?;
+        let source_dir = open_directory(source, name)?;
         // Private until its owner and mode are set.
         let created = match mkdirat(target, name, Mode::S_IRWXU) {
             Ok(()) => true,
@@ -88,11 +89,11 @@ impl TreeCopier {
             Err(error) => return Err(error.into()),
         };
         match open_directory(target, name) {
-            Ok(to) if !created && mount_id(&to)? != mount_id(target)? => Ok(()),
-            Ok(to) => {
-                self.copy_children(from.as_fd(), to.as_fd())?;
+            Ok(target_dir) if !created && mount_id(&target_dir)? != mount_id(target)? => Ok(()),
+            Ok(target_dir) => {
+                self.copy_children(source_dir.as_fd(), target_dir.as_fd())?;
                 if created {
-                    copy_attributes(&from, &to)?;
+                    copy_attributes(&source_dir, &target_dir)?;
                 }
                 Ok(())
             }
@@ -104,33 +105,38 @@ impl TreeCopier {
 
     fn copy_file(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
-        let from = File::from(openat(source, name, flags, Mode::empty())?);
-        let status = fstat(&from)?;
+        let source_file = File::from(openat(source, name, flags, Mode::empty())?);
+        let status = fstat(&source_file)?;
         if status.st_nlink > 1 && self.link_to_existing_copy(&status, target, name)? {
             return Ok(());
         }
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let to = match openat(target, name, flags, Mode::S_IRUSR | Mode::S_IWUSR) {
-            Ok(to) => File::from(to),
+        let target_file = match openat(target, name, flags, Mode::S_IRUSR | Mode::S_IWUSR) {
+            Ok(target_file) => File::from(target_file),
             Err(Errno::EEXIST) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        copy_sparse_data(&from, &to, u64::try_from(status.st_size).unwrap_or(0))?;
-        copy_attributes(&from, &to)?;
+        copy_sparse_data(&source_file, &target_file, u64::try_from(status.st_size).unwrap_or(0))?;
+        copy_attributes(&source_file, &target_file)?;
         if let (true, Some(path)) = (status.st_nlink > 1, self.path.to_str()) {
-            self.first_copies.insert(device_and_inode(&status), (path.to_owned(), device_and_inode(&fstat(&to)?)));
+            self.first_copies
+                .insert(device_and_inode(&status), (path.to_owned(), device_and_inode(&fstat(&target_file)?)));
         }
         Ok(())
     }
 
     /// Hard-links to an earlier copy of the same file; false if there was none or it is gone.
     fn link_to_existing_copy(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
-        let Some((first, copied)) = self.first_copies.get(&device_and_inode(status)) else { return Ok(false) };
-        let Ok(found) = self.root.resolve_path(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
-        if device_and_inode(&fstat(&found)?) != *copied {
+        let Some((first_copy_path, copy_identity)) = self.first_copies.get(&device_and_inode(status)) else {
+            return Ok(false);
+        };
+        let Ok(existing_copy) = self.root.resolve_path(first_copy_path, Links::Refuse, Missing::Fail) else {
+            return Ok(false);
+        };
+        if device_and_inode(&fstat(&existing_copy)?) != *copy_identity {
             return Ok(false);
         }
-        match linkat(AT_FDCWD, descriptor_path(&found).as_str(), target, name, AtFlags::AT_SYMLINK_FOLLOW) {
+        match linkat(AT_FDCWD, descriptor_path(&existing_copy).as_str(), target, name, AtFlags::AT_SYMLINK_FOLLOW) {
             Ok(()) | Err(Errno::EEXIST) => Ok(true),
             // The first copy was unlinked in the meantime, or has reached the hard link limit.
             Err(Errno::ENOENT | Errno::EMLINK) => Ok(false),
@@ -164,8 +170,8 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
         let (owner, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
         fchownat(&created, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
         // Set the times by name, the only way before Linux 5.8. At worst, another of the container's files gets them.
-        let [read, written] = atime_and_mtime(status);
-        match utimensat(target, name, &read, &written, UtimensatFlags::NoFollowSymlink) {
+        let [atime, mtime] = atime_and_mtime(status);
+        match utimensat(target, name, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(error) => return Err(error.into()),
         }
@@ -189,7 +195,7 @@ fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<(
         from.seek(SeekFrom::Start(start))?;
         to.seek(SeekFrom::Start(start))?;
         if io::copy(&mut from.take(end.saturating_sub(start)), &mut to)? == 0 {
-            // // The source was truncated during the copy.
+            // The source was truncated during the copy.
             return Ok(());
         }
         position = end;
@@ -199,7 +205,7 @@ fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<(
 
 fn seek(file: &File, position: u64, whence: Whence) -> Result<u64, Errno> {
     let position = i64::try_from(position).map_err(|_| Errno::EINVAL)?;
-    lseek(file, position, whence).map(|found| found.unsigned_abs())
+    lseek(file, position, whence).map(|offset| offset.unsigned_abs())
 }
 
 /// Copies the owner, mode, extended attributes and times of `from` to `to`.
@@ -225,9 +231,9 @@ fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
 /// Reads the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
 fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
     // Not every file system supports extended attributes.
-    let unknown = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
+    let is_unsupported = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
     let names = match from.list_xattr() {
-        Err(error) if unknown(&error) => return Ok(Vec::new()),
+        Err(error) if is_unsupported(&error) => return Ok(Vec::new()),
         names => names?,
     };
     let should_copy = |name: &OsString| {

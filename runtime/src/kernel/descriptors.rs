@@ -22,12 +22,12 @@ pub(crate) fn send_with_fds(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<
 /// Receives what [`send_with_fds`] sent. The descriptors are close-on-exec.
 pub(crate) fn receive_with_fds(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut length = [0; 4];
-    let mut space = nix::cmsg_space!([RawFd; 8]);
+    let mut cmsg_buffer = nix::cmsg_space!([RawFd; 8]);
     let mut fds = Vec::new();
     {
-        let mut parts = [IoSliceMut::new(&mut length)];
+        let mut buffers = [IoSliceMut::new(&mut length)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_WAITALL;
-        let message = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
+        let message = recvmsg::<()>(stream.as_raw_fd(), &mut buffers, Some(&mut cmsg_buffer), flags)?;
         if message.bytes < 4 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

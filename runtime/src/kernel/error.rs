@@ -41,7 +41,7 @@ pub enum KernelError {
         /// The requested limit.
         wanted: &'static str,
     },
-    /// The same, for a rootless user without delegated cgroups or without this controller in them.
+    /// A requested limit cannot be enforced, because a rootless user has no delegated cgroups or they lack the controller.
     #[error(
         "{wanted} needs cgroups of your own (delegated cgroups), which you do not have here: leave it out, run skep \
          as root, or, with systemd and cgroup version 2, log in, so that `systemctl --user status` answers"
@@ -192,7 +192,7 @@ pub enum KernelError {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct ProcessError {
-    /// Decides the exit code.
+    /// The kind of failure, which determines the exit code.
     pub kind: ProcessErrorKind,
     /// The message for the user.
     pub message: String,

@@ -40,7 +40,7 @@ pub struct ExecConfig<'a> {
     pub init_start_time: u64,
     /// The process to run.
     pub process: Process,
-    /// Give it every capability (`exec --privileged`). The container's seccomp profile still applies.
+    /// Gives the process every capability (`exec --privileged`). The container's seccomp profile still applies.
     pub privileged: bool,
 }
 
@@ -75,8 +75,8 @@ pub struct ExecChild {
 /// The caller has to be single-threaded and to have called [`super::prepare_process`].
 ///
 /// # Errors
-/// [`KernelError::NotRunning`], [`KernelError::Paused`]; [`KernelError::Process`] with Docker's words when the program
-/// cannot be executed.
+/// [`KernelError::NotRunning`], [`KernelError::Paused`], or [`KernelError::Process`] with Docker's message when the program cannot be
+/// executed.
 pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
     let mut warnings = Vec::new();
     let plan = build_pre_exec_plan(config, &mut warnings)?;
@@ -118,7 +118,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
     let container = config.container;
     let privileged = config.privileged || container.privileged;
     let filter = seccomp::container_filter(container, &config.process, privileged)?;
-    // // As in Docker, warnings from the container's start are not repeated.
+    // As in Docker, warnings from the container's start are not repeated.
     let confinement = Confinement::for_container(container, &mut Vec::new())?;
     let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;
@@ -127,7 +127,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
         return Err(KernelError::NotDelegated { wanted: "exec in a container with resource limits" });
     }
     if cgroups.is_frozen() {
-        // A process that joined would freeze too, and we would wait for it.
+        // A process that joined the frozen cgroup would freeze too, and the caller would block waiting for it.
         return Err(KernelError::Paused(container.id.clone()));
     }
     Ok(plan)
@@ -190,7 +190,7 @@ fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio)
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in the container must not be able to inspect or trace the entering process (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
-    let joiner = match sys::fork().map_err(syscall_error("fork"))? {
+    let first_child = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
             if let Err(error) = join_namespaces_and_fork(plan, target, streams, &far_end) {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
@@ -203,7 +203,7 @@ fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio)
 
     let mut report = Report::default();
     let received = read_messages(&channel, &mut report, |report| report.pid.is_some());
-    waitpid(joiner, None).map_err(|error| syscall_error("waitpid")(error.into()))?;
+    waitpid(first_child, None).map_err(|error| syscall_error("waitpid")(error.into()))?;
     received.map_err(syscall_error("recvmsg"))?;
     match report.pid {
         Some(pid) => Ok(PendingExec { pid, channel, report }),
@@ -215,8 +215,8 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-/// In the order in which they are joined: the mount namespace late, since /proc goes with it, and the user namespace
-/// last, since a process in it can no longer join the host's.
+/// The namespaces, in the order in which they are joined. The mount namespace comes late, because joining it replaces /proc. The user
+/// namespace comes last, because a process in it can no longer join the host's namespaces.
 const NAMESPACES: [(&str, CloneFlags); 8] = [
     ("cgroup", CloneFlags::CLONE_NEWCGROUP),
     ("ipc", CloneFlags::CLONE_NEWIPC),
@@ -238,7 +238,7 @@ struct ContainerHandles {
 
 impl ContainerHandles {
     fn open(running: RunningContainer<'_>) -> Result<Self> {
-        let not_running = || KernelError::NotRunning(running.id.to_owned());
+        let not_running_error = || KernelError::NotRunning(running.id.to_owned());
         let directory = format!("/proc/{}/ns", running.init_pid);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
         let self_ns = Path::new("/proc/self/ns");
@@ -249,23 +249,23 @@ impl ContainerHandles {
                 let fd = match openat(&directory, name, flags, Mode::empty()) {
                     // Time namespaces do not exist before Linux 5.6.
                     Err(Errno::ENOENT) if kind == CLONE_NEWTIME => continue,
-                    opened => opened?,
+                    result => result?,
                 };
-                let (theirs, ours) = (fstat(&fd)?, stat(&self_ns.join(name))?);
-                if (theirs.st_ino, theirs.st_dev) != (ours.st_ino, ours.st_dev) {
+                let (container_ns, current_ns) = (fstat(&fd)?, stat(&self_ns.join(name))?);
+                if (container_ns.st_ino, container_ns.st_dev) != (current_ns.st_ino, current_ns.st_dev) {
                     namespaces.push((name, kind, fd));
                 }
             }
             Ok(namespaces)
         };
-        let namespaces = open_all().map_err(|_| not_running())?;
+        let namespaces = open_all().map_err(|_| not_running_error())?;
         let open_root =
             || open(&*format!("/proc/{}/root", running.init_pid), flags | OFlag::O_DIRECTORY, Mode::empty());
-        let root = (!running.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running())?;
-        let cgroups = open_cgroups(running).map_err(|_| not_running())?;
+        let root = (!running.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running_error())?;
+        let cgroups = open_cgroups(running).map_err(|_| not_running_error())?;
         // Check after opening: if the init process is still alive now, the handles belong to the container.
         if start_time(running.init_pid) != Some(running.init_start_time) {
-            return Err(not_running());
+            return Err(not_running_error());
         }
         Ok(Self { namespaces, root, cgroups })
     }
@@ -278,10 +278,10 @@ fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
     if paths.version() == 1 || !running.sub_cgroups.is_empty() {
         return paths.open_sub_cgroup_join_handles(running.sub_cgroups);
     }
-    let inner = fs::read_to_string(format!("/proc/{}/cgroup", running.init_pid))
+    let init_cgroup = fs::read_to_string(format!("/proc/{}/cgroup", running.init_pid))
         .ok()
         .and_then(|text| text.lines().find_map(|line| line.strip_prefix("0::/").map(PathBuf::from)));
-    match inner.and_then(|inner| paths.open_join_handle_at(&inner)) {
+    match init_cgroup.and_then(|init_cgroup| paths.open_join_handle_at(&init_cgroup)) {
         Some(handle) => Ok(vec![handle]),
         None => paths.open_join_handles(),
     }
@@ -294,10 +294,10 @@ fn join_namespaces_and_fork(
     streams: Option<[OwnedFd; 3]>,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
-    let [before, after] = &plan.attributes.cpu_affinity;
-    set_cpu_affinity(before)?;
+    let [initial_cpus, final_cpus] = &plan.attributes.cpu_affinity;
+    set_cpu_affinity(initial_cpus)?;
     cgroup::join_cgroups(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
-    set_cpu_affinity(after)?;
+    set_cpu_affinity(final_cpus)?;
     // At this point `/proc` is still the host's.
     inherited::set_oom_score(plan.oom_score_adj)?;
     if plan.forgets_starter {
@@ -310,7 +310,7 @@ fn join_namespaces_and_fork(
         setns(fd, *kind).map_err(|error| setup_error(&format!("cannot join the {name} namespace"), error))?;
     }
     if target.namespaces.iter().any(|(_, kind, _)| *kind == CloneFlags::CLONE_NEWUSER) {
-        // The host's root is unmapped there, and a terminal it created would have no valid owner.
+        // The host's root user is not mapped in the container's user namespace, so a terminal that it created would have no valid owner.
         sys::set_user(0, 0, None).map_err(|error| setup_error("cannot become root in the user namespace", error))?;
     }
     if let Some(root) = &target.root {

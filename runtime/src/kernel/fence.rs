@@ -26,11 +26,11 @@ const EXIT_CODE_KILLED: i32 = 128 + libc::SIGKILL;
 /// Makes the caller, which is PID 1 of a new namespace and a child of the shim, the fence. Returns only in its child,
 /// which is PID 1 of a nested namespace. The fence exits with that child's exit code.
 pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
-    // A shim that has died before this never starts the program.
+    // If the shim died before the parent-death signal was set, the program is never started.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     let mask = SigSet::from(Signal::SIGCHLD);
     mask.thread_block()?;
-    let exits = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let sigchld_fd = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let (mut ready, ready_writer) = io::pipe()?;
     unshare(CloneFlags::CLONE_NEWPID)?;
     let Fork::Parent(child) = sys::fork()? else {
@@ -40,9 +40,9 @@ pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
         nix::unistd::setsid()?;
         return Ok(());
     };
-    if detach(timer, exits.as_fd()).is_ok() {
-        while !wait_for_either(timer, exits.as_fd()) {
-            exits.read_signal().ok();
+    if detach(timer, sigchld_fd.as_fd()).is_ok() {
+        while !wait_for_either(timer, sigchld_fd.as_fd()) {
+            sigchld_fd.read_signal().ok();
             if let Ok(Some((_, exit_code))) = process::try_reap_child(Some(child)) {
                 sys::exit_now(exit_code);
             }
@@ -57,7 +57,8 @@ pub(super) fn find_enclosed(fence: i32) -> Option<i32> {
     pids.find(|pid| ProcessStat::of(*pid).is_some_and(|stat| stat.parent == fence))
 }
 
-/// A fence beside a container that was not created inside one. It has to be alive to act. Dropping it ends it.
+/// A fence that runs alongside a container that was not created inside a fence. It can kill the container only while it is alive itself.
+/// Dropping this value ends the fence process.
 pub(crate) struct ExternalFence {
     process: ProcessId,
     /// Closes when the shim dies.
@@ -73,7 +74,7 @@ impl ExternalFence {
         }
         if detach(timer, shim_exit.as_fd()).is_ok() {
             wait_for_either(timer, shim_exit.as_fd());
-            // Otherwise the cgroup may belong to a later run.
+            // If the init process has exited, the cgroup may already belong to a later run of the container.
             if init.is_alive() {
                 kill_container(Some(init), Some(cgroup));
             }
@@ -92,8 +93,8 @@ impl Drop for ExternalFence {
     }
 }
 
-/// Kills every process of a container, without using the disk. Killing the first is not enough: while that waits for a
-/// disk, the others go on. A rootless container may have no cgroup.
+/// Kills every process of a container, without using the disk. Killing only the init process is not enough, because the others keep running
+/// while it is blocked on a disk. A rootless container may have no cgroup.
 pub(crate) fn kill_container(init: Option<ProcessId>, cgroup: Option<&Paths>) {
     if let Some(init) = init {
         process::signal_if_alive(init, libc::SIGKILL).ok();
@@ -106,9 +107,9 @@ pub(crate) fn kill_container(init: Option<ProcessId>, cgroup: Option<&Paths>) {
 /// Closes every other descriptor, including the container's standard streams.
 fn detach(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> io::Result<()> {
     prctl::set_name(c"skep-fence")?;
-    (0..3).try_for_each(|standard| sys::dup_onto(event, standard))?;
+    (0..3).try_for_each(|stdio_fd| sys::dup_onto(event, stdio_fd))?;
     sys::close_all_but(&[timer, event])?;
-    // The executable may be on the disk that hangs. This needs a privilege.
+    // Lock the used pages in memory, because the executable may be on the disk that hangs. This fails without the required privilege.
     sys::lock_used_pages().ok();
     Ok(())
 }

@@ -20,22 +20,23 @@ pub(crate) fn unshare_mounts() -> nix::Result<()> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
 }
 
-/// Mounts a file system, or a directory if the options have `bind` or `rbind`. Errors omit the options, which may
+/// Mounts a file system, or a directory if the options have `bind_flags` or `rbind`. Errors omit the options, which may
 /// contain a password.
 pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
     let is_bind = |option: &&str| matches!(*option, "bind" | "rbind");
-    let (binds, others): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
-    let (flags, data) = parse_mount_options(MsFlags::empty(), &others.join(","));
+    let (bind_options, other_options): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
+    let (flags, data) = parse_mount_options(MsFlags::empty(), &other_options.join(","));
     let path = target.display().to_string();
-    let failed = mount_error(device, &path);
-    if binds.is_empty() {
-        return mount(Some(device), target, Some(kind), flags, Some(data.as_str())).map_err(failed);
+    let to_mount_error = mount_error(device, &path);
+    if bind_options.is_empty() {
+        return mount(Some(device), target, Some(kind), flags, Some(data.as_str())).map_err(to_mount_error);
     }
-    let recursive = binds.contains(&"rbind");
-    let mut bind = MsFlags::MS_BIND;
-    bind.set(MsFlags::MS_REC, recursive);
-    mount(Some(device), target, None::<&str>, bind, None::<&str>).map_err(failed)?;
-    // What the user mounts on the source later also appears here, and unmounting it here must not unmount it there.
+    let recursive = bind_options.contains(&"rbind");
+    let mut bind_flags = MsFlags::MS_BIND;
+    bind_flags.set(MsFlags::MS_REC, recursive);
+    mount(Some(device), target, None::<&str>, bind_flags, None::<&str>).map_err(to_mount_error)?;
+    // With slave propagation, mounts that the user later adds below the source also appear at the target, but unmounting them at the target
+    // does not unmount them at the source.
     make_slave(target).map_err(mount_error(device, &path))?;
     if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, recursive) }
 }
@@ -57,26 +58,26 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
     }
 }
 
-/// As [`unmount`], for a path that may be a recursive bind mount. Its submounts are peers of the host's, which an unmount would
-/// propagate to. If that cannot be prevented, the mounts stay, and a later removal refuses them by name.
+/// As [`unmount`], for a path that may be a recursive bind mount. Its submounts are peers of the host's mounts, to which an unmount would
+/// propagate. If that cannot be prevented, the mounts stay, and a later removal fails with an error that names them.
 pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
     loop {
         let points = mounts_in_tree(path).map_err(|error| file_error(error.action, &error.path, error.source))?;
-        // The outermost mount takes those below it along.
+        // Unmounting the outermost mount also unmounts those below it.
         let Some(outermost) = points.iter().min() else { return Ok(()) };
         if covers_shared_mount(outermost)? {
             tracing::warn!(path = %outermost.display(), "keeping a mount, because unmounting it could unmount its source too");
             return Ok(());
         }
-        let failed = |error: nix::Error| file_error("unmount", outermost, error.into());
-        // Only where needed, because mount(2) waits for an unresponsive file server, unlike umount(2).
+        let unmount_error = |error: nix::Error| file_error("unmount", outermost, error.into());
+        // Change the propagation only if there are submounts, because mount(2) waits for an unresponsive file server, unlike umount(2).
         if points.iter().any(|point| point != outermost && point.starts_with(outermost)) {
-            make_slave(outermost).map_err(failed)?;
+            make_slave(outermost).map_err(unmount_error)?;
         }
         match umount2(outermost, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             // The table also lists mounts that another one hides.
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
-            result => result.map_err(failed)?,
+            result => result.map_err(unmount_error)?,
         }
     }
 }

@@ -36,13 +36,13 @@ fn current_mount_namespace() -> Result<String> {
 
 /// Whether this process's executable is on a read-only mount, so that it cannot be written through /proc.
 fn is_executable_read_only() -> bool {
-    statvfs("/proc/self/exe").is_ok_and(|found| found.flags().contains(FsFlags::ST_RDONLY))
+    statvfs("/proc/self/exe").is_ok_and(|stats| stats.flags().contains(FsFlags::ST_RDONLY))
 }
 
 /// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
 pub(crate) fn is_process_hardened() -> bool {
-    let in_new_namespace =
-        original_mount_namespace().is_some_and(|mark| current_mount_namespace().is_ok_and(|current| current != mark));
+    let in_new_namespace = original_mount_namespace()
+        .is_some_and(|original| current_mount_namespace().is_ok_and(|current| current != original));
     in_new_namespace && is_executable_read_only()
 }
 
@@ -62,8 +62,8 @@ pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
         return Err(KernelError::NotRoot);
     }
     let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
-    let mark = format!("{ORIGINAL_NAMESPACE_VAR}={}", current_mount_namespace()?);
-    Ok(is_running_program(&path).then_some((path, mark)))
+    let env_entry = format!("{ORIGINAL_NAMESPACE_VAR}={}", current_mount_namespace()?);
+    Ok(is_running_program(&path).then_some((path, env_entry)))
 }
 
 /// Gives this process a mount namespace of its own and executes its own program again from a
@@ -105,12 +105,12 @@ pub(crate) fn reexec_in_same_namespace() -> Result<()> {
         return Err(KernelError::NotRoot);
     }
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-    let keep = |path: &str| {
+    let open_handle = |path: &str| {
         open(path, flags, Mode::empty()).map_err(|error| {
             syscall_error("open (the caller's mount namespace, root or working directory)")(error.into())
         })
     };
-    let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
+    let (namespace, root, directory) = (open_handle("/proc/self/ns/mnt")?, open_handle("/")?, open_handle(".")?);
     let program = protect_executable_in_namespace()?;
     // The read-only mount outlives its namespace for as long as the binary runs.
     let restore = || -> nix::Result<()> {
@@ -180,8 +180,8 @@ fn open_executable(path: &Path) -> Result<OwnedFd> {
 /// Whether the file at a path is the one that this process executes.
 fn is_running_program(path: &Path) -> bool {
     let is_same_file = || -> Option<bool> {
-        let (running, found) = (stat("/proc/self/exe").ok()?, stat(path).ok()?);
-        Some(running.st_ino == found.st_ino && running.st_dev == found.st_dev)
+        let (running, on_disk) = (stat("/proc/self/exe").ok()?, stat(path).ok()?);
+        Some(running.st_ino == on_disk.st_ino && running.st_dev == on_disk.st_dev)
     };
     is_same_file().unwrap_or(false)
 }
@@ -202,8 +202,8 @@ fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
         let mut to = File::create_new(&path)?;
         std::io::copy(&mut running, &mut to)?;
         if has_selinux {
-            // The label makes it an entry point, for a change of level and for a container's init. If the policy refuses the
-            // label, those executions report the error, and other containers still start.
+            // The SELinux label makes the copy a valid entry point, both for an exec that changes the SELinux level and for a container's
+            // init. If the policy rejects the label, those execs report the error, and other containers still start.
             selinux::copy_label(&running, &to).ok();
         }
         // World-executable, because a container's init runs as the container's user.

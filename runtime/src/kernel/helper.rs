@@ -46,12 +46,12 @@ impl Helper {
     /// # Errors
     /// The caller is not root, or `/proc` cannot be read.
     pub(crate) fn new_hardened(name: &str) -> super::error::Result<Self> {
-        let (path, mark) = harden::hardened_exec_params()?.unzip();
+        let (path, env_entry) = harden::hardened_exec_params()?.unzip();
         Ok(Self {
             is_sealed: path.is_some(),
             path: path.unwrap_or_else(|| SELF_EXE.into()),
             arguments: vec![name.into()],
-            environment: mark.into_iter().chain([DISABLE_TCACHE.to_owned()]).map(OsString::from).collect(),
+            environment: env_entry.into_iter().chain([DISABLE_TCACHE.to_owned()]).map(OsString::from).collect(),
         })
     }
 
@@ -70,15 +70,15 @@ impl Helper {
         input: Option<BorrowedFd<'_>>,
         output: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
-        let text = |text: OsString| CString::new(text.into_vec());
+        let to_cstring = |to_cstring: OsString| CString::new(to_cstring.into_vec());
         let program = Program {
             // In a user namespace, the existing mount flags are locked and must be kept.
             read_only_bind_flags: self
                 .is_sealed
                 .then(|| mounts::current_mount_flags(&self.path.display().to_string()).bits()),
-            path: text(self.path.into())?,
-            arguments: self.arguments.into_iter().map(text).collect::<Result<_, _>>()?,
-            environment: self.environment.into_iter().map(text).collect::<Result<_, _>>()?,
+            path: to_cstring(self.path.into())?,
+            arguments: self.arguments.into_iter().map(to_cstring).collect::<Result<_, _>>()?,
+            environment: self.environment.into_iter().map(to_cstring).collect::<Result<_, _>>()?,
         };
         let null = File::options().read(true).write(true).open("/dev/null")?;
         detach::spawn_detached(program, [input, output, None].map(|stream| stream.unwrap_or(null.as_fd())))

@@ -23,12 +23,12 @@ pub fn check_host(cgroup: &CgroupPath) -> Result<()> {
 
 /// Whether overlayfs is in the kernel, or is a module that mounting will load.
 fn has_overlay() -> bool {
-    let listed = fs::read_to_string("/proc/filesystems")
+    let is_registered = fs::read_to_string("/proc/filesystems")
         .is_ok_and(|text| text.split_whitespace().any(|token| token == "overlay"));
-    let module = || {
+    let has_module = || {
         let Ok(name) = nix::sys::utsname::uname() else { return false };
         let base = Path::new("/lib/modules").join(name.release()).join("kernel/fs/overlayfs");
         fs::read_dir(base).is_ok_and(|mut entries| entries.next().is_some())
     };
-    listed || module()
+    is_registered || has_module()
 }

@@ -51,15 +51,15 @@ const DEFAULT_COREDUMP_FILTER: &str = "0x33";
 /// # Errors
 /// A system call failed.
 pub(crate) fn detach_from_caller(name: &CStr, keep_fd: BorrowedFd<'_>) -> Result<(), KernelError> {
-    let system = |call: &'static str| move |source: io::Error| KernelError::System { call, source };
+    let system_error = |call: &'static str| move |source: io::Error| KernelError::System { call, source };
     nix::sys::prctl::set_name(name).ok();
-    nix::unistd::chdir("/").map_err(|errno| system("chdir")(errno.into()))?;
-    let null = File::options().read(true).write(true).open("/dev/null").map_err(system("open (of /dev/null)"))?;
-    for standard in 0..3 {
-        sys::dup_onto(null.as_fd(), standard).map_err(system("dup2"))?;
+    nix::unistd::chdir("/").map_err(|errno| system_error("chdir")(errno.into()))?;
+    let null = File::options().read(true).write(true).open("/dev/null").map_err(system_error("open (of /dev/null)"))?;
+    for stdio_fd in 0..3 {
+        sys::dup_onto(null.as_fd(), stdio_fd).map_err(system_error("dup2"))?;
     }
     drop(null);
-    sys::close_all_but(&[keep_fd]).map_err(system("close_range"))
+    sys::close_all_but(&[keep_fd]).map_err(system_error("close_range"))
 }
 
 /// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
@@ -73,10 +73,10 @@ pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
         set_limit_best_effort(resource, soft, hard);
     }
     if let Ok(info) = sysinfo() {
-        let signals = info.ram_total() / BYTES_PER_SIGNAL;
-        set_limit_best_effort(Resource::RLIMIT_SIGPENDING, signals, signals);
+        let max_pending_signals = info.ram_total() / BYTES_PER_SIGNAL;
+        set_limit_best_effort(Resource::RLIMIT_SIGPENDING, max_pending_signals, max_pending_signals);
     }
-    // // The default scheduler and nice value; no explicit I/O priority, so that it follows the nice value.
+    // Use the default scheduler and nice value. No explicit I/O priority is set, so that it follows the nice value.
     schedule::set_scheduling(&Scheduling::default()).ok();
     schedule::set_io_priority(0, 0).ok();
     schedule::reset_cpu_affinity().ok();
@@ -110,8 +110,8 @@ pub(super) fn reset_coredump_filter() {
 /// The requested score cannot be set.
 pub(crate) fn set_oom_score(requested: Option<i32>) -> Result<(), ProcessError> {
     let score = requested.unwrap_or(0);
-    let set: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());
-    match set {
+    let write_result: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());
+    match write_result {
         // Lowering the score below the inherited one needs a privilege.
         Err(_) if requested.is_none() => Ok(()),
         other => other.map_err(|error| setup_error(&format!("cannot set the out-of-memory score to {score}"), error)),

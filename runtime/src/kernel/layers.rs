@@ -47,9 +47,9 @@ impl Layers {
                     options.push_str(&format!(",{}", overlay::USER_MARKS));
                 }
                 let kind = Some("overlay");
-                let mounted = mount(kind, mount_point, kind, MsFlags::MS_RDONLY, Some(options.as_str()));
+                let mount_result = mount(kind, mount_point, kind, MsFlags::MS_RDONLY, Some(options.as_str()));
                 std::env::set_current_dir("/")?;
-                mounted.map_err(overlay_error)?;
+                mount_result.map_err(overlay_error)?;
             }
         }
         Ok(layer_mount)

@@ -1,9 +1,8 @@
 //! Kernel-level setup of one container: namespaces, mounts, cgroups, the seccomp filter, and the pre-exec setup of its
 //! process.
 //!
-//! Called by the shim and by the process behind `exec`; what only
-//! looks at or changes cgroups ([`cgroup`], [`delete`], [`kill_all`]) may be called by
-//! anyone.
+//! Called by the shim and by the process behind `exec`. Functions that only read or change cgroups ([`cgroup`], [`delete`], [`kill_all`])
+//! may be called from any process.
 //!
 //! libcontainer handles the lifecycle, the namespaces and the pivot into the root. What it does unsafely, slowly, or
 //! only on recent kernels is implemented here: the mount tree, cgroups, the pre-exec setup (capabilities, user,

@@ -1,9 +1,9 @@
 //! The mount tree of a container, in two stages.
 //!
-//! [`prepare_mount_tree`] runs in the shim's own mount namespace, before any namespace of the container
-//! exists: the overlay, `/dev`, everything that comes from the host. The container's mount
-//! namespace starts as a copy of it. [`super::post_pivot`] then runs inside, after the pivot: what
-//! depends on the container's other namespaces (`/proc`, `/sys`, cgroups, message queues).
+//! [`prepare_mount_tree`] runs in the shim's own mount namespace, before any namespace of the container exists. It mounts the overlay,
+//! `/dev` and everything that comes from the host. The container's mount namespace starts as a copy of the shim's. After `pivot_root`,
+//! [`super::post_pivot`] runs inside the container and mounts the file systems that depend on its other namespaces (`/proc`, `/sys`,
+//! cgroups, message queues).
 //!
 //! Host paths are first bound in a hidden staging directory, get their flags there, and are then moved onto their
 //! target as a whole, so no path inside the container is ever resolved twice. Targets below `/sys` (and `/dev` itself)
@@ -57,7 +57,7 @@ pub(crate) struct DeferredMount {
 pub(crate) struct PreparedMounts {
     /// The mounts deferred to the second stage.
     pub(crate) deferred: Vec<DeferredMount>,
-    /// Handle for updating the files later; `None` if there are none.
+    /// A handle for updating the in-memory files (secrets and configs) later; `None` if there are none.
     pub(crate) memory_files: Option<MemoryFiles>,
 }
 
@@ -65,14 +65,14 @@ pub(crate) struct PreparedMounts {
 pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts> {
     mount_overlay(&config.rootfs)?;
     let merged = &config.rootfs.merged;
-    let open = || Root::open(merged).map_err(|source| file_error("open", merged, source));
-    let root = open()?;
+    let open_root = || Root::open(merged).map_err(|source| file_error("open", merged, source));
+    let root = open_root()?;
     for name in ["/proc", "/sys", "/dev"] {
         require_directory(&root, name)?;
     }
     mount_dev(config)?;
     if in_user_namespace() {
-        // In a user namespace, the kernel mounts a new one only if the host's is visible, with all its submounts.
+        // In a user namespace, the kernel mounts a new procfs or sysfs only if the host's is visible, with all its submounts.
         for name in ["/proc", "/sys"] {
             let target = merged.join(name.trim_start_matches('/')).display().to_string();
             bind_mount_path(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
@@ -82,17 +82,17 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
         bind_mount_path(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
     }
 
-    let stage = MountStagingDir::create(merged, &config.rootfs.label)?;
+    let staging_dir = MountStagingDir::create(merged, &config.rootfs.label)?;
     let mut deferred = Vec::new();
     let mut mounts: Vec<&Mount> = config.mounts.iter().collect();
     mounts.sort_by_key(|mount| path_depth(&mount.target));
-    for (index, requested) in mounts.into_iter().enumerate() {
-        deferred.extend(match &requested.kind {
+    for (index, mount_spec) in mounts.into_iter().enumerate() {
+        deferred.extend(match &mount_spec.kind {
             MountKind::Image { layers, subpath } => {
                 let image = mount_image(&config.rootfs, layers)?;
-                stage.add_mount(&root, &image_bind_mount(requested, &image, subpath), index)?
+                staging_dir.add_mount(&root, &image_bind_mount(mount_spec, &image, subpath), index)?
             }
-            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => stage.add_mount(&root, requested, index)?,
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => staging_dir.add_mount(&root, mount_spec, index)?,
         });
     }
     for file in &config.files {
@@ -105,10 +105,10 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
     }
     let memory_files = match config.memory_files.is_empty() {
         true => None,
-        false => Some(stage.bind_memory_files(&root, config)?),
+        false => Some(staging_dir.bind_memory_files(&root, config)?),
     };
     if deferred.is_empty() {
-        stage.remove_staging_dir();
+        staging_dir.remove_staging_dir();
     }
     make_working_directory(&root, &config.process.cwd)?;
     Ok(PreparedMounts { deferred, memory_files })
@@ -121,12 +121,12 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
     let root = Root::open(&rootfs.merged).map_err(|source| file_error("open", &rootfs.merged, source))?;
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
     mounts.sort_by_key(|mount| path_depth(&mount.target));
-    for requested in mounts {
-        match &requested.kind {
-            MountKind::Bind { .. } => bind_mount_into_root(&root, requested)?,
+    for mount_spec in mounts {
+        match &mount_spec.kind {
+            MountKind::Bind { .. } => bind_mount_into_root(&root, mount_spec)?,
             MountKind::Image { layers, subpath } => {
                 let image = mount_image(rootfs, layers)?;
-                bind_mount_into_root(&root, &image_bind_mount(requested, &image, subpath))?;
+                bind_mount_into_root(&root, &image_bind_mount(mount_spec, &image, subpath))?;
             }
             MountKind::Tmpfs { .. } => {}
         }
@@ -137,18 +137,18 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
     Ok(root)
 }
 
-fn bind_mount_into_root(root: &Root, requested: &Mount) -> Result<()> {
-    let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &requested.kind else { return Ok(()) };
-    validate_mount_target(&requested.target)?;
+fn bind_mount_into_root(root: &Root, mount_spec: &Mount) -> Result<()> {
+    let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &mount_spec.kind else { return Ok(()) };
+    validate_mount_target(&mount_spec.target)?;
     let (source, kind) = open_bind_source(source, subpath)?;
-    let missing = if kind == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
-    let target = open_mount_target(root, &requested.target, missing)?;
+    let if_missing = if kind == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
+    let target = open_mount_target(root, &mount_spec.target, if_missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
     bind_mount_path(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
-    if requested.read_only {
-        let mounted = open_mount_target(root, &requested.target, Missing::Fail)?;
-        remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
+    if mount_spec.read_only {
+        let mounted_fd = open_mount_target(root, &mount_spec.target, Missing::Fail)?;
+        remount_with_flags(&descriptor_path(&mounted_fd), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
     }
     Ok(())
 }
@@ -195,7 +195,7 @@ pub(crate) fn open_rootfs_without_submounts(namespace: &File, ids: Option<OwnIds
     Root::open(Path::new("/proc"))
 }
 
-/// Takes the tree of [`prepare_mount_tree`] down in this mount namespace. Nothing mounted is no error.
+/// Unmounts the tree of [`prepare_mount_tree`] in this mount namespace. Succeeds if nothing is mounted.
 pub(crate) fn unmount_rootfs(rootfs: &Rootfs) -> Result<()> {
     // Unmount once per stacked mount; the bound prevents an endless loop.
     for _ in 0..64 {
@@ -259,9 +259,9 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
     }
     // Relative names let a few hundred layers fit into the single page of mount options.
     std::env::set_current_dir(&rootfs.lower_base).map_err(|source| file_error("enter", &rootfs.lower_base, source))?;
-    let mounted = mount_overlay_with_options(rootfs, &with_selinux_label(&options, &rootfs.label));
+    let mount_result = mount_overlay_with_options(rootfs, &with_selinux_label(&options, &rootfs.label));
     std::env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
-    mounted.map_err(|error| KernelError::Overlay { path: rootfs.merged.clone(), source: overlay_error(error) })
+    mount_result.map_err(|error| KernelError::Overlay { path: rootfs.merged.clone(), source: overlay_error(error) })
 }
 
 /// Explains an overlay mount failure. The errno does not reveal that the kernel is too old for rootless overlayfs.
@@ -284,32 +284,32 @@ pub(super) fn with_selinux_label(options: &str, label: &str) -> String {
 }
 
 fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()> {
-    let overlay =
+    let try_mount =
         |options: &str| mount(Some("overlay"), &rootfs.merged, Some("overlay"), MsFlags::empty(), Some(options));
     // An earlier volatile mount leaves this marker, which blocks the next mount because the files may be corrupt after a host crash. That
     // does not matter for a disposable container.
-    let mark = rootfs.work.join("work/incompat/volatile");
-    if let Err(error) = skep_common::files::remove_tree(&mark) {
+    let volatile_marker = rootfs.work.join("work/incompat/volatile");
+    if let Err(error) = skep_common::files::remove_tree(&volatile_marker) {
         tracing::debug!(error = %error.source, "cannot remove the overlay's volatile marker");
     }
     if rootfs.volatile {
-        match overlay(&format!("{options},volatile")) {
+        match try_mount(&format!("{options},volatile")) {
             // Kernels before 5.10 do not support `volatile`.
             Err(nix::Error::EINVAL) => {}
             other => return other,
         }
     }
-    overlay(options)
+    try_mount(options)
 }
 
-/// Overlayfs splits its options at commas and the list of layers at colons.
-fn escape_overlay_path(path: &str, layer: bool) -> String {
+/// Escapes a path for overlayfs, which splits its options at commas and the list of layers at colons.
+fn escape_overlay_path(path: &str, is_layer: bool) -> String {
     let mut escaped = String::with_capacity(path.len());
-    for letter in path.chars() {
-        if letter == '\\' || letter == ',' || (layer && letter == ':') {
+    for character in path.chars() {
+        if character == '\\' || character == ',' || (is_layer && character == ':') {
             escaped.push('\\');
         }
-        escaped.push(letter);
+        escaped.push(character);
     }
     escaped
 }
@@ -334,26 +334,26 @@ fn require_directory(root: &Root, name: &str) -> Result<()> {
 fn mount_dev(config: &KernelConfig) -> Result<()> {
     let dev = config.rootfs.merged.join("dev");
     let target = |name: &str| dev.join(name).display().to_string();
-    let file_system = |kind: &str, path: &str, flags: MsFlags, options: &str| {
+    let mount_fs = |kind: &str, path: &str, flags: MsFlags, options: &str| {
         let options = with_selinux_label(options, &config.rootfs.label);
         mount(Some(kind), path, Some(kind), flags, Some(options.as_str())).map_err(mount_error(kind, path))
     };
     let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     let dev_path = dev.display().to_string();
-    file_system("tmpfs", &dev_path, MsFlags::MS_NOSUID | MsFlags::MS_STRICTATIME, "mode=755,size=65536k")?;
+    mount_fs("tmpfs", &dev_path, MsFlags::MS_NOSUID | MsFlags::MS_STRICTATIME, "mode=755,size=65536k")?;
     let has_shm = config.shm != Shm::Missing;
     for name in ["pts", "mqueue"].into_iter().chain(has_shm.then_some("shm")) {
         let path = dev.join(name);
         std::fs::create_dir(&path).map_err(|source| file_error("create", &path, source))?;
     }
-    let mut terminals = "newinstance,ptmxmode=0666,mode=0620".to_owned();
+    let mut devpts_options = "newinstance,ptmxmode=0666,mode=0620".to_owned();
     if IdMap::of_groups().contains(TTY_GID) {
-        terminals.push_str(&format!(",gid={TTY_GID}"));
+        devpts_options.push_str(&format!(",gid={TTY_GID}"));
     }
-    file_system("devpts", &target("pts"), base_flags, &terminals)?;
+    mount_fs("devpts", &target("pts"), base_flags, &devpts_options)?;
     match &config.shm {
         Shm::Private(size) => {
-            file_system("tmpfs", &target("shm"), base_flags | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
+            mount_fs("tmpfs", &target("shm"), base_flags | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
         }
         Shm::Path(path) => bind_mount_path(path, &target("shm"), MsFlags::MS_BIND),
         Shm::Missing => Ok(()),
@@ -374,12 +374,12 @@ pub(super) fn open_bind_source(source: &Path, subpath: &str) -> Result<(OwnedFd,
             .and_then(|root| root.resolve_path(relative, Links::Beneath, Missing::Fail))
             .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {relative}: {error}"))),
     };
-    let found = opened.and_then(|fd| {
+    let fd_and_type = opened.and_then(|fd| {
         let kind = file_type_of(&fstat(&fd)?);
         Ok((fd, if kind == SFlag::S_IFDIR { kind } else { SFlag::S_IFREG }))
     });
     let path = || if subpath.is_empty() { source.to_owned() } else { source.join(subpath) };
-    found.map_err(|error| KernelError::MountSource { path: path(), source: error })
+    fd_and_type.map_err(|error| KernelError::MountSource { path: path(), source: error })
 }
 
 /// The staging directory, as seen from outside the container.
@@ -402,14 +402,14 @@ impl MountStagingDir {
         }
     }
 
-    fn add_mount(&self, root: &Root, requested: &Mount, index: usize) -> Result<Option<DeferredMount>> {
-        let target = requested.target.as_str();
+    fn add_mount(&self, root: &Root, mount_spec: &Mount, index: usize) -> Result<Option<DeferredMount>> {
+        let target = mount_spec.target.as_str();
         validate_mount_target(target)?;
-        match &requested.kind {
+        match &mount_spec.kind {
             MountKind::Tmpfs { options } => {
                 let (mut flags, data) = tmpfs_options(options);
                 let data = with_selinux_label(&data, &self.label);
-                flags.set(MsFlags::MS_RDONLY, requested.read_only || flags.contains(MsFlags::MS_RDONLY));
+                flags.set(MsFlags::MS_RDONLY, mount_spec.read_only || flags.contains(MsFlags::MS_RDONLY));
                 if is_deferred_target(target) {
                     let stage = self.create_mount_point(index, SFlag::S_IFDIR)?;
                     mount(Some("tmpfs"), &stage, Some("tmpfs"), flags, Some(data.as_str()))
@@ -423,18 +423,18 @@ impl MountStagingDir {
                 Ok(None)
             }
             MountKind::Image { .. } => {
-                Err(KernelError::Config(format!("the image for {} is not mounted yet", requested.target)))
+                Err(KernelError::Config(format!("the image for {} is not mounted yet", mount_spec.target)))
             }
             MountKind::Bind { source, .. } => {
-                let (stage, kind) = self.bind_into_staging_dir(requested, source, index)?;
+                let (stage, kind) = self.bind_into_staging_dir(mount_spec, source, index)?;
                 if is_deferred_target(target) {
                     return Ok(Some(deferred_mount(index, target)));
                 }
-                let missing = match kind {
+                let if_missing = match kind {
                     SFlag::S_IFDIR => Missing::MakeDirectory,
                     _ => Missing::MakeFile,
                 };
-                let fd = open_mount_target(root, target, missing)?;
+                let fd = open_mount_target(root, target, if_missing)?;
                 let path = descriptor_path(&fd);
                 mount(Some(&stage), path.as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
                     .map_err(mount_error(&source.display().to_string(), target))?;
@@ -459,29 +459,29 @@ impl MountStagingDir {
     }
 
     /// Binds the source in the staging directory and sets its flags.
-    fn bind_into_staging_dir(&self, requested: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
+    fn bind_into_staging_dir(&self, mount_spec: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
         let MountKind::Bind { subpath, propagation, recursive, writable_below, nosuid, nodev, noexec, .. } =
-            &requested.kind
+            &mount_spec.kind
         else {
-            return Err(KernelError::Config(format!("{} is not a bind mount", requested.target)));
+            return Err(KernelError::Config(format!("{} is not a bind mount", mount_spec.target)));
         };
         let (fd, kind) = open_bind_source(source, subpath)?;
-        let stage = self.create_mount_point(index, kind)?;
-        let stage_path = stage.display().to_string();
+        let staging_path = self.create_mount_point(index, kind)?;
+        let stage_path = staging_path.display().to_string();
         let mut flags = MsFlags::MS_BIND;
         flags.set(MsFlags::MS_REC, *recursive);
         bind_mount_path(Path::new(&descriptor_path(&fd)), &stage_path, flags)?;
-        if requested.read_only || *nosuid || *nodev || *noexec {
-            let mut add = MsFlags::empty();
-            add.set(MsFlags::MS_RDONLY, requested.read_only);
-            add.set(MsFlags::MS_NOSUID, *nosuid);
-            add.set(MsFlags::MS_NODEV, *nodev);
-            add.set(MsFlags::MS_NOEXEC, *noexec);
-            remount_with_flags(&stage_path, add, *recursive && !writable_below)?;
+        if mount_spec.read_only || *nosuid || *nodev || *noexec {
+            let mut extra_flags = MsFlags::empty();
+            extra_flags.set(MsFlags::MS_RDONLY, mount_spec.read_only);
+            extra_flags.set(MsFlags::MS_NOSUID, *nosuid);
+            extra_flags.set(MsFlags::MS_NODEV, *nodev);
+            extra_flags.set(MsFlags::MS_NOEXEC, *noexec);
+            remount_with_flags(&stage_path, extra_flags, *recursive && !writable_below)?;
         }
-        mount(None::<&str>, &stage, None::<&str>, propagation_flags(*propagation), None::<&str>)
-            .map_err(mount_error("propagation", &requested.target))?;
-        Ok((stage, kind))
+        mount(None::<&str>, &staging_path, None::<&str>, propagation_flags(*propagation), None::<&str>)
+            .map_err(mount_error("propagation", &mount_spec.target))?;
+        Ok((staging_path, kind))
     }
 
     fn create_mount_point(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
@@ -507,15 +507,15 @@ impl MountStagingDir {
 
 /// Creates these files on a new tmpfs, creating its mount point if missing.
 pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config: &KernelConfig) -> Result<MemoryFiles> {
-    let failed = |action: &'static str| move |source: io::Error| file_error(action, directory, source);
-    std::fs::create_dir_all(directory).map_err(failed("create"))?;
+    let to_error = |action: &'static str| move |source: io::Error| file_error(action, directory, source);
+    std::fs::create_dir_all(directory).map_err(to_error("create"))?;
     // No `noexec`: each file's mode decides, because stacks ship their entrypoints as configs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let options = with_selinux_label("mode=700", &config.rootfs.label);
     mount(Some("tmpfs"), directory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(mount_error("tmpfs", &directory.display().to_string()))?;
-    let memory_files = MemoryFiles::open(directory).map_err(failed("open"))?;
-    memory_files.create_files(files, &config.contents).map_err(failed("write to"))?;
+    let memory_files = MemoryFiles::open(directory).map_err(to_error("open"))?;
+    memory_files.create_files(files, &config.contents).map_err(to_error("write to"))?;
     Ok(memory_files)
 }
 
@@ -526,24 +526,24 @@ fn deferred_mount(index: usize, target: &str) -> DeferredMount {
 /// Whether a target is below a file system that is only mounted inside the container, or is `/dev`, in which libcontainer has yet to create
 /// device nodes.
 fn is_deferred_target(target: &str) -> bool {
-    let clean: Vec<&str> = target.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
-    matches!(clean.as_slice(), ["sys", ..] | ["dev"])
+    let components: Vec<&str> = target.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
+    matches!(components.as_slice(), ["sys", ..] | ["dev"])
 }
 
 pub(super) fn validate_mount_target(target: &str) -> Result<()> {
-    let refuse = |problem: &str| Err(KernelError::UnsafePath { path: target.to_owned(), problem: problem.to_owned() });
+    let reject = |problem: &str| Err(KernelError::UnsafePath { path: target.to_owned(), problem: problem.to_owned() });
     if !target.starts_with('/') {
-        return refuse("is not an absolute path");
+        return reject("is not an absolute path");
     }
     if target.split('/').any(|part| part == "..") {
-        return refuse("contains \"..\"");
+        return reject("contains \"..\"");
     }
     if path_depth(target) == 0 {
-        return refuse("cannot be a mount target");
+        return reject("cannot be a mount target");
     }
-    let first = target.split('/').find(|part| !part.is_empty() && *part != ".");
-    if first == Some("proc") {
-        return refuse("is below /proc, where nothing can be mounted");
+    let first_component = target.split('/').find(|part| !part.is_empty() && *part != ".");
+    if first_component == Some("proc") {
+        return reject("is below /proc, where nothing can be mounted");
     }
     Ok(())
 }
@@ -551,22 +551,22 @@ pub(super) fn validate_mount_target(target: &str) -> Result<()> {
 /// Resolves a mount target. Symbolic links in the image or in a volume cannot redirect a mount onto paths that
 /// container setup depends on.
 pub(super) fn resolve_mount_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-    let found = root.resolve_path(target, links, missing)?;
-    let resolved = root.real_path_in_root(&found)?;
+    let target_fd = root.resolve_path(target, links, missing)?;
+    let resolved = root.real_path_in_root(&target_fd)?;
     if !is_safe_target(&resolved, target) {
         return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", resolved.display())));
     }
-    let is_directory = file_type_of(&fstat(&found)?) == SFlag::S_IFDIR;
+    let is_directory = file_type_of(&fstat(&target_fd)?) == SFlag::S_IFDIR;
     match missing {
         // The kernel would only report `EINVAL`.
         Missing::MakeDirectory if !is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::MakeFile if is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
-        Missing::Fail | Missing::MakeDirectory | Missing::MakeFile => Ok(found),
+        Missing::Fail | Missing::MakeDirectory | Missing::MakeFile => Ok(target_fd),
     }
 }
 
-/// A process reopens its descriptors through /proc, and staged mounts are found by a path that crosses the root and
-/// `/dev`. `/dev` can be replaced, but only if it is named directly: that mount is then done last.
+/// Whether a mount on `resolved` leaves container setup intact. Setup reopens descriptors through `/proc`, and finds staged mounts by a
+/// path through the root and `/dev`. `/dev` can be replaced only if the target names it directly, because that mount is then done last.
 fn is_safe_target(resolved: &Path, target: &str) -> bool {
     let is_redirected_to_dev = resolved == Path::new("/dev") && resolved != Path::new(target);
     !is_redirected_to_dev
@@ -592,43 +592,43 @@ fn bind_file(root: &Root, file: &FileBind) -> Result<()> {
     bind_mount_path(Path::new(&descriptor_path(&source)), &path, MsFlags::MS_BIND)?;
     if file.read_only {
         // Resolving the path again is safe: only the read-only remount can go wrong, and the file is skep's own.
-        let mounted = open_mount_target(root, &file.target, Missing::Fail)?;
-        remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, false)?;
+        let mounted_fd = open_mount_target(root, &file.target, Missing::Fail)?;
+        remount_with_flags(&descriptor_path(&mounted_fd), MsFlags::MS_RDONLY, false)?;
     }
     Ok(())
 }
 
 /// Adds flags to a bind mount, keeping those it has; with `recursive`, to all mounts below, too.
-pub(super) fn remount_with_flags(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
-    if recursive && add == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
+pub(super) fn remount_with_flags(path: &str, extra_flags: MsFlags, recursive: bool) -> Result<()> {
+    if recursive && extra_flags == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
         return Ok(());
     }
     // mountinfo lists real paths, not descriptor paths.
-    let top = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
+    let real_path = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
     let mut points = if recursive { mount_points() } else { Vec::new() };
-    points.retain(|point| Path::new(point).starts_with(&top));
+    points.retain(|point| Path::new(point).starts_with(&real_path));
     // In the mount table, a mount's parent is listed before it, and a mount that covers it after it.
-    let has_cover = |each: &str| {
-        let mut later = points.iter().skip_while(|other| *other != each);
-        later.any(|other| other != each && Path::new(each).starts_with(other))
+    let is_overmounted = |mount_point: &str| {
+        let mut later = points.iter().skip_while(|other| *other != mount_point);
+        later.any(|other| other != mount_point && Path::new(mount_point).starts_with(other))
     };
-    let submounts = points.iter().map(String::as_str).filter(|point| Path::new(point) != top.as_path());
-    for each in std::iter::once(path).chain(submounts) {
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | current_mount_flags(each);
-        match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
-            // Another mount covers it: only a process that could change its flags anyway can reach it.
-            Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if has_cover(each) => {}
-            changed => changed.map_err(mount_error("bind (changing its flags)", each))?,
+    let submounts = points.iter().map(String::as_str).filter(|point| Path::new(point) != real_path.as_path());
+    for mount_point in std::iter::once(path).chain(submounts) {
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | extra_flags | current_mount_flags(mount_point);
+        match mount(None::<&str>, mount_point, None::<&str>, flags, None::<&str>) {
+            // Another mount hides this one. Only a process that could change its flags anyway can reach it.
+            Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if is_overmounted(mount_point) => {}
+            result => result.map_err(mount_error("bind (changing its flags)", mount_point))?,
         }
     }
     Ok(())
 }
 
-/// Uses one mount_setattr call (Linux 5.12 and later). It also reaches covered mounts and does not contact their file
-/// servers.
+/// Makes a mount and its submounts read-only with one mount_setattr(2) call (Linux 5.12 and later). This also reaches mounts that others
+/// hide, and does not contact their file servers.
 fn make_all_read_only(path: &str) -> io::Result<()> {
-    let top = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    sys::mount_api::set_attributes(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
+    let mount_fd = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    sys::mount_api::set_attributes(mount_fd.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
 }
 
 /// The current flags of a mount, which a remount would otherwise clear.
@@ -646,7 +646,7 @@ pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
     ]
     .into_iter()
-    .filter(|(present, _)| status.flags().contains(*present))
+    .filter(|(statvfs_flag, _)| status.flags().contains(*statvfs_flag))
     .fold(MsFlags::empty(), |flags, (_, flag)| flags | flag)
 }
 

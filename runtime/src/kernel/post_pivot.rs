@@ -73,47 +73,48 @@ fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Resu
 }
 
 /// Mounts everything. `/dev` itself, if the user replaces it, comes with [`finish_deferred_mounts`].
-pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), ProcessError> {
+pub(crate) fn mount_kernel_file_systems(config: &PostPivotConfig) -> Result<(), ProcessError> {
     let mut sys_flags = hardened_mount_flags();
-    sys_flags.set(MsFlags::MS_RDONLY, !inside.writable_kernel);
-    if inside.of_user {
+    sys_flags.set(MsFlags::MS_RDONLY, !config.writable_kernel);
+    if config.of_user {
         replace_host_mount("proc", "/proc", hardened_mount_flags())?;
         replace_host_mount("sysfs", "/sys", sys_flags)?;
     } else {
-        if inside.borrowed_proc {
+        if config.borrowed_proc {
             umount2("/proc", MntFlags::MNT_DETACH).map_err(mount_failure("/proc (unmounting the host's)"))?;
         }
         mount_file_system("proc", "/proc", hardened_mount_flags(), "")?;
         mount_file_system("sysfs", "/sys", sys_flags, "")?;
     }
     // A rootless user cannot mount message queues or cgroups of a host namespace.
-    let unless_hosts = |mounted: Result<(), ProcessError>| if inside.of_user { Ok(()) } else { mounted };
-    if !inside.custom_mqueue {
-        let mounted = mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "");
-        if mounted.is_ok() && inside.private_ipc && !inside.label.is_empty() {
-            // The file system exists as long as its namespace, so a mount option cannot label it.
-            selinux::set_file_label(Path::new("/dev/mqueue"), &inside.label)
+    let ignore_if_rootless =
+        |mount_result: Result<(), ProcessError>| if config.of_user { Ok(()) } else { mount_result };
+    if !config.custom_mqueue {
+        let mount_result = mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "");
+        if mount_result.is_ok() && config.private_ipc && !config.label.is_empty() {
+            // The mqueue file system already exists with its IPC namespace, so a mount option cannot label it.
+            selinux::set_file_label(Path::new("/dev/mqueue"), &config.label)
                 .map_err(|error| setup_error("cannot label /dev/mqueue", error))?;
         }
-        unless_hosts(mounted)?;
+        ignore_if_rootless(mount_result)?;
     }
-    let replaced = inside
+    let is_cgroup_mount_replaced = config
         .deferred
         .iter()
         .any(|deferred| matches!(deferred.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup"));
-    if !replaced && Path::new(CGROUPS).exists() {
-        unless_hosts(mount_cgroups(CGROUPS, &inside.cgroups, inside.writable_cgroups, &inside.label))?;
+    if !is_cgroup_mount_replaced && Path::new(CGROUPS).exists() {
+        ignore_if_rootless(mount_cgroups(CGROUPS, &config.cgroups, config.writable_cgroups, &config.label))?;
     }
-    for deferred in inside.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
+    for deferred in config.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
         move_deferred_mount(deferred)?;
     }
-    for (name, value) in &inside.sysctls {
+    for (name, value) in &config.sysctls {
         set_sysctl(name, value)?;
     }
-    for path in &inside.read_only_paths {
+    for path in &config.read_only_paths {
         make_read_only(path)?;
     }
-    mask_paths(&inside.masked_paths, &inside.label)
+    mask_paths(&config.masked_paths, &config.label)
 }
 
 /// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
@@ -129,8 +130,8 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
                 .map_err(mount_failure(path))?;
         }
         Err(Errno::EPERM) => {
-            let protected = remount_with_flags(path, flags, false);
-            protected
+            let remount_result = remount_with_flags(path, flags, false);
+            remount_result
                 .map_err(|error| setup_error(&format!("cannot protect the host's {path}"), DisplayChain(&error)))?;
         }
         Err(error) => return Err(mount_failure(&format!("{kind} on {path}"))(error)),
@@ -141,9 +142,9 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
 
 /// Gives the device nodes without a specified owner to the container's user. Call before [`finish_deferred_mounts`]: after it, `/dev`
 /// may be the host's.
-pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
+pub(crate) fn chown_devices(config: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
     let Ok(dev_status) = stat("/dev") else { return Ok(()) };
-    for node in inside.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
+    for node in config.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
         // A user-specified mount may have replaced the node.
         if !lstat(node.target.as_str()).is_ok_and(|status| status.st_dev == dev_status.st_dev) {
             continue;
@@ -156,18 +157,18 @@ pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Re
 }
 
 /// Does the last mount, after which `/dev` has nothing of skep's except what the user requested.
-pub(crate) fn finish_deferred_mounts(inside: &PostPivotConfig) -> Result<(), ProcessError> {
-    if inside.deferred.is_empty() {
+pub(crate) fn finish_deferred_mounts(config: &PostPivotConfig) -> Result<(), ProcessError> {
+    if config.deferred.is_empty() {
         return Ok(());
     }
-    let dev = inside.deferred.iter().find(|deferred| is_dev_mount(deferred));
-    for deferred in inside.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
+    let dev_mount = config.deferred.iter().find(|deferred| is_dev_mount(deferred));
+    for deferred in config.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
         // The mount point is either a directory or a file, so try both removals.
         if std::fs::remove_dir(&deferred.stage).is_err() && std::fs::remove_file(&deferred.stage).is_err() {
             tracing::debug!(path = deferred.stage, "cannot remove a staging mount point");
         }
     }
-    match dev {
+    match dev_mount {
         Some(deferred) => move_deferred_mount(deferred),
         None => {
             if let Err(error) = std::fs::remove_dir(STAGE) {
@@ -183,12 +184,13 @@ fn is_dev_mount(deferred: &DeferredMount) -> bool {
 }
 
 fn move_deferred_mount(deferred: &DeferredMount) -> Result<(), ProcessError> {
-    let missing = match std::fs::metadata(&deferred.stage) {
+    let if_missing = match std::fs::metadata(&deferred.stage) {
         Ok(metadata) if metadata.is_dir() => Missing::MakeDirectory,
         _ => Missing::MakeFile,
     };
-    let open = || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred.target, Links::Follow, missing);
-    let target = open().map_err(|error| setup_error(&format!("cannot mount on {}", deferred.target), error))?;
+    let open_target =
+        || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred.target, Links::Follow, if_missing);
+    let target = open_target().map_err(|error| setup_error(&format!("cannot mount on {}", deferred.target), error))?;
     mount(
         Some(deferred.stage.as_str()),
         descriptor_path(&target).as_str(),
@@ -226,7 +228,7 @@ pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool, label: 
     }
 }
 
-/// Kernel parameters: `net.ipv4.ip_forward`, or with slashes where a component has a dot in it.
+/// Sets a sysctl. `name` is dotted, as in `net.ipv4.ip_forward`, or uses slashes if a component contains a dot.
 pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), ProcessError> {
     let path = if name.contains('/') { name.to_owned() } else { name.replace('.', "/") };
     let problem =
@@ -241,8 +243,8 @@ fn resolve_path_if_exists(path: &str) -> Result<Option<(String, Option<OwnedFd>)
     if path.starts_with("/proc/") || path.starts_with("/sys/") {
         return Ok(Some((path.to_owned(), None)));
     }
-    let walk = || Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail);
-    match walk() {
+    let resolve_in_root = || Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail);
+    match resolve_in_root() {
         Ok(fd) => Ok(Some((descriptor_path(&fd), Some(fd)))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(setup_error(&format!("cannot protect {path}"), error)),
@@ -270,9 +272,9 @@ pub(super) fn mask_paths(paths: &[String], label: &str) -> Result<(), ProcessErr
     if paths.is_empty() {
         return Ok(());
     }
-    let null = open_dev_null().map_err(|error| setup_error("cannot use /dev/null to mask paths", error))?;
-    let null_path = descriptor_path(&null);
-    let mut empty: Option<String> = None;
+    let dev_null = open_dev_null().map_err(|error| setup_error("cannot use /dev/null to mask paths", error))?;
+    let null_path = descriptor_path(&dev_null);
+    let mut empty_tmpfs: Option<String> = None;
     for path in paths {
         let Some((target, _fd)) = resolve_path_if_exists(path)? else {
             continue;
@@ -280,12 +282,12 @@ pub(super) fn mask_paths(paths: &[String], label: &str) -> Result<(), ProcessErr
         let bind = |source: &str| mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>);
         match bind(&null_path) {
             Ok(()) | Err(nix::Error::ENOENT) => {}
-            Err(nix::Error::ENOTDIR) => match &empty {
+            Err(nix::Error::ENOTDIR) => match &empty_tmpfs {
                 Some(source) => bind(source).map_err(mount_failure(path))?,
                 None => {
                     let flags = MsFlags::MS_RDONLY | hardened_mount_flags();
                     mount_file_system("tmpfs", &target, flags, &with_selinux_label("size=0k,nr_inodes=2", label))?;
-                    empty = Some(path.clone());
+                    empty_tmpfs = Some(path.clone());
                 }
             },
             Err(error) => return Err(mount_failure(path)(error)),

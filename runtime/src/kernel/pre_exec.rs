@@ -4,8 +4,7 @@
 //! terminal, descriptors, working directory, bounding set, seccomp filter (if privileges may still be gained: loading it then needs
 //! `CAP_SYS_ADMIN`), groups and user, capabilities, `no_new_privs` and filter (otherwise), execve.
 //!
-//! [`Plan`] is made before the fork, from outside; [`set_up_and_exec`] is called inside and never returns
-//! except with the reason.
+//! [`Plan`] is built outside the container, before the fork. [`set_up_and_exec`] is called inside it, and returns only with an error.
 
 use std::ffi::CString;
 use std::io;
@@ -131,7 +130,7 @@ impl Plan {
         })
     }
 
-    /// What has to stay open until [`set_up_and_exec`] is called.
+    /// The `/proc` descriptor for applying LSM confinement. It must stay open until [`set_up_and_exec`] is called.
     pub(crate) fn lsm_proc_fd(&self) -> Option<BorrowedFd<'_>> {
         self.confinement.as_ref().map(Confinement::proc_fd)
     }
@@ -233,8 +232,8 @@ pub(crate) fn set_standard_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), 
 /// allowed to trace this one, and would gain its privileges.
 pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
     let loads_as_root = plan.filter.is_some() && !plan.no_new_privileges;
-    let extra = loads_as_root.then_some(capabilities::SYS_ADMIN);
-    capabilities::drop_unneeded_capabilities(&plan.capabilities.capability_sets_for_user(0), extra)
+    let extra_capability = loads_as_root.then_some(capabilities::SYS_ADMIN);
+    capabilities::drop_unneeded_capabilities(&plan.capabilities.capability_sets_for_user(0), extra_capability)
         .map_err(|error| setup_error("cannot drop capabilities", error))
 }
 
@@ -396,9 +395,9 @@ fn chown_standard_streams(uid: u32) {
         let Ok(status) = fstat(stream) else {
             continue;
         };
-        let null = makedev(1, 3);
+        let null_device = makedev(1, 3);
         if status.st_uid != uid
-            && status.st_rdev != null
+            && status.st_rdev != null_device
             && let Err(error) = fchown(stream, Some(Uid::from_raw(uid)), None)
         {
             tracing::debug!(%error, "cannot change the owner of a standard stream");
@@ -409,14 +408,14 @@ fn chown_standard_streams(uid: u32) {
 /// Enters the working directory and makes sure that it is inside the container: a descriptor of
 /// the host reached through /proc/self/fd would be outside (CVE-2024-21626).
 fn enter_working_directory(directory: &str) -> Result<(), ProcessError> {
-    let refused = |error: &dyn std::fmt::Display| ProcessError {
+    let to_error = |error: &dyn std::fmt::Display| ProcessError {
         kind: ProcessErrorKind::WorkingDirectory,
         message: format!("chdir to cwd ({directory:?}) set in config.json failed: {error}"),
     };
-    chdir(directory).map_err(|error| refused(&errno_text(error.into())))?;
+    chdir(directory).map_err(|error| to_error(&errno_text(error.into())))?;
     match std::env::current_dir() {
         Ok(path) if path.is_absolute() => Ok(()),
-        _ => Err(refused(&"it is outside of the container")),
+        _ => Err(to_error(&"it is outside of the container")),
     }
 }
 
@@ -436,28 +435,31 @@ fn executable_search_paths(name: &str, environment: &[CString]) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
     }
-    let directories = env_value(environment, "PATH").unwrap_or(SEARCH_PATH).split(':').filter(|part| !part.is_empty());
-    directories.map(|part| format!("{part}/{name}")).collect()
+    let directories =
+        env_value(environment, "PATH").unwrap_or(SEARCH_PATH).split(':').filter(|directory| !directory.is_empty());
+    directories.map(|directory| format!("{directory}/{name}")).collect()
 }
 
 /// Checks that [`exec_from_path`] will find the program, for callers that must know before it is started.
 pub(crate) fn check_executable(arguments: &[CString], environment: &[CString]) -> Result<(), ProcessError> {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
-    let mut denied = None;
+    let mut non_executable = None;
     for candidate in executable_search_paths(&name, environment) {
         match std::fs::metadata(&candidate) {
-            Ok(found) if found.is_file() && access(candidate.as_str(), AccessFlags::X_OK).is_ok() => return Ok(()),
-            Ok(_) => denied = denied.or(Some(candidate)),
+            Ok(metadata) if metadata.is_file() && access(candidate.as_str(), AccessFlags::X_OK).is_ok() => {
+                return Ok(());
+            }
+            Ok(_) => non_executable = non_executable.or(Some(candidate)),
             Err(_) => {}
         }
     }
-    Err(not_runnable_error(&name, denied.as_deref()))
+    Err(not_runnable_error(&name, non_executable.as_deref()))
 }
 
 /// Tries to exec the program from each search path entry. Returns the error, in Docker's wording.
 pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> ProcessError {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
-    let mut denied = None;
+    let mut non_executable = None;
     for candidate in &executable_search_paths(&name, environment) {
         let Ok(path) = CString::new(candidate.as_bytes()) else {
             continue;
@@ -465,14 +467,14 @@ pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> 
         let error = sys::execve(&path, arguments, environment);
         match error.raw_os_error() {
             Some(libc::ENOENT | libc::ENOTDIR) if !Path::new(candidate).exists() => {}
-            Some(libc::EACCES) => denied = denied.or(Some(candidate.clone())),
+            Some(libc::EACCES) => non_executable = non_executable.or(Some(candidate.clone())),
             _ => return exec_error(candidate, &error),
         }
     }
-    not_runnable_error(&name, denied.as_deref())
+    not_runnable_error(&name, non_executable.as_deref())
 }
 
-/// The error when no candidate can be executed; `denied` is one that exists.
+/// The error when no candidate path can be executed. `denied` is a candidate that exists but is not executable.
 fn not_runnable_error(name: &str, denied: Option<&str>) -> ProcessError {
     match denied {
         Some(candidate) if Path::new(candidate).is_dir() => {

@@ -33,17 +33,17 @@ pub(crate) fn try_reap_child(pid: Option<i32>) -> io::Result<Option<(i32, i32)>>
 }
 
 /// Sends a signal, real-time ones included, to a process; does nothing if it has exited.
-pub(crate) fn signal_if_alive(process: ProcessId, number: i32) -> io::Result<()> {
+pub(crate) fn signal_if_alive(process: ProcessId, signal_number: i32) -> io::Result<()> {
     if !process.is_alive() {
         return Ok(());
     }
-    match sys::kill(process.pid, number) {
+    match sys::kill(process.pid, signal_number) {
         Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
-        sent => sent,
+        result => result,
     }
 }
 
-/// As [`signal_if_alive`], but also to a zombie: a process whose main thread has exited may have others.
+/// As [`signal_if_alive`], but also signals a zombie, because a process whose main thread has exited may have other threads.
 pub(crate) fn signal_unless_reaped(process: ProcessId, number: i32) -> io::Result<()> {
     match ProcessStat::of(process.pid) {
         Some(stat) if stat.start_ticks == process.start_time => sys::kill(process.pid, number),

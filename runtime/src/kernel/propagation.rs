@@ -55,28 +55,28 @@ struct HostMounts {
 /// # Errors
 /// [`KernelError::NotShared`]: the host's mount is not a shared mount.
 pub(crate) fn find_host_peers(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
-    let mut found = Vec::new();
-    for requested in mounts {
-        let MountKind::Bind { source, propagation, recursive, .. } = &requested.kind else { continue };
+    let mut peers = Vec::new();
+    for mount_spec in mounts {
+        let MountKind::Bind { source, propagation, recursive, .. } = &mount_spec.kind else { continue };
         if !matches!(propagation, Propagation::Shared | Propagation::Rshared) {
             continue;
         }
         if !mount_api::supports_peer_group_join() {
-            warnings.push(propagation_warning(&requested.target, "this needs Linux 5.15 or later"));
+            warnings.push(propagation_warning(&mount_spec.target, "this needs Linux 5.15 or later"));
             continue;
         }
         match HostMounts::for_source(source).map_err(|error| mount_source_error(source, error))? {
             Some(host) => {
                 let with_below = *recursive && *propagation == Propagation::Rshared;
-                host.collect_peers(source, &requested.target, with_below, &mut found)?;
+                host.collect_peers(source, &mount_spec.target, with_below, &mut peers)?;
             }
             None => warnings.push(propagation_warning(
-                &requested.target,
+                &mount_spec.target,
                 "no process is left in the original mount namespace; start it again",
             )),
         }
     }
-    Ok(found)
+    Ok(peers)
 }
 
 fn mount_source_error(path: &Path, source: io::Error) -> KernelError {
@@ -98,7 +98,8 @@ impl HostMounts {
             let root = process.join("root");
             // The process may have another root, or the namespace ID may have been reused.
             if in_namespace
-                && stat(&join_under_root(&root, source)).is_ok_and(|found| device_and_inode(&found) == expected)
+                && stat(&join_under_root(&root, source))
+                    .is_ok_and(|source_stat| device_and_inode(&source_stat) == expected)
             {
                 let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
                 return Ok(Some(Self { root, table: table.lines().filter_map(MountInfoEntry::parse).collect() }));
@@ -108,32 +109,36 @@ impl HostMounts {
     }
 
     /// Collects the mount that contains a source and, if requested, the mounts below the source.
-    fn collect_peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
-        let failed = |error| mount_source_error(source, error);
-        let real = fs::canonicalize(source).map_err(failed)?;
-        let opened = self.open_host_path(&real).map_err(failed)?;
-        let id = mount_id(&opened).map_err(failed)?;
+    fn collect_peers(&self, source: &Path, target: &str, include_submounts: bool, peers: &mut Vec<Peer>) -> Result<()> {
+        let to_error = |error| mount_source_error(source, error);
+        let real_path = fs::canonicalize(source).map_err(to_error)?;
+        let opened = self.open_host_path(&real_path).map_err(to_error)?;
+        let id = mount_id(&opened).map_err(to_error)?;
         let source_mount = self.table.iter().find(|entry| entry.id == id);
         let source_mount =
-            source_mount.ok_or_else(|| failed(io::Error::other("the mount no longer exists on the host")))?;
+            source_mount.ok_or_else(|| to_error(io::Error::other("the mount no longer exists on the host")))?;
         if !source_mount.is_shared {
             return Err(KernelError::NotShared { path: source.to_owned(), mount: source_mount.point.clone() });
         }
-        let mut add = |entry: &MountInfoEntry, target: String, source_fd: &OwnedFd| -> io::Result<()> {
-            let of_host = self.open_host_path(Path::new(&entry.point))?;
+        let mut add_peer = |entry: &MountInfoEntry, target: String, source_fd: &OwnedFd| -> io::Result<()> {
+            let host_mount = self.open_host_path(Path::new(&entry.point))?;
             // Another mount may cover this one.
-            if mount_id(&of_host)? == entry.id {
-                found.push(Peer { target, file_id: device_and_inode(&fstat(source_fd)?), of_host: Rc::new(of_host) });
+            if mount_id(&host_mount)? == entry.id {
+                peers.push(Peer {
+                    target,
+                    file_id: device_and_inode(&fstat(source_fd)?),
+                    of_host: Rc::new(host_mount),
+                });
             }
             Ok(())
         };
-        add(source_mount, target.to_owned(), &opened).map_err(failed)?;
-        for entry in self.table.iter().filter(|entry| with_below && entry.is_shared && entry.id != id) {
-            let Ok(rest) = Path::new(&entry.point).strip_prefix(&real) else { continue };
-            let target = Path::new(target).join(rest).display().to_string();
+        add_peer(source_mount, target.to_owned(), &opened).map_err(to_error)?;
+        for entry in self.table.iter().filter(|entry| include_submounts && entry.is_shared && entry.id != id) {
+            let Ok(relative_path) = Path::new(&entry.point).strip_prefix(&real_path) else { continue };
+            let target = Path::new(target).join(relative_path).display().to_string();
             // An unreachable mount, such as a user's own file system, is not available to the container either.
             if let Err(error) =
-                self.open_host_path(Path::new(&entry.point)).and_then(|source_fd| add(entry, target, &source_fd))
+                self.open_host_path(Path::new(&entry.point)).and_then(|source_fd| add_peer(entry, target, &source_fd))
             {
                 tracing::debug!(%error, path = entry.point, "cannot share a mount with a container");
             }
@@ -173,14 +178,14 @@ pub(crate) fn join_peer_groups(peers: &[Peer]) -> Vec<String> {
 }
 
 fn join_host_peer_group(peer: &Peer) -> io::Result<()> {
-    let mounted = Root::open(Path::new("/"))?.resolve_path(&peer.target, Links::Follow, Missing::Fail)?;
-    if device_and_inode(&fstat(&mounted)?) != peer.file_id {
+    let mount_fd = Root::open(Path::new("/"))?.resolve_path(&peer.target, Links::Follow, Missing::Fail)?;
+    if device_and_inode(&fstat(&mount_fd)?) != peer.file_id {
         // The user has mounted something else on the target.
         return Ok(());
     }
     // Only a mount that is in no peer group can join one.
-    mount(None::<&str>, descriptor_path(&mounted).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
-    mount_api::join_peer_group(mounted.as_fd(), peer.of_host.as_fd())
+    mount(None::<&str>, descriptor_path(&mount_fd).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
+    mount_api::join_peer_group(mount_fd.as_fd(), peer.of_host.as_fd())
 }
 
 #[cfg(test)]

@@ -28,8 +28,8 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
         return Err(io::Error::other("/dev/pts/ptmx is not a terminal multiplexer"));
     }
     let master = open("/dev/pts/ptmx", flags, Mode::empty())?;
-    let opened = fstat(&master)?;
-    if opened.st_rdev != status.st_rdev || opened.st_dev != status.st_dev {
+    let master_stat = fstat(&master)?;
+    if master_stat.st_rdev != status.st_rdev || master_stat.st_dev != status.st_dev {
         return Err(io::Error::other("/dev/pts/ptmx was replaced"));
     }
     terminal::unlock_pty_slave(master.as_fd())?;

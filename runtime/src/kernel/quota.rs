@@ -1,8 +1,8 @@
 //! Project quotas that limit the size of a container's writable layer (`--storage-opt size=…`) or of a volume (`volume
 //! create -o size=…`). The file system enforces the limit.
 //!
-//! A project ID is derived from the container's ID where there is one; a project that has limits or files is already in
-//! use. So no list of used IDs is stored, and a kill cannot leave one that two containers could share.
+//! A project ID is derived from the container's ID, if there is one. A project counts as in use if it has limits or files. No list of used
+//! IDs is stored, so a killed process cannot leave an ID that two containers could share.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ impl Device {
     /// The device of a directory, which must allow creating a device node.
     fn for_directory(directory: &Path) -> io::Result<Self> {
         let node = directory.join(".device");
-        // Left by a killed predecessor.
+        // Remove any device node that a killed process left behind.
         fs::remove_file(&node).ok();
         mknod(&node, SFlag::S_IFBLK, Mode::S_IRUSR | Mode::S_IWUSR, fs::metadata(directory)?.dev())?;
         let path = CString::new(node.as_os_str().as_bytes())?;
@@ -53,24 +53,24 @@ pub(crate) fn set_size_quota(id: &str, base_dir: &Path, directories: &[PathBuf],
         .ok()
         .filter(|device| quota::is_project_quota_enforced(&device.path))
         .ok_or(KernelError::NoQuotas)?;
-    let failed =
+    let to_error =
         |source: io::Error| KernelError::File { action: "limit the size of", path: base_dir.to_owned(), source };
     // `u32::MAX` means no project.
-    let mut projects = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
+    let mut candidate_ids = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
     let project =
-        projects.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
-    quota::set_project_limit(&device.path, project, bytes).map_err(failed)?;
+        candidate_ids.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
+    quota::set_project_limit(&device.path, project, bytes).map_err(to_error)?;
     for directory in directories {
-        File::open(directory).and_then(|opened| quota::set_project(opened.as_fd(), project)).map_err(failed)?;
+        File::open(directory).and_then(|file| quota::set_project(file.as_fd(), project)).map_err(to_error)?;
     }
     Ok(())
 }
 
-/// Assigns `next` to the project of `before`, the directory that it replaces.
-pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
-    let project = File::open(before).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
+/// Assigns `new_directory` to the quota project of `old_directory`, which it replaces.
+pub(crate) fn inherit_project(old_directory: &Path, new_directory: &Path) -> io::Result<()> {
+    let project = File::open(old_directory).and_then(|file| quota::inherited_project_id(file.as_fd()));
     match project {
-        Ok(Some(project)) => File::open(next).and_then(|opened| quota::set_project(opened.as_fd(), project)),
+        Ok(Some(project)) => File::open(new_directory).and_then(|file| quota::set_project(file.as_fd(), project)),
         // Most file systems do not support project IDs.
         _ => Ok(()),
     }
@@ -78,7 +78,7 @@ pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
 
 /// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
 pub(crate) fn release_project_quota(base_dir: &Path, directory: &Path) {
-    let project = File::open(directory).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
+    let project = File::open(directory).and_then(|file| quota::inherited_project_id(file.as_fd()));
     let Ok(Some(project @ FIRST_PROJECT_ID..)) = project else { return };
     if let Err(error) =
         Device::for_directory(base_dir).and_then(|device| quota::set_project_limit(&device.path, project, 0))

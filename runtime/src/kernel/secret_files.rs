@@ -68,9 +68,9 @@ impl ContentsMemfd {
             return Ok(Vec::new());
         }
         let remaining = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
-        let last = self.read()?.0.split_off(remaining);
+        let taken = self.read()?.0.split_off(remaining);
         self.sizes.truncate(remaining);
-        Ok(last)
+        Ok(taken)
     }
 
     /// Wraps contents received from another process.
@@ -88,11 +88,11 @@ impl ContentsMemfd {
     /// # Errors
     /// The file is shorter than the sizes add up to.
     pub(crate) fn read(&self) -> io::Result<Contents> {
-        let mut rest = self.file.metadata()?.len();
+        let mut remaining_bytes = self.file.metadata()?.len();
         let mut contents = Vec::with_capacity(self.sizes.len());
         let mut start = 0;
         for size in &self.sizes {
-            rest = rest.checked_sub(*size).ok_or(io::ErrorKind::UnexpectedEof)?;
+            remaining_bytes = remaining_bytes.checked_sub(*size).ok_or(io::ErrorKind::UnexpectedEof)?;
             let mut content = vec![0; usize::try_from(*size).map_err(io::Error::other)?];
             self.file.read_exact_at(&mut content, start)?;
             start += size;
@@ -146,14 +146,14 @@ impl MemoryFiles {
     pub(crate) fn rewrite_changed_files(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
         for (index, content) in contents.0.iter().enumerate() {
             let name = index.to_string();
-            let opened = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
-            let mut present = Vec::new();
+            let open_file = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
+            let mut current_content = Vec::new();
             // Open read-only first: a running executable cannot be opened for writing.
-            File::from(opened(OFlag::O_RDONLY)?).read_to_end(&mut present)?;
-            if present == *content {
+            File::from(open_file(OFlag::O_RDONLY)?).read_to_end(&mut current_content)?;
+            if current_content == *content {
                 continue;
             }
-            let mut file = File::from(opened(OFlag::O_WRONLY)?);
+            let mut file = File::from(open_file(OFlag::O_WRONLY)?);
             file.write_all(content)?;
             file.set_len(content.len() as u64)?;
             changed(index);

@@ -16,18 +16,18 @@ pub(super) fn validate_kernel_config(config: &KernelConfig) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let bad = |problem: String| Err(KernelError::Config(problem));
+    let config_error = |problem: String| Err(KernelError::Config(problem));
     if config.id.is_empty() || !config.id.bytes().all(|b| b.is_ascii_alphanumeric() || b"_+-.".contains(&b)) {
-        return bad(format!("invalid container id {:?}", config.id));
+        return config_error(format!("invalid container id {:?}", config.id));
     }
     if config.rootfs.lower.is_empty() {
-        return bad("the image has no layers".to_owned());
+        return config_error("the image has no layers".to_owned());
     }
     let nodes = config.device_nodes.iter().map(|node| &node.target);
     for target in config.devices.iter().map(|device| &device.target).chain(nodes) {
         let inside_dev = target.starts_with("/dev/") && !target.split('/').any(|part| part == "..");
         if !inside_dev {
-            return bad(format!("device {target:?} is not below /dev"));
+            return config_error(format!("device {target:?} is not below /dev"));
         }
     }
     config.sysctls.keys().try_for_each(|name| check_sysctl(config, name))
@@ -107,7 +107,7 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
     let mut devices = Vec::with_capacity(config.devices.len());
     for device in &config.devices {
         let entry = device_entry(device)?;
-        // In a user namespace it is already bind-mounted: libcontainer would look for it at the container's path.
+        // In a user namespace the device is already bind-mounted, so omit it here. libcontainer would look for it at the container's path.
         if !in_user_namespace() {
             devices.push(entry);
         }
@@ -117,11 +117,11 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
         let nodes = config.device_nodes.iter().map(|node| node.target.as_str());
         let explicit_targets: Vec<&str> =
             config.devices.iter().map(|device| device.target.as_str()).chain(nodes).collect();
-        let mut all = Vec::new();
-        collect_host_devices(Path::new("/dev"), &mut all);
-        all.retain(|device| !explicit_targets.contains(&device.target.as_str()));
+        let mut host_devices = Vec::new();
+        collect_host_devices(Path::new("/dev"), &mut host_devices);
+        host_devices.retain(|device| !explicit_targets.contains(&device.target.as_str()));
         // Skip a device that has disappeared in the meantime.
-        devices.extend(all.iter().filter_map(|device| device_entry(device).ok()));
+        devices.extend(host_devices.iter().filter_map(|device| device_entry(device).ok()));
     }
     let mut specification = json!({
         "ociVersion": "1.0.2",
@@ -145,7 +145,7 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
         let entry = json!({ "path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout });
         match &mut specification["hooks"][hook_stage_key(hook.stage)] {
             Value::Array(hooks) => hooks.push(entry),
-            none => *none = json!([entry]),
+            unset => *unset = json!([entry]),
         }
     }
     if names.uts == Namespace::Private {
@@ -169,24 +169,24 @@ fn hook_stage_key(stage: HookStage) -> &'static str {
 
 /// Expands the requested devices: as in Docker, a directory stands for all device nodes below it.
 pub(crate) fn expand_devices(devices: &[Device]) -> Result<Vec<Device>> {
-    let mut single = Vec::with_capacity(devices.len());
+    let mut expanded = Vec::with_capacity(devices.len());
     for device in devices {
         if !device.source.is_dir() {
-            single.push(device.clone());
+            expanded.push(device.clone());
             continue;
         }
-        let mut found = Vec::new();
-        collect_host_devices(&device.source, &mut found);
-        if found.is_empty() {
+        let mut device_nodes = Vec::new();
+        collect_host_devices(&device.source, &mut device_nodes);
+        if device_nodes.is_empty() {
             return Err(KernelError::Config(format!("no device nodes found in {}", device.source.display())));
         }
-        single.extend(found.into_iter().map(|Device { source, .. }| {
+        expanded.extend(device_nodes.into_iter().map(|Device { source, .. }| {
             let relative = source.strip_prefix(&device.source).unwrap_or(&source);
             let target = Path::new(&device.target).join(relative).display().to_string();
             Device { source, target, permissions: device.permissions.clone() }
         }));
     }
-    Ok(single)
+    Ok(expanded)
 }
 
 /// Every device node below a host directory, except those that a container has its own version of.

@@ -23,7 +23,7 @@ const MESSAGE_LEN_MAX: usize = 16 << 10;
 pub(crate) enum Message {
     /// The PID of the process that will exec the command, as the parent sees it.
     Pid(i32),
-    /// Comes with the master of the pseudo-terminal.
+    /// This message carries the descriptor of the pseudo-terminal's master.
     Terminal,
     /// A warning for the user; the command still runs.
     Warning(String),
@@ -136,14 +136,14 @@ pub(crate) fn read_messages(channel: &OwnedFd, report: &mut Report, done: impl F
 
 /// The length of the next message, and the descriptor that came with it.
 fn receive_with_fd(channel: &OwnedFd, buffer: &mut [u8]) -> nix::Result<(usize, Option<OwnedFd>)> {
-    let mut space = nix::cmsg_space!([RawFd; 1]);
-    let mut parts = [IoSliceMut::new(buffer)];
+    let mut cmsg_buffer = nix::cmsg_space!([RawFd; 1]);
+    let mut iov = [IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let received = recvmsg::<()>(channel.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
+    let received = recvmsg::<()>(channel.as_raw_fd(), &mut iov, Some(&mut cmsg_buffer), flags)?;
     let mut fds = Vec::new();
     for message in received.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(numbers) = message {
-            fds.extend(numbers.into_iter().map(sys::take_fd_ownership));
+        if let ControlMessageOwned::ScmRights(raw_fds) = message {
+            fds.extend(raw_fds.into_iter().map(sys::take_fd_ownership));
         }
     }
     Ok((received.bytes, fds.into_iter().next()))

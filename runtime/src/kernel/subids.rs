@@ -46,14 +46,14 @@ impl OwnIds {
         (map_id(user, self.user), map_id(group, self.group))
     }
 
-    /// Creates a network namespace owned by a user namespace with these IDs: `users`, or a new one.
+    /// Creates a network namespace owned by a user namespace with these IDs: `user_namespace`, or a new one.
     ///
     /// # Errors
     /// The kernel's namespace limit is reached.
-    pub(crate) fn create_network_namespace(&self, users: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
-        let created = match users {
-            Some(users) => create_namespace_in_child("net", None, || {
-                setns(users, CloneFlags::CLONE_NEWUSER)?;
+    pub(crate) fn create_network_namespace(&self, user_namespace: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+        let created = match user_namespace {
+            Some(user_namespace) => create_namespace_in_child("net", None, || {
+                setns(user_namespace, CloneFlags::CLONE_NEWUSER)?;
                 unshare(CloneFlags::CLONE_NEWNET)
             }),
             None => {
@@ -78,11 +78,12 @@ impl OwnIds {
         setfsgid(Gid::from_raw(self.group));
         setfsuid(Uid::from_raw(self.user));
         // Changing the fsuid from root dropped the file capabilities.
-        let raised = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
-        let done = raised.map(|()| work()).map_err(io::Error::other);
+        let raise_result =
+            caps::read(None, CapSet::Permitted).and_then(|permitted| caps::set(None, CapSet::Effective, &permitted));
+        let result = raise_result.map(|()| work()).map_err(io::Error::other);
         setfsuid(Uid::from_raw(0));
         setfsgid(Gid::from_raw(0));
-        done
+        result
     }
 
     /// Chowns stdio pipes to the container's root, because programs reopen their streams (`/dev/stdout`).

@@ -14,7 +14,7 @@ use super::walk::{Links, Missing, Root, descriptor_path};
 
 /// Longest file that is read; Docker's own limit is of this order.
 const FILE_LEN_MAX: u64 = 4 << 20;
-/// Highest id; above, a 32-bit id would turn negative or wrap to root's.
+/// The highest user or group ID. A larger value would become negative as a signed 32-bit number, or wrap around to root's ID.
 const ID_MAX: u64 = (1 << 31) - 1;
 
 /// A resolved user.
@@ -22,8 +22,8 @@ const ID_MAX: u64 = (1 << 31) - 1;
 pub(crate) struct Identity {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Supplementary groups. The primary one is among them, so that a set-gid program cannot leave a group by
-    /// which a file denies access (CVE-2022-36109).
+    /// The supplementary groups. They include the primary group, so that running a set-gid program cannot drop a group to which a file
+    /// denies access (CVE-2022-36109).
     pub(crate) groups: Vec<u32>,
     pub(crate) home: String,
 }
@@ -36,15 +36,15 @@ pub(crate) fn resolve_user(user: &User) -> Result<Identity, ProcessError> {
 
 /// Resolves `user` in the files of a container, from outside.
 pub(crate) fn resolve_in_root(root: &Root, user: &User) -> Result<Identity, ProcessError> {
-    let text = |path: &str| {
-        let found = root.resolve_path(path, Links::Follow, Missing::Fail);
-        found.map_or_else(|_| String::new(), |found| read_bounded_or_empty(&descriptor_path(&found)))
+    let read_file = |path: &str| {
+        let resolved = root.resolve_path(path, Links::Follow, Missing::Fail);
+        resolved.map_or_else(|_| String::new(), |resolved| read_bounded_or_empty(&descriptor_path(&resolved)))
     };
-    resolve_from_files(user, &text("/etc/passwd"), &text("/etc/group"))
+    resolve_from_files(user, &read_file("/etc/passwd"), &read_file("/etc/group"))
 }
 
 fn read_bounded_or_empty(path: &str) -> String {
-    let open = || -> std::io::Result<String> {
+    let read_file = || -> std::io::Result<String> {
         let file: File = OpenOptions::new()
             .read(true)
             .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC | libc::O_NOCTTY)
@@ -57,13 +57,13 @@ fn read_bounded_or_empty(path: &str) -> String {
         let text = String::from_utf8_lossy(&text);
         Ok(drop_truncated_line(&text, status.len() > FILE_LEN_MAX).to_owned())
     };
-    open().unwrap_or_default()
+    read_file().unwrap_or_default()
 }
 
 /// Drops the last line of a partly read file: a truncated number would parse as a different one.
-fn drop_truncated_line(text: &str, cut: bool) -> &str {
+fn drop_truncated_line(text: &str, is_truncated: bool) -> &str {
     match text.rfind('\n') {
-        _ if !cut => text,
+        _ if !is_truncated => text,
         Some(end) => &text[..=end],
         None => "",
     }
@@ -156,8 +156,8 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
     let mut groups = Vec::new();
     if group_name.is_empty() {
         if let Some(entry) = &entry {
-            let member = |group: &GroupEntry<'_>| group.members.split(',').any(|m| m == entry.name);
-            groups.extend(group_entries(group).filter(member).map(|group| group.gid));
+            let has_member = |group: &GroupEntry<'_>| group.members.split(',').any(|m| m == entry.name);
+            groups.extend(group_entries(group).filter(has_member).map(|group| group.gid));
         }
     } else {
         gid = resolve_group_id(group_name, group)?;

@@ -1,8 +1,8 @@
 //! Creates rootful containers with their own user namespace and ID range (`--userns auto`). As for an OCI bundle, the
 //! container's first process performs its mounts itself, as root of that user namespace.
 //!
-//! Host paths are passed to it as detached mount clones, because it may not be allowed to access them. The root file
-//! system is an overlay mounted here, on top of idmapped layers.
+//! Host paths are passed to the container's init process as detached mount clones, because that process may not be allowed to access them.
+//! The root file system is an overlay mounted here, on top of idmapped layers.
 
 use std::env;
 use std::ffi::CString;
@@ -81,8 +81,8 @@ pub(super) fn create_userns_container(
     if config.writable_cgroups {
         Paths::find(&config.cgroup)?.delegate_to(ids.user, ids.group)?;
     }
-    let users = owning_user_namespace(&config.namespaces.network)?;
-    let mut builder = MountBuilder { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
+    let user_namespace = owning_user_namespace(&config.namespaces.network)?;
+    let mut builder = MountBuilder { config, ids, users: user_namespace, mounts: Vec::new(), copies: Vec::new() };
     builder.mount_root()?;
     builder.add_default_mounts()?;
     let mut user_mounts: Vec<&Mount> = config.mounts.iter().collect();
@@ -92,14 +92,14 @@ pub(super) fn create_userns_container(
     let memory_files = builder.add_memory_files()?;
     // Hooks may read config.json.
     spec::write_config_json(config, directory, None)?;
-    let gate = config.state_dir.join(&config.id);
-    fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
-    let shut =
-        StartBarrier::create(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
+    let barrier_dir = config.state_dir.join(&config.id);
+    fs::create_dir_all(&barrier_dir).map_err(|source| file_error("create", &barrier_dir, source))?;
+    let barrier = StartBarrier::create(&barrier_dir)
+        .map_err(|source| file_error("create the start barrier in", &barrier_dir, source))?;
     let bundle = builder.build_bundle(plan, directory)?;
-    let provided = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
-    let launched = in_rootfs_parent(&config.rootfs.merged, || launch_container(&bundle, shut, provided))??;
-    Ok(CreatedContainer { waiting: PendingStart { bundle, gate }, launched, memory_files })
+    let inputs = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
+    let launched = in_rootfs_parent(&config.rootfs.merged, || launch_container(&bundle, barrier, inputs))??;
+    Ok(CreatedContainer { waiting: PendingStart { bundle, gate: barrier_dir }, launched, memory_files })
 }
 
 /// Runs `work` in the parent directory of the rootfs. The container's root user finds the rootfs from there: the
@@ -109,9 +109,9 @@ fn in_rootfs_parent<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
     fs::set_permissions(parent_dir, Permissions::from_mode(0o711))
         .map_err(|source| file_error("open", parent_dir, source))?;
     env::set_current_dir(parent_dir).map_err(|source| file_error("enter", parent_dir, source))?;
-    let done = work();
+    let result = work();
     env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
-    Ok(done)
+    Ok(result)
 }
 
 /// The user namespace that owns the container's network namespace.
@@ -121,8 +121,8 @@ fn owning_user_namespace(network: &Namespace) -> Result<OwnedFd> {
             "a container with its own user namespace needs its own network namespace".to_owned(),
         ));
     };
-    let found = File::open(path).and_then(|namespace| sys::owning_user_namespace(namespace.as_fd()));
-    found.map_err(|source| file_error("find the user namespace of", path, source))
+    let owner_result = File::open(path).and_then(|namespace| sys::owning_user_namespace(namespace.as_fd()));
+    owner_result.map_err(|source| file_error("find the user namespace of", path, source))
 }
 
 fn prepare_stdio(stdio: Stdio, ids: OwnIds) -> Result<[OwnedFd; 3]> {
@@ -167,16 +167,16 @@ impl MountBuilder<'_> {
     fn idmap_directories(&self, mut directories: Vec<PathBuf>) -> Result<IdmappedDirs> {
         directories.sort();
         directories.dedup();
-        let mut covered = IdmappedDirs(Vec::with_capacity(directories.len()));
+        let mut idmapped_dirs = IdmappedDirs(Vec::with_capacity(directories.len()));
         for directory in directories {
-            let failed = |source: io::Error| KernelError::NoOwnIds { path: directory.clone(), source };
-            let path = CString::new(directory.as_os_str().as_bytes()).map_err(|error| failed(error.into()))?;
-            let copy = mount_api::clone_tree(&path, false).map_err(failed)?;
-            self.apply_idmap(&directory, &copy)?;
-            mount_api::attach_detached_mount(copy.as_fd(), &path).map_err(failed)?;
-            covered.0.push(directory);
+            let idmap_error = |source: io::Error| KernelError::NoOwnIds { path: directory.clone(), source };
+            let path = CString::new(directory.as_os_str().as_bytes()).map_err(|error| idmap_error(error.into()))?;
+            let cloned_mount = mount_api::clone_tree(&path, false).map_err(idmap_error)?;
+            self.apply_idmap(&directory, &cloned_mount)?;
+            mount_api::attach_detached_mount(cloned_mount.as_fd(), &path).map_err(idmap_error)?;
+            idmapped_dirs.0.push(directory);
         }
-        Ok(covered)
+        Ok(idmapped_dirs)
     }
 
     fn mount_root(&self) -> Result<()> {
@@ -185,8 +185,8 @@ impl MountBuilder<'_> {
         let mut directories = resolve_layer_paths(&rootfs.lower_base, &rootfs.lower)?;
         directories.extend(rootfs.upper.parent().map(Path::to_owned));
         let _covered = self.idmap_directories(directories)?;
-        let mounted = self.ids.run_as_container_root(|| mounts::mount_overlay(rootfs));
-        mounted.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
+        let mount_result = self.ids.run_as_container_root(|| mounts::mount_overlay(rootfs));
+        mount_result.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
             // Before Linux 5.19, overlayfs does not accept idmapped layers.
             KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },
             other => other,
@@ -198,20 +198,20 @@ impl MountBuilder<'_> {
         let config = self.config;
         let is_free =
             |target: &str| !config.mounts.iter().any(|mount| Path::new(target).starts_with(Path::new(&mount.target)));
-        let sys = format!("{PSEUDO_FS_OPTIONS},ro");
+        let sysfs_options = format!("{PSEUDO_FS_OPTIONS},ro");
         let shared_memory = match &config.shm {
             Shm::Private(size) => Some(format!("{PSEUDO_FS_OPTIONS},mode=1777,size={size}")),
             Shm::Path(_) | Shm::Missing => None,
         };
         // The container gets no mqueue or cgroup mount if it shares the corresponding namespace with the host.
-        let queues = (config.namespaces.ipc != Namespace::Host).then_some(PSEUDO_FS_OPTIONS);
+        let mqueue_options = (config.namespaces.ipc != Namespace::Host).then_some(PSEUDO_FS_OPTIONS);
         let defaults = [
             ("proc", "/proc", Some(PSEUDO_FS_OPTIONS)),
             ("tmpfs", "/dev", Some("nosuid,strictatime,mode=755,size=65536k")),
             ("devpts", "/dev/pts", Some("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5")),
             ("tmpfs", "/dev/shm", shared_memory.as_deref()),
-            ("mqueue", "/dev/mqueue", queues),
-            ("sysfs", "/sys", Some(sys.as_str())),
+            ("mqueue", "/dev/mqueue", mqueue_options),
+            ("sysfs", "/sys", Some(sysfs_options.as_str())),
         ];
         for (kind, target, options) in defaults {
             if let Some(options) = options.filter(|_| is_free(target)) {
@@ -231,8 +231,8 @@ impl MountBuilder<'_> {
         }
         match &config.shm {
             Shm::Path(path) if is_free("/dev/shm") => {
-                let (opened, _) = open_bind_source(path, "")?;
-                self.add_cloned_mount("/dev/shm", path, clone_mount(path, &opened, false)?, Propagation::default());
+                let (source_fd, _) = open_bind_source(path, "")?;
+                self.add_cloned_mount("/dev/shm", path, clone_mount(path, &source_fd, false)?, Propagation::default());
                 Ok(())
             }
             _ => Ok(()),
@@ -282,10 +282,10 @@ impl MountBuilder<'_> {
                 if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
                     warnings.push(propagation::propagation_warning(target, "it has a user namespace of its own"));
                 }
-                let (opened, _) = open_bind_source(source, subpath)?;
-                let copy = clone_mount(source, &opened, *recursive)?;
+                let (source_fd, _) = open_bind_source(source, subpath)?;
+                let cloned_mount = clone_mount(source, &source_fd, *recursive)?;
                 if *idmapped {
-                    self.apply_idmap(source, &copy)?;
+                    self.apply_idmap(source, &cloned_mount)?;
                 }
                 let flags = [
                     (user_mount.read_only, libc::MOUNT_ATTR_RDONLY),
@@ -294,8 +294,8 @@ impl MountBuilder<'_> {
                     (*noexec, libc::MOUNT_ATTR_NOEXEC),
                 ];
                 let flags = flags.into_iter().filter(|(enabled, _)| *enabled).fold(0, |flags, (_, flag)| flags | flag);
-                set_mount_attributes(source, &copy, flags, *recursive && !writable_below)?;
-                self.add_cloned_mount(target, source, copy, *propagation);
+                set_mount_attributes(source, &cloned_mount, flags, *recursive && !writable_below)?;
+                self.add_cloned_mount(target, source, cloned_mount, *propagation);
             }
         }
         Ok(())
@@ -303,11 +303,11 @@ impl MountBuilder<'_> {
 
     fn add_image_mount(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
         let _covered = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
-        let mounted = mounts::mount_image(&self.config.rootfs, layers)?;
-        let (opened, _) = open_bind_source(mounted.path(), subpath)?;
-        let copy = clone_mount(mounted.path(), &opened, false)?;
-        set_mount_attributes(mounted.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
-        self.add_cloned_mount(target, mounted.path(), copy, Propagation::default());
+        let image_mount = mounts::mount_image(&self.config.rootfs, layers)?;
+        let (source_fd, _) = open_bind_source(image_mount.path(), subpath)?;
+        let cloned_mount = clone_mount(image_mount.path(), &source_fd, false)?;
+        set_mount_attributes(image_mount.path(), &cloned_mount, libc::MOUNT_ATTR_RDONLY, false)?;
+        self.add_cloned_mount(target, image_mount.path(), cloned_mount, Propagation::default());
         Ok(())
     }
 
@@ -315,16 +315,21 @@ impl MountBuilder<'_> {
     fn add_host_files_and_devices(&mut self) -> Result<()> {
         let config = self.config;
         for file in &config.files {
-            let (opened, _) = open_bind_source(&file.source, "")?;
-            let copy = clone_mount(&file.source, &opened, false)?;
-            self.apply_idmap(&file.source, &copy)?;
-            set_mount_attributes(&file.source, &copy, if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, false)?;
-            self.add_cloned_mount(&file.target, &file.source, copy, Propagation::default());
+            let (source_fd, _) = open_bind_source(&file.source, "")?;
+            let cloned_mount = clone_mount(&file.source, &source_fd, false)?;
+            self.apply_idmap(&file.source, &cloned_mount)?;
+            set_mount_attributes(
+                &file.source,
+                &cloned_mount,
+                if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 },
+                false,
+            )?;
+            self.add_cloned_mount(&file.target, &file.source, cloned_mount, Propagation::default());
         }
         for device in &config.devices {
-            let (opened, _) = open_bind_source(&device.source, "")?;
-            let copy = clone_mount(&device.source, &opened, false)?;
-            self.add_cloned_mount(&device.target, &device.source, copy, Propagation::default());
+            let (source_fd, _) = open_bind_source(&device.source, "")?;
+            let cloned_mount = clone_mount(&device.source, &source_fd, false)?;
+            self.add_cloned_mount(&device.target, &device.source, cloned_mount, Propagation::default());
         }
         Ok(())
     }
@@ -344,16 +349,16 @@ impl MountBuilder<'_> {
         };
         let files = config.memory_files.iter().map(with_host_ids).collect::<Result<Vec<_>>>()?;
         let directory = mounts::temporary_mount_point(&config.rootfs);
-        let mounted = mounts::mount_memory_files(&directory, &files, config)?;
+        let memory_mount = mounts::mount_memory_files(&directory, &files, config)?;
         for (index, file) in files.iter().enumerate() {
             let source = directory.join(index.to_string());
-            let (opened, _) = open_bind_source(&source, "")?;
-            let copy = clone_mount(&source, &opened, false)?;
-            set_mount_attributes(&source, &copy, libc::MOUNT_ATTR_RDONLY, false)?;
-            self.add_cloned_mount(&file.target, &source, copy, Propagation::default());
+            let (source_fd, _) = open_bind_source(&source, "")?;
+            let cloned_mount = clone_mount(&source, &source_fd, false)?;
+            set_mount_attributes(&source, &cloned_mount, libc::MOUNT_ATTR_RDONLY, false)?;
+            self.add_cloned_mount(&file.target, &source, cloned_mount, Propagation::default());
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
-        Ok(Some(mounted))
+        Ok(Some(memory_mount))
     }
 
     fn build_bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
@@ -390,24 +395,24 @@ impl MountBuilder<'_> {
             hooks: hooks.unwrap_or_default(),
             cgroup: config.cgroup.clone(),
             no_pivot: false,
-            // The pre-exec setup creates one.
+            // The pre-exec setup creates a new session keyring itself.
             keeps_keyring: true,
         })
     }
 
     fn bundle_namespaces(&self) -> Vec<bundle::Namespace> {
         let names = &self.config.namespaces;
-        let (private, users) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
-        let all = [
+        let (private, user_namespace) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
+        let namespace_modes = [
             ("network", CloneFlags::CLONE_NEWNET, &names.network),
             ("pid", CloneFlags::CLONE_NEWPID, &names.pid),
             ("ipc", CloneFlags::CLONE_NEWIPC, &names.ipc),
             ("uts", CloneFlags::CLONE_NEWUTS, &names.uts),
             ("cgroup", CloneFlags::CLONE_NEWCGROUP, &names.cgroup),
             ("mount", CloneFlags::CLONE_NEWNS, &private),
-            ("user", CloneFlags::CLONE_NEWUSER, &users),
+            ("user", CloneFlags::CLONE_NEWUSER, &user_namespace),
         ];
-        let namespace = |(name, kind, mode): (&str, CloneFlags, &Namespace)| {
+        let to_bundle_namespace = |(name, kind, mode): (&str, CloneFlags, &Namespace)| {
             let path = match mode {
                 Namespace::Host => return None,
                 Namespace::Private => None,
@@ -415,7 +420,7 @@ impl MountBuilder<'_> {
             };
             Some(bundle::Namespace { name: name.to_owned(), kind, path })
         };
-        all.into_iter().filter_map(namespace).collect()
+        namespace_modes.into_iter().filter_map(to_bundle_namespace).collect()
     }
 }
 
@@ -429,9 +434,9 @@ fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
 }
 
 /// Clones the host's mount at an opened path.
-fn clone_mount(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
-    let copy = || mount_api::clone_tree(&CString::new(descriptor_path(opened))?, recursive);
-    copy().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
+fn clone_mount(path: &Path, source_fd: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
+    let try_clone_tree = || mount_api::clone_tree(&CString::new(descriptor_path(source_fd))?, recursive);
+    try_clone_tree().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 
 /// Sets `MOUNT_ATTR_…` flags; with `recursive`, also on all submounts.

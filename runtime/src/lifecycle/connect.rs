@@ -47,21 +47,23 @@ impl Runtime {
             self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
         let mut removed = None;
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
-            let is_called = |endpoint: &EndpointConfig| {
+            let matches_name = |endpoint: &EndpointConfig| {
                 let name = endpoint.network_name.as_deref().or(endpoint.local_name.as_deref());
                 endpoint.network == network || name == Some(network)
             };
             let by_id = endpoints.iter().position(|endpoint| self.endpoint_network_id(endpoint) == network);
-            // The full id of a network that the container is not on selects no other one by its name.
+            // If the argument is a network's full ID, it must not match another network by name, even if the container is not on the
+            // network with that ID.
             let is_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
-            let by_name = || endpoints.iter().position(is_called).filter(|_| !is_id);
+            let by_name = || endpoints.iter().position(matches_name).filter(|_| !is_id);
             let found = by_id.or_else(by_name).or_else(|| {
                 let matches_id =
                     |endpoint| !network_id.is_empty() && self.endpoint_network_id(endpoint).starts_with(&network_id);
                 endpoints.iter().position(matches_id)
             });
-            let missing = || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
-            self.save_legacy_links(&record.id, removed.insert(endpoints.remove(found.ok_or_else(missing)?)))
+            let not_connected_error =
+                || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
+            self.save_legacy_links(&record.id, removed.insert(endpoints.remove(found.ok_or_else(not_connected_error)?)))
         })?;
         Ok(removed.unwrap_or_default())
     }
@@ -82,7 +84,7 @@ impl Runtime {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
             let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
             endpoint.local_name = name.filter(|name| *name != endpoint.network);
-            // Links are found by the default bridge's name.
+            // Container links identify the default bridge by its name.
             if let Some(name) = endpoint.local_name.take_if(|name| name == "bridge") {
                 endpoint.network = name;
             }
@@ -128,25 +130,28 @@ impl Runtime {
 
     /// Applies a running container's recorded networks: interfaces, names and DNS server.
     fn apply_network_changes(&self, record: &ContainerRecord) -> Result<()> {
-        let before = self.net().sandbox(&SandboxId::new(&record.id)?)?;
-        let joined = self.rejoin_networks(record, before.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
+        let previous_sandbox = self.net().sandbox(&SandboxId::new(&record.id)?)?;
+        let joined = self.rejoin_networks(record, previous_sandbox.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
         let endpoints_of =
             |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
-        let (old, new) = (endpoints_of(&before), endpoints_of(&joined.sandbox));
-        let difference = |list: &[Endpoint], others: &[Endpoint]| -> Vec<Endpoint> {
-            list.iter()
-                .filter(|endpoint| others.iter().all(|other| other.network != endpoint.network))
+        let (old_endpoints, new_endpoints) = (endpoints_of(&previous_sandbox), endpoints_of(&joined.sandbox));
+        let difference = |candidates: &[Endpoint], excluded: &[Endpoint]| -> Vec<Endpoint> {
+            candidates
+                .iter()
+                .filter(|endpoint| excluded.iter().all(|other| other.network != endpoint.network))
                 .cloned()
                 .collect()
         };
-        for (action, sandbox, changed) in
-            [("connect", &joined.sandbox, difference(&new, &old)), ("disconnect", &before, difference(&old, &new))]
-        {
+        for (action, sandbox, changed_endpoints) in [
+            ("connect", &joined.sandbox, difference(&new_endpoints, &old_endpoints)),
+            ("disconnect", &previous_sandbox, difference(&old_endpoints, &new_endpoints)),
+        ] {
             if let Some(sandbox) = sandbox {
-                self.journal().record_endpoint_events(action, &Sandbox { endpoints: changed, ..sandbox.clone() });
+                self.journal()
+                    .record_endpoint_events(action, &Sandbox { endpoints: changed_endpoints, ..sandbox.clone() });
             }
         }
-        self.update_hosts_file(record, &joined, &old)?;
+        self.update_hosts_file(record, &joined, &old_endpoints)?;
         self.update_linking_hosts_files(record, &joined);
         self.update_dns_server(record, &joined)
     }
@@ -185,8 +190,8 @@ impl Runtime {
         self.net().redirect_dns(&SandboxId::new(&record.id)?, ports)?;
         if !has_server {
             let path = paths.resolv_conf();
-            let generated = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
-            if shared_files::read_bounded_text(&path)? == Some(generated) {
+            let generated_resolv_conf = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
+            if shared_files::read_bounded_text(&path)? == Some(generated_resolv_conf) {
                 std::fs::write(&path, self.build_resolv_conf(record, true))
                     .map_err(Error::file_error("write", &path))?;
             }

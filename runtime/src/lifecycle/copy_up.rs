@@ -31,30 +31,30 @@ use crate::records::volume_options::VolumeMountSource;
 /// # Errors
 /// The layers cannot be mounted, or a file cannot be copied.
 pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data: &Path, mounted: bool) -> Result<()> {
-    let into = |data: &Path| {
+    let copy_into = |data: &Path| {
         copy_image_files_into_volume(image, target, data.parent().unwrap_or(data), data, || {
             fs::File::open(data).map(Some)
         })
     };
     if mounted {
-        return into(data);
+        return copy_into(data);
     }
-    let failed = || Error::file_error("fill volume", data);
-    let staged = data.with_file_name("_data.new");
-    files::remove_tree(&staged)?;
-    fs::create_dir(&staged).and_then(|()| copy_owner_and_mode(data, &staged)).map_err(failed())?;
-    quota::inherit_project(data, &staged).map_err(failed())?;
-    into(&staged)?;
+    let fill_error = || Error::file_error("fill volume", data);
+    let staging_dir = data.with_file_name("_data.new");
+    files::remove_tree(&staging_dir)?;
+    fs::create_dir(&staging_dir).and_then(|()| copy_owner_and_mode(data, &staging_dir)).map_err(fill_error())?;
+    quota::inherit_project(data, &staging_dir).map_err(fill_error())?;
+    copy_into(&staging_dir)?;
     if let Some(label) = selinux::shared_label() {
-        selinux::relabel_recursively(&staged, &label).map_err(failed())?;
+        selinux::relabel_recursively(&staging_dir, &label).map_err(fill_error())?;
     }
-    match fs::rename(&staged, data) {
+    match fs::rename(&staging_dir, data) {
         // The user has mounted something on the data directory, or replaced it with a symlink.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTDIR)) => {
-            files::remove_tree(&staged)?;
-            into(data)
+            files::remove_tree(&staging_dir)?;
+            copy_into(data)
         }
-        renamed => renamed.map_err(failed()),
+        rename_result => rename_result.map_err(fill_error()),
     }
 }
 
@@ -87,24 +87,24 @@ pub(crate) fn populate_mounted_volume(
 ) -> Result<()> {
     let data = work_dir.join("volume");
     fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
-    let filled = copy_image_files_into_volume(image, target, work_dir, &data, || {
+    let fill_result = copy_image_files_into_volume(image, target, work_dir, &data, || {
         source.mount(&data).map_err(|error| io::Error::other(DisplayChain(&error).to_string()))?;
         open_if_empty(&data, subpath)
     });
     fs::remove_dir(&data).ok();
-    filled
+    fill_result
 }
 
 fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
-    let found = match Root::open(data)?.resolve_path(subpath, Links::Follow, Missing::Fail) {
-        Ok(found) => found,
+    let path_fd = match Root::open(data)?.resolve_path(subpath, Links::Follow, Missing::Fail) {
+        Ok(path_fd) => path_fd,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    if file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
+    if file_type_of(&fstat(&path_fd)?) != SFlag::S_IFDIR {
         return Ok(None);
     }
-    let directory = fs::File::open(descriptor_path(&found))?;
+    let directory = fs::File::open(descriptor_path(&path_fd))?;
     let is_empty = fs::read_dir(descriptor_path(&directory))?.next().is_none();
     Ok(is_empty.then_some(directory))
 }
@@ -123,12 +123,12 @@ fn copy_image_files_into_volume(
         return Ok(());
     }
     let layers = Layers { base, names };
-    let failed = Error::file_error("fill volume", data);
+    let fill_error = Error::file_error("fill volume", data);
     let mount_point = work_dir.join(".image");
     let work = || -> io::Result<()> {
         unshare_mounts()?;
-        let mounted = layers.mount_read_only(&mount_point)?;
-        let root = Root::open(mounted.path())?;
+        let image_mount = layers.mount_read_only(&mount_point)?;
+        let root = Root::open(image_mount.path())?;
         copy_image_directory(&root, target, open).map_err(|error| with_path_context(error, target))
     };
     let outcome = std::thread::scope(|scope| {
@@ -136,7 +136,7 @@ fn copy_image_files_into_volume(
         thread.join().unwrap_or_else(|_| Err(io::Error::other("the copying thread ended early")))
     });
     fs::remove_dir(&mount_point).ok();
-    outcome.map_err(failed)
+    outcome.map_err(fill_error)
 }
 
 fn with_path_context(error: io::Error, path: &str) -> io::Error {
@@ -148,16 +148,16 @@ fn copy_image_directory(
     target: &str,
     open: impl FnOnce() -> io::Result<Option<fs::File>>,
 ) -> io::Result<()> {
-    let found = match root.resolve_path(target, Links::Follow, Missing::Fail) {
-        Ok(found) => found,
+    let path_fd = match root.resolve_path(target, Links::Follow, Missing::Fail) {
+        Ok(path_fd) => path_fd,
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => return Ok(()),
         Err(error) => return Err(error),
     };
-    if file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
+    if file_type_of(&fstat(&path_fd)?) != SFlag::S_IFDIR {
         return Ok(());
     }
     match open()? {
-        Some(directory) => copy_tree::copy_directory_tree(found.as_fd(), directory.as_fd()),
+        Some(directory) => copy_tree::copy_directory_tree(path_fd.as_fd(), directory.as_fd()),
         None => Ok(()),
     }
 }

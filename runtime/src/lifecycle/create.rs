@@ -58,7 +58,7 @@ impl Runtime {
         self.create_container(config, true)
     }
 
-    fn create_container(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
+    fn create_container(&self, config: &ContainerConfig, will_start: bool) -> Result<Created> {
         let mut config = config.clone();
         network::normalise_network_mode(&mut config);
         // The cgroup parent is fixed at creation, whatever later commands are configured with.
@@ -89,7 +89,7 @@ impl Runtime {
                 resolved,
                 mounts: Vec::new(),
             };
-            self.create_mounts_and_record(record, &image, starts).map(|()| name)
+            self.create_mounts_and_record(record, &image, will_start).map(|()| name)
         });
         match result {
             Ok(name) => {
@@ -119,36 +119,42 @@ impl Runtime {
         Err(Error::InvalidName(String::new()))
     }
 
-    fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, starts: bool) -> Result<()> {
-        let mut points = self.requested_mounts(&record.config)?;
-        add_image_volumes(&image.config, &mut points)?;
+    fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, will_start: bool) -> Result<()> {
+        let mut mount_points = self.requested_mounts(&record.config)?;
+        add_image_volumes(&image.config, &mut mount_points)?;
         // Hold the leases until the record is written; from then on it marks the images as in use.
-        let _images = points.iter_mut().map(|point| self.lease_mounted_image(point)).collect::<Result<Vec<_>>>()?;
+        let _images = mount_points
+            .iter_mut()
+            .map(|mount_point| self.lease_mounted_image(mount_point))
+            .collect::<Result<Vec<_>>>()?;
         // Do this before taking the global volume lock: a remote server may be slow.
-        points.iter().try_for_each(|point| self.populate_volume_with_own_mount(point, image, &record.id))?;
+        mount_points
+            .iter()
+            .try_for_each(|mount_point| self.populate_volume_with_own_mount(mount_point, image, &record.id))?;
         // Hold the lock until the record is written; from then on it marks the volumes as in use.
-        let _volumes = match points.iter().any(|point| matches!(point.kind, MountType::Volume { .. })) {
+        let _volumes = match mount_points.iter().any(|mount_point| matches!(mount_point.kind, MountType::Volume { .. }))
+        {
             true => Some(self.volumes().lock()?),
             false => None,
         };
-        let anonymous: Vec<String> = points.iter_mut().filter_map(name_anonymous_volume).collect();
-        let note = self.container_paths(&record.id).new_volumes_file();
-        if !anonymous.is_empty() {
-            files::store_json_without_sync(&note, &anonymous)?;
+        let anonymous_volumes: Vec<String> = mount_points.iter_mut().filter_map(name_anonymous_volume).collect();
+        let new_volumes_path = self.container_paths(&record.id).new_volumes_file();
+        if !anonymous_volumes.is_empty() {
+            files::store_json_without_sync(&new_volumes_path, &anonymous_volumes)?;
         }
-        let outcome = points
+        let outcome = mount_points
             .iter_mut()
-            .try_for_each(|point| self.prepare_mount_source(point, image))
-            .and_then(|()| self.write_new_container(ContainerRecord { mounts: points, ..record }, starts));
-        if outcome.is_ok() && !anonymous.is_empty() {
-            // The file is ignored once the record exists.
-            files::remove_file(&note).ok();
+            .try_for_each(|mount_point| self.prepare_mount_source(mount_point, image))
+            .and_then(|()| self.write_new_container(ContainerRecord { mounts: mount_points, ..record }, will_start));
+        if outcome.is_ok() && !anonymous_volumes.is_empty() {
+            // Failing to remove the list of new volumes is harmless, because the list is ignored once the container's record exists.
+            files::remove_file(&new_volumes_path).ok();
         }
         outcome
     }
 
     /// Writes a container to disk; it exists only after the last step.
-    fn write_new_container(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
+    fn write_new_container(&self, mut record: ContainerRecord, will_start: bool) -> Result<()> {
         let paths = self.container_paths(&record.id);
         files::make_directory(&paths.overlay_upper_dir())?;
         files::make_directory(&paths.overlay_work_dir())?;
@@ -167,15 +173,15 @@ impl Runtime {
         }
         // Hold the lock until the record is written; from then on it marks the ID range as in use.
         let _ids = self.allocate_id_range(&mut record)?;
-        let (of_state, of_record) = match record.config.auto_remove || starts {
+        let (state_durability, record_durability) = match record.config.auto_remove || will_start {
             // After a power cut, recovery only needs to know that the container is auto-removed or was being started.
             true => (Durability::Volatile, Durability::Whole),
             // Storing the record durably syncs the directory that also holds the state.
             false => (Durability::Whole, Durability::Durable),
         };
         let state = ContainerState { version: config::VERSION, ..ContainerState::default() };
-        state.store(&paths, of_state)?;
-        skep_common::files::store(&paths.config_file(), &record, of_record)?;
+        state.store(&paths, state_durability)?;
+        skep_common::files::store(&paths.config_file(), &record, record_durability)?;
         self.journal().record_container_event(&record, "create", &[]);
         Ok(())
     }
@@ -183,33 +189,37 @@ impl Runtime {
     /// The requested mounts plus those from `--volumes-from`, where the last one wins. These replace anonymous volumes,
     /// as they replace an image's.
     fn requested_mounts(&self, config: &ContainerConfig) -> Result<Vec<MountPoint>> {
-        let mut points = Vec::new();
+        let mut mount_points = Vec::new();
         for MountSpec { kind, target, read_only } in &config.mounts {
             let target = mount_point::target(target).ok_or_else(|| {
                 Error::InvalidConfig(format!("invalid mount path: {target:?} mount path must be absolute"))
             })?;
-            if has_mount_at_target(&points, &target) {
+            if has_mount_at_target(&mount_points, &target) {
                 return Err(Error::InvalidConfig(format!("Duplicate mount point: {target}")));
             }
             let anonymous = matches!(kind, MountType::Volume { name, .. } if name.is_empty());
-            points.push(MountPoint { kind: kind.clone(), target, read_only: *read_only, anonymous });
+            mount_points.push(MountPoint { kind: kind.clone(), target, read_only: *read_only, anonymous });
         }
-        let explicit_targets: BTreeSet<String> =
-            points.iter().filter(|point| !point.anonymous).map(|point| point.target.clone()).collect();
+        let explicit_targets: BTreeSet<String> = mount_points
+            .iter()
+            .filter(|mount_point| !mount_point.anonymous)
+            .map(|mount_point| mount_point.target.clone())
+            .collect();
         for text in &config.volumes_from {
             let (container, mode) = text.split_once(':').unwrap_or((text, ""));
             let (record, _) = self.record(container)?;
-            for mut point in record.mounts {
-                if matches!(point.kind, MountType::Tmpfs { .. }) || explicit_targets.contains(&point.target) {
+            for mut mount_point in record.mounts {
+                if matches!(mount_point.kind, MountType::Tmpfs { .. }) || explicit_targets.contains(&mount_point.target)
+                {
                     continue;
                 }
-                points.retain(|other| other.target != point.target);
-                point.read_only |= mode == "ro";
-                point.anonymous = false;
-                points.push(point);
+                mount_points.retain(|other| other.target != mount_point.target);
+                mount_point.read_only |= mode == "ro";
+                mount_point.anonymous = false;
+                mount_points.push(mount_point);
             }
         }
-        Ok(points)
+        Ok(mount_points)
     }
 
     /// Resolves the image of an image mount and takes a lease on it.
@@ -253,10 +263,10 @@ impl Runtime {
                 if !subpath.is_empty() {
                     return copy_up::populate_volume_subpath(image, &point.target, &volume.mountpoint, subpath);
                 }
-                let empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
-                if empty {
-                    let mounted = !created && !self.volumes().containers_using_volume(name)?.is_empty();
-                    copy_up::populate_volume_from_image(image, &point.target, &volume.mountpoint, mounted)?;
+                let is_empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
+                if is_empty {
+                    let is_mounted = !created && !self.volumes().containers_using_volume(name)?.is_empty();
+                    copy_up::populate_volume_from_image(image, &point.target, &volume.mountpoint, is_mounted)?;
                 }
             }
             MountType::Bind { source, create_source, .. } => {
@@ -361,17 +371,17 @@ impl ContainerConfig {
     /// # Errors
     /// As [`Runtime::create`].
     pub fn check(&self) -> Result<()> {
-        let mut any = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
+        let mut sample_config = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
         // Another host may have more CPUs than this one.
-        any.limits.nano_cpus = None;
-        resolve::merge_with_image_config(&any, &ImageConfig::default())?;
-        validate_container_config(&any)
+        sample_config.limits.nano_cpus = None;
+        resolve::merge_with_image_config(&sample_config, &ImageConfig::default())?;
+        validate_container_config(&sample_config)
     }
 }
 
 /// The checks that do not depend on the host.
 fn validate_container_config(config: &ContainerConfig) -> Result<()> {
-    let invalid = |message: String| Err(Error::InvalidConfig(message));
+    let config_error = |message: String| Err(Error::InvalidConfig(message));
     resolve::parse_security_options(config)?;
     resolve::build_main_process(config, &config::ResolvedConfig::default(), "")?;
     settings::validate_log_config(config)?;
@@ -381,31 +391,33 @@ fn validate_container_config(config: &ContainerConfig) -> Result<()> {
     resolve::storage_size_limit(&config.storage_opt)?;
     UsernsMode::parse(&config.userns_mode)?;
     if config.auto_remove && config.restart != config::RestartPolicy::No {
-        return invalid("can't create 'AutoRemove' container with restart policy".to_owned());
+        return config_error("can't create 'AutoRemove' container with restart policy".to_owned());
     }
     if let Some(hostname) = &config.hostname
         && (hostname.len() > 64 || hostname.is_empty() || hostname.contains(|c: char| c.is_whitespace() || c == '/'))
     {
-        return invalid(format!("invalid hostname format: {hostname}"));
+        return config_error(format!("invalid hostname format: {hostname}"));
     }
     if let Some(directory) = &config.working_dir
         && !directory.is_empty()
         && !directory.starts_with('/')
     {
-        return invalid(format!("the working directory '{directory}' is invalid, it needs to be an absolute path"));
+        return config_error(format!(
+            "the working directory '{directory}' is invalid, it needs to be an absolute path"
+        ));
     }
     if let Some(line) = config.extra_hosts.iter().find(|line| hosts::parse_extra_host(line).is_none()) {
-        return invalid(format!("invalid IP address in add-host: {line:?}"));
+        return config_error(format!("invalid IP address in add-host: {line:?}"));
     }
     if let Some(variable) = config.env.iter().find(|it| it.starts_with('=') || it.is_empty() || it.contains('\0')) {
-        return invalid(format!("invalid environment variable: {}", variable.replace('\0', "\\0")));
+        return config_error(format!("invalid environment variable: {}", variable.replace('\0', "\\0")));
     }
     let without_network = !matches!(config.network, NetworkMode::Endpoints);
     if matches!(config.network, NetworkMode::Container(_)) && (!config.ports.is_empty() || config.publish_all) {
-        return invalid("conflicting options: port publishing and the container type network mode".to_owned());
+        return config_error("conflicting options: port publishing and the container type network mode".to_owned());
     }
     if without_network && !config.endpoints.is_empty() {
-        return invalid(
+        return config_error(
             "conflicting options: cannot connect to networks in the host, none or container network mode".to_owned(),
         );
     }

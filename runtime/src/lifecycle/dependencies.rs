@@ -41,9 +41,9 @@ fn visit_dependencies_first(
     if !seen.insert(index) {
         return;
     }
-    for needed in dependencies_of(&records[index]) {
-        let by_name = records.iter().position(|other| other.name == needed);
-        if let Some(other) = by_name.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
+    for dependency in dependencies_of(&records[index]) {
+        let by_name = records.iter().position(|other| other.name == dependency);
+        if let Some(other) = by_name.or_else(|| records.iter().position(|other| other.id.starts_with(dependency))) {
             visit_dependencies_first(other, records, seen, order);
         }
     }

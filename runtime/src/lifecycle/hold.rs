@@ -18,11 +18,12 @@ use crate::streams::control::{self, HOLD_TRACKED, Request, kind};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The container is thawed when this is dropped.
+/// Keeps a container frozen. The container is thawed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Hold {
     stream: UnixStream,
-    /// The shim reports the end of the hold. It does not if it is of release 0.2.0, or if the user has paused the container.
+    /// Whether the shim reports when the freeze ends. It does not if the shim is from release 0.2.0, or if the user has paused the
+    /// container.
     pub(crate) is_tracked: bool,
     /// Ends the thread that sends the keepalives.
     _keepalives: Sender<()>,
@@ -47,7 +48,7 @@ impl Hold {
         self.is_tracked && self.next_frame_kind() == Err(Errno::EAGAIN)
     }
 
-    /// Whether the shim ended the hold because this process was silent.
+    /// Whether the shim thawed the container because this process stopped sending keepalives.
     pub(crate) fn has_expired(&self) -> bool {
         self.next_frame_kind() == Ok(kind::REFUSED)
     }
@@ -65,9 +66,9 @@ impl Drop for Hold {
 }
 
 fn spawn_keepalives(stream: &UnixStream, limit: Duration) -> std::io::Result<Sender<()>> {
-    let (stream, started, (sender, dropped)) = (stream.try_clone()?, Instant::now(), mpsc::channel());
+    let (stream, started, (sender, drop_receiver)) = (stream.try_clone()?, Instant::now(), mpsc::channel());
     thread::Builder::new().spawn(move || {
-        while dropped.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while drop_receiver.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if started.elapsed() >= limit {
                 return release(&stream);
             }

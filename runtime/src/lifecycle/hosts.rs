@@ -45,7 +45,7 @@ pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String
 pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
     let names = domain.map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain} {hostname}"));
     match hostname.split_once('.') {
-        Some((bare, _)) => format!("{names} {bare}"),
+        Some((short_name, _)) => format!("{names} {short_name}"),
         None => names,
     }
 }
@@ -66,11 +66,13 @@ pub(crate) fn replace_own_entries(text: &str, old_addresses: &[IpAddr], entries:
 /// Returns `/etc/hosts` with a linked container's address updated. `names` are its alias and host name, which identify
 /// its line, and its current name.
 pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> String {
-    let renewed = |line: &str| match line.split_once('\t') {
-        Some((_, others)) if others.split(' ').take(2).eq(names.split(' ').take(2)) => format!("{address}\t{names}\n"),
+    let update_line = |line: &str| match line.split_once('\t') {
+        Some((_, line_names)) if line_names.split(' ').take(2).eq(names.split(' ').take(2)) => {
+            format!("{address}\t{names}\n")
+        }
         _ => format!("{line}\n"),
     };
-    text.lines().map(renewed).collect()
+    text.lines().map(update_line).collect()
 }
 
 /// `name:address` or `name=address`, checked. Spaces separate several names.

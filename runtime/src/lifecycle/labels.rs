@@ -51,7 +51,7 @@ impl Runtime {
             return Ok(Options { disable: true, ..Options::default() });
         }
         let owner = modes.iter().find_map(|mode| mode.strip_prefix("container:"));
-        // The start reports an owner that is missing or not running.
+        // If the container that owns the namespace is missing or not running, `start` reports that.
         let Some(owner) = owner.and_then(|name| self.resolve(name).ok()) else { return Ok(Options::default()) };
         let launch = Launch::load_if_exists(&self.container_paths(&owner))?;
         Ok(launch.map(|launch| Options::from_process_label(&launch.container.label)).unwrap_or_default())
@@ -69,7 +69,8 @@ impl Runtime {
                 MountType::Bind { source, relabel, .. } if matches!(relabel.as_str(), "z" | "Z") => {
                     let label = if relabel == "Z" { &labels.files } else { &labels.shared };
                     match self.label_bind_source(source, point.read_only, label) {
-                        // Docker ignores the option in a stack, so working files have it on paths such as /etc/localtime.
+                        // Docker ignores the relabel option in a stack, so working stack files may set it on paths such as
+                        // `/etc/localtime`.
                         Err(error) if record.is_task() || has_fixed_labels(&error) => log_failure(source, &error),
                         result => result.map_err(Error::file_error("label", source))?,
                     }
@@ -80,7 +81,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// The kernel checks the label of the file below the overlay too, where a program is mapped into memory.
+    /// Labels the container's layers. When a program is mapped into memory, the kernel also checks the label of the underlying file below
+    /// the overlay.
     fn label_layers(&self, record: &ContainerRecord, labels: &Labels) -> Result<()> {
         let rootfs = self.build_rootfs_config(record)?;
         let mut layers: Vec<_> = rootfs.lower.iter().map(|name| rootfs.lower_base.join(name)).collect();
@@ -139,8 +141,8 @@ impl Runtime {
     }
 }
 
-/// The hexadecimal digits that determine a container's categories. The tasks of a service with a `Z` mount share theirs, because
-/// each new task would otherwise take the files away from the running ones.
+/// The hexadecimal digits that determine a container's SELinux categories. The tasks of a service with a `Z` mount share their categories,
+/// because each new task would otherwise relabel the files and lock the running tasks out.
 fn category_seed(record: &ContainerRecord) -> String {
     let is_private = |kind: &MountType| matches!(kind, MountType::Bind { relabel, .. } if relabel == "Z");
     match record.config.labels.get(SERVICE_ID_LABEL) {

@@ -205,9 +205,9 @@ impl Runtime {
         };
         let links = other.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
         let names = links.filter(|link| link.container == record.id).map(|link| self.link_host_names(link, record));
-        let renewed =
+        let update_hosts =
             |text: &str| names.fold(text.to_owned(), |text, names| hosts::replace_link_address(&text, &names, address));
-        shared_files::rewrite_text_in_place(&self.container_paths(id).hosts(), renewed)
+        shared_files::rewrite_text_in_place(&self.container_paths(id).hosts(), update_hosts)
     }
 }
 
@@ -220,37 +220,38 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, other: &Conta
         .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
         .collect();
     ports.sort_by_key(|(port, protocol)| (*port, *protocol != "tcp"));
-    let key = |(port, protocol): &(u16, &str)| format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
-    let url = |(port, protocol): &(u16, &str)| format!("{protocol}://{address}:{port}");
+    let variable_name = |(port, protocol): &(u16, &str)| format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
+    let port_url = |(port, protocol): &(u16, &str)| format!("{protocol}://{address}:{port}");
     let mut variables: Vec<String> =
-        ports.first().map(|first| format!("{prefix}_PORT={}", url(first))).into_iter().collect();
+        ports.first().map(|first_port| format!("{prefix}_PORT={}", port_url(first_port))).into_iter().collect();
     let mut remaining = ports.as_slice();
-    while let Some(first) = remaining.first() {
+    while let Some(first_port) = remaining.first() {
         let length = consecutive_port_count(remaining);
-        if let (3.., Some(last)) = (length, remaining.get(length - 1)) {
-            let (key, end) = (key(first), format!("{prefix}_PORT_{}_{}", first.0, last.1.to_uppercase()));
+        if let (3.., Some(last_port)) = (length, remaining.get(length - 1)) {
+            let (variable_name, end) =
+                (variable_name(first_port), format!("{prefix}_PORT_{}_{}", first_port.0, last_port.1.to_uppercase()));
             variables.extend([
-                format!("{key}_START={}", url(first)),
-                format!("{key}_PORT_START={}", first.0),
-                format!("{end}_END={}", url(last)),
-                format!("{end}_PORT_END={}", last.0),
+                format!("{variable_name}_START={}", port_url(first_port)),
+                format!("{variable_name}_PORT_START={}", first_port.0),
+                format!("{end}_END={}", port_url(last_port)),
+                format!("{end}_PORT_END={}", last_port.0),
             ]);
         }
         remaining = remaining.get(if length > 2 { length } else { 1 }..).unwrap_or_default();
     }
     for port in &ports {
-        let key = key(port);
+        let variable_name = variable_name(port);
         variables.extend([
-            format!("{key}={}", url(port)),
-            format!("{key}_ADDR={address}"),
-            format!("{key}_PORT={}", port.0),
-            format!("{key}_PROTO={}", port.1),
+            format!("{variable_name}={}", port_url(port)),
+            format!("{variable_name}_ADDR={address}"),
+            format!("{variable_name}_PORT={}", port.0),
+            format!("{variable_name}_PROTO={}", port.1),
         ]);
     }
     variables.push(format!("{prefix}_NAME=/{linking_name}/{alias}"));
-    let inherited =
+    let inherited_vars =
         other.resolved.env.iter().filter(|variable| !variable.starts_with("HOME=") && !variable.starts_with("PATH="));
-    variables.extend(inherited.map(|variable| format!("{prefix}_ENV_{variable}")));
+    variables.extend(inherited_vars.map(|variable| format!("{prefix}_ENV_{variable}")));
     variables
 }
 

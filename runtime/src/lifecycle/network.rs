@@ -135,7 +135,8 @@ impl Runtime {
         self.rejoin_networks(record, false)
     }
 
-    /// The same for a running container. If it `has_ports`, it keeps them even after leaving its last network.
+    /// Joins the container's networks, also for a container that is already running. If it `has_ports`, it keeps its published ports even
+    /// after leaving its last network.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
         let without_sandbox = |namespace, shared| JoinedNetworks {
             namespace,
@@ -165,10 +166,10 @@ impl Runtime {
         let mut dns_networks = Vec::new();
         if record.config.network == NetworkMode::Endpoints {
             for endpoint in effective_endpoints(&record.config) {
-                let local =
+                let local_network =
                     if endpoint.overlay { None } else { Some(self.find_joinable_local_network(&endpoint.network)?) };
-                let request = build_endpoint_request(record, &endpoint, local.as_ref())?;
-                if local.as_ref().is_none_or(NetworkDefinition::resolves_container_names) {
+                let request = build_endpoint_request(record, &endpoint, local_network.as_ref())?;
+                if local_network.as_ref().is_none_or(NetworkDefinition::resolves_container_names) {
                     dns_networks.push(request.network.id().clone());
                 }
                 intent.endpoints.push(request);
@@ -193,9 +194,10 @@ impl Runtime {
             other => other?,
         };
         let internal = !sandbox.endpoints.iter().any(Endpoint::has_default_route);
-        let is_named = record.config.extra_hosts.iter().any(|host| host.ends_with("host-gateway"));
-        let bridge = || if is_named { self.net().networks().get("bridge").ok()?.gateway } else { None };
-        let gateway = host_gateway(&sandbox).or_else(bridge);
+        let uses_host_gateway = record.config.extra_hosts.iter().any(|host| host.ends_with("host-gateway"));
+        let bridge_gateway =
+            || if uses_host_gateway { self.net().networks().get("bridge").ok()?.gateway } else { None };
+        let gateway = host_gateway(&sandbox).or_else(bridge_gateway);
         Ok(JoinedNetworks {
             namespace: Namespace::Path(sandbox.namespace.clone()),
             sandbox: Some(sandbox),
@@ -251,7 +253,7 @@ impl Runtime {
     /// # Errors
     /// The state or the kernel cannot be read.
     pub fn examine_network(&self, repair: bool) -> Result<Vec<skep_net::Finding>> {
-        let lost = self.find_unmounted_namespaces().into_iter().map(|(id, namespace)| {
+        let unmounted_findings = self.find_unmounted_namespaces().into_iter().map(|(id, namespace)| {
             let repaired = repair && self.net().provide_namespace(&id, || Ok(namespace)).is_ok();
             skep_net::Finding {
                 problem: format!(
@@ -263,7 +265,7 @@ impl Runtime {
                 silent_node: None,
             }
         });
-        let mut findings: Vec<_> = lost.collect();
+        let mut findings: Vec<_> = unmounted_findings.collect();
         findings.extend(self.net().diagnose_and_repair(repair)?);
         Ok(findings)
     }
@@ -331,16 +333,17 @@ fn reachable_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAdd
         attachments.into_iter().partition(|attachment| is_mesh(attachment));
     // Servers that bind to their host name must listen on the address at which mesh clients arrive.
     let egress = sandbox.endpoints.iter().find(|attachment| attachment.default_route).filter(|_| !mesh.is_empty());
-    let found = if regular.is_empty() { egress.map_or(mesh, |attachment| vec![attachment]) } else { regular };
-    found.into_iter().flat_map(Endpoint::addresses).collect()
+    let selected_endpoints =
+        if regular.is_empty() { egress.map_or(mesh, |attachment| vec![attachment]) } else { regular };
+    selected_endpoints.into_iter().flat_map(Endpoint::addresses).collect()
 }
 
 /// The address at which the container reaches the host: its default gateway, or else that of its bridge.
 fn host_gateway(sandbox: &Sandbox) -> Option<Ipv4Addr> {
     let candidates = || sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none());
-    let out = candidates().find(|endpoint| endpoint.default_route);
-    let local = || candidates().find(|endpoint| !endpoint.overlay);
-    out.or_else(local).and_then(|endpoint| endpoint.gateway)
+    let default_endpoint = candidates().find(|endpoint| endpoint.default_route);
+    let local_endpoint = || candidates().find(|endpoint| !endpoint.overlay);
+    default_endpoint.or_else(local_endpoint).and_then(|endpoint| endpoint.gateway)
 }
 
 /// The networks to join: Docker's default network if none is specified.

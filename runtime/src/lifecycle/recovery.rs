@@ -3,11 +3,11 @@
 //! | killed | left | healed into |
 //! |---|---|---|
 //! | `create` | directory without config.json, perhaps a name | removed |
-//! | `start` before the shim | network, launch.json | network given back, container as before |
+//! | `start` before the shim | network, launch.json | network released, container unchanged |
 //! | shim | running processes, cgroup, network, state "running" | processes killed, exited 137; started again if its policy says so |
-//! | `rm` | removing.json | removal carried on, with volumes only if they were to go |
-//! | the disk's power | damaged state.json | exited 255; as after the end of its shim |
-//! | the machine | state "running" of another boot | exited 255; started again by `recover`, or removed if it was to be at its end |
+//! | `rm` | removing.json | removal resumed, including volumes only if that was requested |
+//! | the disk's power | damaged state.json | exited 255; then handled as if its shim had died |
+//! | the host | state "running" from an earlier boot | exited 255; restarted by `recover`, or removed if it has auto-remove set |
 //!
 //! Invariant: a process that repairs a container holds its lock; a container locked by another process is left to that
 //! process.
@@ -54,34 +54,34 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read. Repair failures are logged.
     pub fn repair_crashed_state(&self) -> Result<()> {
-        let found = self.scan_containers()?;
-        self.remove_stale_resources(&found)
+        let scan = self.scan_containers()?;
+        self.remove_stale_resources(&scan)
     }
 
     /// Lists all containers, repairing those that need it. An intact container's files are read at most once, and not
     /// at all if another process has cached them since they changed.
     pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
-        let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
-        let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), supervised: BTreeSet::new() };
+        let (ids, boot_id) = (self.all_container_ids()?, skep_common::procfs::boot_id());
+        let mut scan = ContainerScan { containers: Vec::with_capacity(ids.len()), supervised: BTreeSet::new() };
         let (cache, cache_file) = (&self.cache.containers, self.roots().list_cache_file());
-        let is_first = cache.load_from_file(&cache_file);
+        let is_first_load = cache.load_from_file(&cache_file);
         let cached = cache.get_each(&self.roots().containers(), &ids, |dir| self.read_container_entry(dir));
         for (id, cached) in ids.iter().zip(cached) {
-            let Some(cached) = cached.ok().filter(|cached| self.is_cached_state_valid(id, cached, &boot)) else {
-                found.containers.extend(self.repair_and_load_summary(id));
+            let Some(cached) = cached.ok().filter(|cached| self.is_cached_state_valid(id, cached, &boot_id)) else {
+                scan.containers.extend(self.repair_and_load_summary(id));
                 continue;
             };
             let mut container = cached.summary.clone();
             if container.state.status.is_active() {
-                found.supervised.insert(id.clone());
+                scan.supervised.insert(id.clone());
             }
             container.state = self.add_latest_health_results(id, container.state);
-            found.containers.push(container);
+            scan.containers.push(container);
         }
-        if is_first {
+        if is_first_load {
             cache.save_to_file(&cache_file);
         }
-        Ok(found)
+        Ok(scan)
     }
 
     /// Like [`Self::record`], but cached for repeated calls: only changed files are read.
@@ -94,9 +94,9 @@ impl Runtime {
             .cache
             .containers
             .get_one_of_many(&self.container_paths(&id).directory, |dir| self.read_container_entry(dir));
-        let boot = skep_common::procfs::boot_id();
-        let valid = cached.ok().filter(|cached| self.is_cached_state_valid(&id, cached, &boot));
-        match valid.and_then(|cached| {
+        let boot_id = skep_common::procfs::boot_id();
+        let valid_entry = cached.ok().filter(|cached| self.is_cached_state_valid(&id, cached, &boot_id));
+        match valid_entry.and_then(|cached| {
             Some((cached.get_or_load_record(&self.container_paths(&id).config_file())?, cached.summary.state.clone()))
         }) {
             Some((record, state)) => Ok((record, self.add_latest_health_results(&id, state))),
@@ -105,9 +105,9 @@ impl Runtime {
     }
 
     /// Whether a container's cached state is current and needs no repair.
-    fn is_cached_state_valid(&self, id: &str, cached: &CachedContainer, boot: &str) -> bool {
+    fn is_cached_state_valid(&self, id: &str, cached: &CachedContainer, boot_id: &str) -> bool {
         let is_alive = |shim| cached.shim.is_alive(shim);
-        !self.is_container_orphaned(id, &cached.summary.state, boot, is_alive, || cached.auto_remove)
+        !self.is_container_orphaned(id, &cached.summary.state, boot_id, is_alive, || cached.auto_remove)
     }
 
     /// Reads a container's directory, unless the container is only partly created.
@@ -128,8 +128,8 @@ impl Runtime {
 
     /// Repairs a container as far as possible and loads it; `None` if it is gone, partly created, or corrupt.
     fn repair_and_load_summary(&self, id: &str) -> Option<ContainerSummary> {
-        let healed = self.repair_container(id);
-        if let Err(error) = &healed {
+        let repair_result = self.repair_container(id);
+        if let Err(error) = &repair_result {
             tracing::warn!(
                 container.id = %id, error = %DisplayChain(error),
                 "cannot repair the container's state after a crash"
@@ -143,7 +143,7 @@ impl Runtime {
             }
         };
         let state = match self.load_container_state(id) {
-            Ok(state) if healed.is_err() => self.state_after_failed_repair(id, state?),
+            Ok(state) if repair_result.is_err() => self.state_after_failed_repair(id, state?),
             Ok(state) => state?,
             Err(error) => {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot read the container's state");
@@ -159,8 +159,8 @@ impl Runtime {
     /// The state cannot be read.
     pub fn restart_containers_after_reboot(&self) -> Result<Vec<(String, Error)>> {
         let marker = self.roots().recovered_boot_id_file();
-        let boot = skep_common::procfs::boot_id();
-        let is_done = || fs::read_to_string(&marker).is_ok_and(|done| done == boot);
+        let boot_id = skep_common::procfs::boot_id();
+        let is_done = || fs::read_to_string(&marker).is_ok_and(|recovered_boot_id| recovered_boot_id == boot_id);
         if is_done() {
             return Ok(Vec::new());
         }
@@ -169,14 +169,14 @@ impl Runtime {
             return Ok(Vec::new());
         }
         let (mut failed, mut waiting) = (Vec::new(), Vec::new());
-        let to_restart = self.containers_to_restart(&boot)?;
+        let to_restart = self.containers_to_restart(&boot_id)?;
         let mut records = self.load_all_records()?;
         // Containers with static addresses start first, so that dynamic allocation does not take them.
         records.sort_by_key(|record| {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
         });
         for record in dependencies::sort_by_dependencies(records) {
-            if let Err(error) = self.restart_after_reboot(&record, &boot, &to_restart, &mut waiting) {
+            if let Err(error) = self.restart_after_reboot(&record, &boot_id, &to_restart, &mut waiting) {
                 failed.push((record, error));
             }
         }
@@ -187,7 +187,7 @@ impl Runtime {
         if !waiting.is_empty() {
             files::store_json(&self.roots().pending_recovery_file(), &waiting)?;
         }
-        files::replace_file(&marker, boot.as_bytes(), 0o600)?;
+        files::replace_file(&marker, boot_id.as_bytes(), 0o600)?;
         files::remove_file_and_temporary(&self.roots().recovery_plan_file())?;
         Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
     }
@@ -203,7 +203,8 @@ impl Runtime {
         let id = &record.id;
         self.repair_container(id)?;
         let state = self.load_container_state(id)?;
-        // As in Docker, this includes one not recorded as having run: that state is not synced to disk.
+        // As in Docker, remove auto-remove containers. This includes those not recorded as having run, because that state is not synced to
+        // disk.
         if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
             return match self.lock_container(id) {
                 Ok(_lock) => self.tear_down_container(id, true),
@@ -231,34 +232,34 @@ impl Runtime {
     pub fn start_containers_awaiting_overlay(&self) -> Result<usize> {
         let path = self.roots().pending_recovery_file();
         let Some(ids) = files::load_json::<Vec<String>>(&path)? else { return Ok(0) };
-        let (boot, mut remaining) = (skep_common::procfs::boot_id(), Vec::new());
+        let (boot_id, mut still_waiting) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
             // Removed or started meanwhile.
-            let Some(state) = self.load_container_state(id)?.filter(|state| state.boot_id != boot) else { continue };
+            let Some(state) = self.load_container_state(id)?.filter(|state| state.boot_id != boot_id) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
-            if self.is_waiting_for_overlay(&record, &remaining) {
-                remaining.push(id.clone());
+            if self.is_waiting_for_overlay(&record, &still_waiting) {
+                still_waiting.push(id.clone());
             } else if !state.status.is_active()
                 && let Err(error) = self.start_unless_running(id, None, true, StartOptions::default())
             {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot start the container after a reboot");
             }
         }
-        match remaining.len() {
+        match still_waiting.len() {
             0 => files::remove_file_and_temporary(&path)?,
-            count if count < ids.len() => files::store_json(&path, &remaining)?,
+            count if count < ids.len() => files::store_json(&path, &still_waiting)?,
             _ => {}
         }
-        Ok(remaining.len())
+        Ok(still_waiting.len())
     }
 
     /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in
     /// `waiting`.
     fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
-        let waits = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
+        let is_waiting = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
         let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
         overlays.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
-            || dependencies::dependencies_of(record).into_iter().any(waits)
+            || dependencies::dependencies_of(record).into_iter().any(is_waiting)
     }
 
     /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
@@ -271,19 +272,22 @@ impl Runtime {
             Err(error) => return Err(error),
         }
         let should_restart = |record: &ContainerRecord| {
-            let before = self
+            let previous_state = self
                 .load_container_state(&record.id)
                 .unwrap_or_else(|_| Some(state_for_unreadable_file(record)))
                 .unwrap_or_default();
             match record.config.restart {
                 RestartPolicy::No => false,
-                RestartPolicy::Always => before.status != Status::Created,
-                RestartPolicy::UnlessStopped => before.status != Status::Created && !before.stopped_by_user,
-                // In a clean shutdown the exit is recorded and the restart is deferred.
-                policy @ RestartPolicy::OnFailure(_) if before.status == Status::Exited => {
-                    !before.stopped_by_user && restart_wanted(policy, before.exit_code, before.restart_count)
+                RestartPolicy::Always => previous_state.status != Status::Created,
+                RestartPolicy::UnlessStopped => {
+                    previous_state.status != Status::Created && !previous_state.stopped_by_user
                 }
-                RestartPolicy::OnFailure(_) => before.status.is_active(),
+                // In a clean shutdown the exit is recorded and the restart is deferred.
+                policy @ RestartPolicy::OnFailure(_) if previous_state.status == Status::Exited => {
+                    !previous_state.stopped_by_user
+                        && restart_wanted(policy, previous_state.exit_code, previous_state.restart_count)
+                }
+                RestartPolicy::OnFailure(_) => previous_state.status.is_active(),
             }
         };
         let ids: Vec<String> =
@@ -313,21 +317,21 @@ impl Runtime {
 
     /// Repairs one container, and restarts it if its restart policy requires that; returns whether it did.
     pub(crate) fn repair_and_restart_container(&self, id: &str, lock: FileLock) -> Result<bool> {
-        let resumes = self.repair_locked_container(id)?;
+        let should_restart = self.repair_locked_container(id)?;
         drop(lock);
-        if resumes {
+        if should_restart {
             self.start_unless_running(id, None, true, StartOptions::default())?;
         }
-        Ok(resumes)
+        Ok(should_restart)
     }
 
     /// Modifies a container under its lock, after repairing it.
     pub(crate) fn modify_repaired_container<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let lock = self.lock_container(id)?;
-        let resumes = self.repair_locked_container(id)?;
+        let should_restart = self.repair_locked_container(id)?;
         let outcome = change();
         drop(lock);
-        if resumes {
+        if should_restart {
             self.start_unless_running(id, None, true, StartOptions::default())?;
         }
         outcome
@@ -374,10 +378,10 @@ impl Runtime {
             Some(shim) => state.boot_id != boot || !is_alive(shim),
             // An auto-remove container is gone after its exit, unless the process removing it was killed.
             None => {
-                let ended = state.status == Status::Exited && state.started_at.is_some();
+                let has_exited = state.status == Status::Exited && state.started_at.is_some();
                 state.status.is_active()
                     || self.container_paths(id).run.exists()
-                    || (ended && is_transient() && !self.container_paths(id).is_being_restarted())
+                    || (has_exited && is_transient() && !self.container_paths(id).is_being_restarted())
             }
         }
     }
@@ -400,28 +404,28 @@ impl Runtime {
             self.kill_processes(&record, &state);
         }
         tracing::warn!(container.id = %id, rebooted, "healing");
-        if let Some(ended) = self.load_fallback_exit_state(id, &state) {
-            state = ended;
+        if let Some(exit_state) = self.load_fallback_exit_state(id, &state) {
+            state = exit_state;
         }
-        let is_cut_short = state.status.is_active();
-        let exit_code = if is_cut_short { EXIT_CODE_KILLED } else { state.exit_code };
+        let was_interrupted = state.status.is_active();
+        let exit_code = if was_interrupted { EXIT_CODE_KILLED } else { state.exit_code };
         // A container that ended with a reboot did not die just now.
-        let died = is_cut_short && !rebooted;
-        let remove =
+        let died = was_interrupted && !rebooted;
+        let should_remove =
             record.config.auto_remove && state.started_at.is_some() && !self.container_paths(id).is_being_restarted();
-        self.tear_down_container(id, remove)?;
-        if remove {
+        self.tear_down_container(id, should_remove)?;
+        if should_remove {
             if died {
                 self.emit_die_event(&record, &state, EXIT_CODE_KILLED);
             }
             return Ok(false);
         }
-        // After a reboot, `recover` decides.
-        let resumes = was_active
+        // After a reboot, `restart_containers_after_reboot` decides whether to restart the container.
+        let should_restart = was_active
             && !rebooted
             && !state.stopped_by_user
             && restart_wanted(record.config.restart, exit_code, state.restart_count);
-        if is_cut_short {
+        if was_interrupted {
             state = ContainerState {
                 status: Status::Exited,
                 exit_code: if rebooted || damaged { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
@@ -437,22 +441,23 @@ impl Runtime {
         }
         state.init = None;
         state.shim = None;
-        state.restart_count += u32::from(resumes);
+        state.restart_count += u32::from(should_restart);
         state.store(&self.container_paths(id), Durability::Durable)?;
         self.remove_fallback_exit_state(id);
         if died {
             self.emit_die_event(&record, &state, state.exit_code);
         }
-        Ok(resumes)
+        Ok(should_restart)
     }
 
     /// The container's exit state from the fallback file, if the shim that `state` names could not write state.json.
     fn load_fallback_exit_state(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
-        let ended = files::load_json::<ContainerState>(&self.roots().fallback_exit_dir().join(id)).ok()??;
-        (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
+        let exit_state = files::load_json::<ContainerState>(&self.roots().fallback_exit_dir().join(id)).ok()??;
+        (exit_state.shim == state.shim && exit_state.boot_id == state.boot_id)
+            .then_some(ContainerState { shim: None, ..exit_state })
     }
 
-    /// A leftover file is harmless: it matches no other shim.
+    /// Removes the container's fallback exit state file. A leftover file is harmless, because it matches no other shim.
     pub(crate) fn remove_fallback_exit_state(&self, id: &str) {
         files::remove_file(&self.roots().fallback_exit_dir().join(id)).ok();
     }
@@ -474,23 +479,24 @@ impl Runtime {
     pub(crate) fn tear_down_container(&self, id: &str, remove: bool) -> Result<()> {
         let paths = self.container_paths(id);
         let launch = Launch::load_if_exists(&paths);
-        let mounted = matches!(launch, Ok(Some(_)));
-        let deleted = match launch {
+        let was_mounted = matches!(launch, Ok(Some(_)));
+        let delete_result = match launch {
             Ok(Some(launch)) => kernel::delete(&launch.container).map_err(Error::from),
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
-        let released = self.leave_networks(id).and(self.release_volume_mounts(id));
+        let release_result = self.leave_networks(id).and(self.release_volume_mounts(id));
         // If teardown was incomplete, keep the run directory for the next attempt.
-        let emptied = if deleted.is_ok() && released.is_ok() { paths.remove_run_directory() } else { Ok(()) };
-        if mounted
-            && emptied.is_ok()
+        let run_dir_result =
+            if delete_result.is_ok() && release_result.is_ok() { paths.remove_run_directory() } else { Ok(()) };
+        if was_mounted
+            && run_dir_result.is_ok()
             && let Ok(Some(record)) = files::load_json(&paths.config_file())
         {
             self.journal().record_volume_unmount_events(&record);
         }
-        let removed = if remove { self.delete_container_files(id, true) } else { Ok(()) };
-        deleted.and(released).and(emptied).and(removed)
+        let remove_result = if remove { self.delete_container_files(id, true) } else { Ok(()) };
+        delete_result.and(release_result).and(run_dir_result).and(remove_result)
     }
 
     fn leave_networks(&self, id: &str) -> Result<()> {
@@ -518,7 +524,7 @@ impl Runtime {
     }
 
     fn remove_stale_sandboxes_except(&self, supervised: &BTreeSet<String>) -> Result<()> {
-        let live = |id: &skep_net::SandboxId| {
+        let is_live = |id: &skep_net::SandboxId| {
             let id = id.as_str();
             if supervised.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
                 return true;
@@ -532,7 +538,7 @@ impl Runtime {
                 Err(_) => false,
             }
         };
-        self.net().disconnect_dead_sandboxes(live)?;
+        self.net().disconnect_dead_sandboxes(is_live)?;
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Removes and renames containers (`rm` and `rename`).
 //!
-//! Order of a removal, so that it can be carried on: config.json → removing.json, or with its
-//! anonymous volumes removing-volumes.json (from here on the container is gone for everyone) →
-//! name → anonymous volumes → a task's log to the archive → directory.
+//! A removal runs in this order, so that it can be resumed. First `config.json` is renamed to `removing.json`, or to
+//! `removing-volumes.json` if anonymous volumes are removed too. From then on, no command sees the container. Then its name is released,
+//! its anonymous volumes are removed, a task's log is archived, and its directory is deleted.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ use crate::streams::early_attach;
 pub struct RemoveOptions {
     /// Kill the container if it is running.
     pub force: bool,
-    /// Remove its anonymous volumes.
+    /// Also remove the container's anonymous volumes.
     pub volumes: bool,
 }
 
@@ -38,7 +38,7 @@ impl Runtime {
             Err(error) if options.force && !error.is_not_found() => {
                 return self.remove_damaged_container(&self.resolve(name_or_id)?, options);
             }
-            found => found?,
+            resolved => resolved?,
         };
         let id = record.id;
         if !options.force {
@@ -77,7 +77,7 @@ impl Runtime {
     pub(crate) fn remove_scratch_container(&self, id: &str) -> Result<()> {
         match self.remove(id, &RemoveOptions { force: true, volumes: true }) {
             Err(error) if error.is_not_found() => Ok(()),
-            removed => removed,
+            result => result,
         }
     }
 
@@ -104,24 +104,24 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::NameConflict`], [`Error::InvalidName`], [`Error::NoSuchContainer`].
-    pub fn rename(&self, name_or_id: &str, new: &str) -> Result<()> {
+    pub fn rename(&self, name_or_id: &str, new_name: &str) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        let new = new.strip_prefix('/').unwrap_or(new);
-        self.modify_repaired_container(&id, || self.rename_locked_container(&id, new))
+        let new_name = new_name.strip_prefix('/').unwrap_or(new_name);
+        self.modify_repaired_container(&id, || self.rename_locked_container(&id, new_name))
     }
 
-    fn rename_locked_container(&self, id: &str, new: &str) -> Result<()> {
+    fn rename_locked_container(&self, id: &str, new_name: &str) -> Result<()> {
         let (mut record, state) =
             self.load_record_and_state(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
         Operation::Rename.check_allowed_in_status(state.status, id)?;
-        if record.name == new {
+        if record.name == new_name {
             return Err(Error::InvalidConfig("Renaming a container with the same name as its current name".to_owned()));
         }
-        self.reserve_name(new, id)?;
-        let old = std::mem::replace(&mut record.name, new.to_owned());
+        self.reserve_name(new_name, id)?;
+        let old_name = std::mem::replace(&mut record.name, new_name.to_owned());
         files::store_json(&self.container_paths(id).config_file(), &record)?;
-        self.journal().record_container_event(&record, "rename", &[("oldName", &format!("/{old}"))]);
-        self.release_name(&old, id)?;
+        self.journal().record_container_event(&record, "rename", &[("oldName", &format!("/{old_name}"))]);
+        self.release_name(&old_name, id)?;
         // Rejoin the networks, because other containers resolve this one by name.
         match state.status.is_active() && record.config.network == NetworkMode::Endpoints {
             true => self.join_networks(&record).map(drop),
@@ -135,33 +135,36 @@ impl Runtime {
         Ok(())
     }
 
-    /// Returns the reason for each anonymous volume that was kept because of a mount. That must not leave the container half removed.
+    /// Deletes a container's files and, if requested, its anonymous volumes. Returns the reason for each volume that was kept because of a
+    /// mount in it. That is not an error here, because it would leave the container half removed.
     fn delete_files_and_volumes(&self, id: &str, volumes: bool) -> Result<Vec<String>> {
         let paths = self.container_paths(id);
         if paths.config_file().exists() {
-            // Before the record goes: a resumed removal would treat the container as half-created and its volumes as
+            // Remove this file before the record. Otherwise a resumed removal would treat the container as half-created and its volumes as
             // unused.
             files::remove_file(&paths.new_volumes_file())?;
         } else if let Ok(Some(names)) = files::load_json::<Vec<String>>(&paths.new_volumes_file()) {
             names.iter().for_each(|name| self.volumes().remove_volume_best_effort(name));
         }
         let volumes = volumes && paths.config_file().exists() || paths.config_file_during_removal(true).exists();
-        let removing = paths.config_file_during_removal(volumes);
-        match fs::rename(paths.config_file(), &removing) {
+        let removal_record_path = paths.config_file_during_removal(volumes);
+        match fs::rename(paths.config_file(), &removal_record_path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::file_error("rename", paths.config_file())(error));
             }
             _ => {}
         }
-        let record: Option<ContainerRecord> = files::load_json(&removing).unwrap_or_default();
+        let record: Option<ContainerRecord> = files::load_json(&removal_record_path).unwrap_or_default();
         if let Some(record) = &record {
             self.release_name(&record.name, id)?;
         } else {
             self.release_names_of(id)?;
         }
         let mut volume_conflicts = Vec::new();
-        for point in record.iter().flat_map(|record| &record.mounts).filter(|point| volumes && point.anonymous) {
-            if let MountType::Volume { name, .. } = &point.kind {
+        for mount_point in
+            record.iter().flat_map(|record| &record.mounts).filter(|mount_point| volumes && mount_point.anonymous)
+        {
+            if let MountType::Volume { name, .. } = &mount_point.kind {
                 match self.volumes().remove(name, true) {
                     Ok(()) | Err(Error::VolumeInUse { .. }) => {}
                     Err(Error::VolumeConflict(reason)) => volume_conflicts.push(reason),
@@ -169,7 +172,7 @@ impl Runtime {
                 }
             }
         }
-        // A removal must work on a full disk, because it is how the disk gets room again.
+        // A removal must work on a full disk, because it is how users free space.
         if let Some(record) = &record
             && let Err(error) = self.archive_task_log(record)
         {

@@ -13,8 +13,8 @@ const BYTES_MAX: u64 = 1 << 20;
 /// The file's text; `None` if the container has made it too large or not UTF-8.
 pub(crate) fn read_bounded_text(path: &Path) -> Result<Option<String>> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
-    let length = read.map_err(Error::file_error("read", path))?;
+    let read_result = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+    let length = read_result.map_err(Error::file_error("read", path))?;
     Ok(String::from_utf8(bytes).ok().filter(|_| length as u64 <= BYTES_MAX))
 }
 
@@ -24,8 +24,8 @@ pub(crate) fn rewrite_text_in_place(path: &Path, change: impl FnOnce(&str) -> St
         tracing::warn!(path = %path.display(), "file not updated: the container has made it too large or not UTF-8");
         return Ok(());
     };
-    let changed = change(&text);
-    if changed == text { Ok(()) } else { std::fs::write(path, changed).map_err(Error::file_error("write", path)) }
+    let new_text = change(&text);
+    if new_text == text { Ok(()) } else { std::fs::write(path, new_text).map_err(Error::file_error("write", path)) }
 }
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ impl Runtime {
     /// not be running.
     ///
     /// # Errors
-    /// The state cannot be read, or the kernel refuses. Calling it again continues.
+    /// The state cannot be read, or a kernel operation fails. Calling it again resumes the shutdown.
     pub fn shut_down(roots: Roots) -> Result<()> {
         let runtime = Self::open_existing(roots)?;
-        // Before the halt, because it restarts containers whose shims were killed.
+        // Repair before halting, because the repair restarts containers whose shims were killed.
         runtime.repair_crashed_state()?;
         runtime.halt()?;
         runtime.repair_crashed_state()?;
@@ -26,14 +26,17 @@ impl Runtime {
         runtime.net().remove_host_links()?;
         let parent = runtime.roots().cgroup_parent.clone();
         Cgroup::find(&CgroupPath { parent: parent.clone(), name: SHIMS.to_owned() })?.kill_and_remove_cgroups()?;
-        if let Some((above, name)) = parent.rsplit_once('/').filter(|(_, name)| !name.is_empty()) {
-            Cgroup::find(&CgroupPath { parent: format!("/{}", above.trim_start_matches('/')), name: name.to_owned() })?
-                .remove_if_empty();
+        if let Some((grandparent, name)) = parent.rsplit_once('/').filter(|(_, name)| !name.is_empty()) {
+            Cgroup::find(&CgroupPath {
+                parent: format!("/{}", grandparent.trim_start_matches('/')),
+                name: name.to_owned(),
+            })?
+            .remove_if_empty();
         }
         Ok(())
     }
 
-    /// Recovery skips the containers that have run since the boot, so this erases that fact.
+    /// Clears the record that containers have run since the boot, because recovery would otherwise skip their restart policies.
     fn rearm_restart_policies(&self) -> Result<()> {
         for record in self.load_all_records()?.iter().filter(|record| record.config.restart != RestartPolicy::No) {
             let _lock = self.lock_container(&record.id)?;

@@ -65,7 +65,7 @@ impl Runtime {
     /// Starts a container, and returns warnings once its process runs. Does nothing if it is already running.
     ///
     /// # Errors
-    /// [`Error::Start`] with docker's words and exit code; [`Error::StartPaused`].
+    /// [`Error::Start`] with Docker's message and exit code; [`Error::StartPaused`].
     pub fn start(&self, name_or_id: &str) -> Result<Vec<String>> {
         self.start_with(name_or_id, StartOptions::default())
     }
@@ -98,18 +98,18 @@ impl Runtime {
         restarted: bool,
         StartOptions { contents, lease }: StartOptions<'_>,
     ) -> Result<Launched> {
-        let order =
+        let request =
             StartRequest { restarted, lease_until_ms: lease.map(process::boot_deadline_ms), ..StartRequest::default() };
         let id = self.resolve(name_or_id)?;
         let lock = self.lock_container(&id)?;
         self.repair_locked_container(&id)?;
-        let missing = || Error::NoSuchContainer(name_or_id.to_owned());
-        let status = self.wait_for_stable_state(&id)?.ok_or_else(missing)?.status;
+        let not_found_error = || Error::NoSuchContainer(name_or_id.to_owned());
+        let status = self.wait_for_stable_state(&id)?.ok_or_else(not_found_error)?.status;
         if status.is_started() {
             return Ok(Launched::default());
         }
         Operation::Start.check_allowed_in_status(status, name_or_id)?;
-        let (record, state) = self.load_record_and_state(&id)?.ok_or_else(missing)?;
+        let (record, state) = self.load_record_and_state(&id)?.ok_or_else(not_found_error)?;
         if record.config.memory_files.len() + record.config.secret_env.len() != contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
@@ -121,19 +121,19 @@ impl Runtime {
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
-        let started = self.prepare_start(&record).and_then(|dns| {
+        let start_result = self.prepare_start(&record).and_then(|dns| {
             let files = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
             let denials = self.selinux_denials(&record);
-            match self.spawn_shim(&record, &lock, attach, dns, files, order) {
+            match self.spawn_shim(&record, &lock, attach, dns, files, request) {
                 Ok((stream, warnings)) => Ok((stream, [warnings, denials].concat())),
-                // The program or its working directory may be on such a mount.
+                // The program or its working directory may be on a mount to which SELinux denies access.
                 Err(Error::Start { name, message, exit_code }) => {
                     Err(Error::Start { name, message: [vec![message], denials].concat().join("; "), exit_code })
                 }
                 Err(error) => Err(error),
             }
         });
-        match started {
+        match start_result {
             Ok((stream, mut warnings)) => {
                 if record.config.network == NetworkMode::Endpoints {
                     warnings.extend(self.net().take_legacy_firewall_warning());
@@ -158,7 +158,7 @@ impl Runtime {
         };
         let error = match error {
             Error::Start { .. } => error,
-            // The overlay network will appear, or the volume will be unlocked: the task's starter retries.
+            // The overlay network will appear, or the volume will be unlocked, so the caller that starts the task will retry.
             _ if is_temporary && !record.config.auto_remove => {
                 if let Err(failure) = self.tear_down_container(&record.id, false) {
                     tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
@@ -206,21 +206,22 @@ impl Runtime {
         self.mount_volumes(record)?;
         let linked = self.linked_containers(record)?;
         self.check_shared_id_ranges_match(record)?;
-        let joined = self.join_networks(record)?;
-        joined.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
-        let shared = joined.shared.as_ref().and_then(|shared| shared.hostname.clone());
-        let hostname = shared.unwrap_or_else(|| self.container_hostname(record));
+        let joined_networks = self.join_networks(record)?;
+        joined_networks.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
+        let shared_hostname =
+            joined_networks.shared.as_ref().and_then(|shared_hostname| shared_hostname.hostname.clone());
+        let hostname = shared_hostname.unwrap_or_else(|| self.container_hostname(record));
         labels.iter().try_for_each(|labels| self.label_files(record, labels))?;
-        self.write_etc_network_files(record, &joined, &linked, &hostname)?;
-        let mut launch = self.build_launch_config(record, &joined, cgroup, &hostname)?;
+        self.write_etc_network_files(record, &joined_networks, &linked, &hostname)?;
+        let mut launch = self.build_launch_config(record, &joined_networks, cgroup, &hostname)?;
         if let Some(labels) = labels {
             (launch.container.label, launch.container.rootfs.label) = (labels.process, labels.files);
         }
         let variables: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
         let process = &mut launch.container.process;
         process.env = resolve::merge_variables(&process.env, &variables);
-        self.update_linking_hosts_files(record, &joined);
-        let sockets = match (&launch.dns, &joined.sandbox) {
+        self.update_linking_hosts_files(record, &joined_networks);
+        let sockets = match (&launch.dns, &joined_networks.sandbox) {
             (Some(_), Some(sandbox)) => Some(self.open_and_redirect_dns_sockets(&record.id, &sandbox.namespace)?),
             _ => None,
         };
@@ -269,20 +270,20 @@ impl Runtime {
         let write = |path: PathBuf, text: &str| files::replace_file_without_sync(&path, text.as_bytes(), 0o644);
         write(paths.hostname(), &format!("{hostname}\n"))?;
         let host_network = config.network == NetworkMode::Host;
-        let base = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
+        let base_hosts = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
         let names = hosts::own_host_names(hostname, config.domainname.as_deref());
         let entries = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
         let entries = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(entries).collect();
         let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, entries };
-        write(paths.hosts(), &hosts::render_hosts_file(base.as_deref(), &text))?;
+        write(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &text))?;
         write(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
     }
 
     /// Builds a container's `/etc/resolv.conf`, depending on whether its networks resolve container names.
-    pub(crate) fn build_resolv_conf(&self, record: &ContainerRecord, has_names: bool) -> String {
+    pub(crate) fn build_resolv_conf(&self, record: &ContainerRecord, resolves_names: bool) -> String {
         let config = &record.config;
         let dns = Dns { servers: &config.dns, search: &config.dns_search, options: &config.dns_options };
-        let resolver = match (config.network == NetworkMode::Host, has_names) {
+        let resolver = match (config.network == NetworkMode::Host, resolves_names) {
             (true, _) => Resolver::Host,
             (false, true) => Resolver::Embedded,
             (false, false) => Resolver::Filtered,
@@ -383,7 +384,7 @@ impl Runtime {
     fn log_settings(&self, record: &ContainerRecord) -> Result<LogSettings> {
         let (config, resolved) = (&record.config, &record.resolved);
         let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-        let subject = ContainerInfo {
+        let container_info = ContainerInfo {
             id: &record.id,
             name: &record.name,
             image: &config.image,
@@ -398,7 +399,7 @@ impl Runtime {
         settings::resolve_log_settings(
             &config.log,
             settings::readable_log_path(&config.log, &self.container_paths(&record.id)),
-            subject,
+            container_info,
         )
     }
 
@@ -424,20 +425,21 @@ impl Runtime {
     fn ensure_init_layer(&self, paths: &ContainerPaths) -> Result<PathBuf> {
         let directory = self.roots().init_layer_dir();
         if !directory.exists() {
-            let new = paths.directory.join("scaffold");
-            files::remove_tree(&new)?;
+            let staging_directory = paths.directory.join("scaffold");
+            files::remove_tree(&staging_directory)?;
             for name in ["etc", "dev", "proc", "sys"] {
-                files::make_world_readable_directory(&new.join(name))?;
+                files::make_world_readable_directory(&staging_directory.join(name))?;
             }
             for name in ["etc/hostname", "etc/hosts", "etc/resolv.conf"] {
-                files::replace_file_without_sync(&new.join(name), b"", 0o644)?;
+                files::replace_file_without_sync(&staging_directory.join(name), b"", 0o644)?;
             }
-            files::replace_file_without_sync(&new.join(".dockerenv"), b"", 0o755)?;
-            symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file_error("write to", &new))?;
-            match std::fs::rename(&new, &directory) {
+            files::replace_file_without_sync(&staging_directory.join(".dockerenv"), b"", 0o755)?;
+            symlink("/proc/mounts", staging_directory.join("etc/mtab"))
+                .map_err(Error::file_error("write to", &staging_directory))?;
+            match std::fs::rename(&staging_directory, &directory) {
                 // Another process created it first.
-                Err(_) if directory.exists() => files::remove_tree(&new)?,
-                renamed => renamed.map_err(Error::file_error("rename", new))?,
+                Err(_) if directory.exists() => files::remove_tree(&staging_directory)?,
+                renamed => renamed.map_err(Error::file_error("rename", staging_directory))?,
             }
         }
         Ok(directory)
@@ -466,14 +468,16 @@ impl Runtime {
             MountType::Bind { source, .. } => Some((source, point.read_only)),
             _ => None,
         });
-        let found = sources
+        let socket_mount = sources
             .find(|(source, read_only)| self.roots().resolve_bind_source(source, *read_only) == Source::ApiSocket);
-        let Some((source, _)) = found else { return Ok(()) };
-        let start = || activator::start_socket_activator(self.roots(), &record.id, source);
-        let Some(labels) = labels.filter(|labels| selinux::can_listen_as(&labels.process)) else { return start() };
-        // A container may connect to a socket that has its label, but not to one of the runtime.
+        let Some((source, _)) = socket_mount else { return Ok(()) };
+        let start_activator = || activator::start_socket_activator(self.roots(), &record.id, source);
+        let Some(labels) = labels.filter(|labels| selinux::can_listen_as(&labels.process)) else {
+            return start_activator();
+        };
+        // SELinux lets a container connect to a socket with the container's label, but not to one with the runtime's label.
         let socket = self.container_paths(&record.id).api_socket();
-        selinux::with_socket_label(&labels.process, start).map_err(Error::file_error("label", &socket))??;
+        selinux::with_socket_label(&labels.process, start_activator).map_err(Error::file_error("label", &socket))??;
         selinux::set_file_label(&socket, &labels.files).map_err(Error::file_error("label", &socket))
     }
 
@@ -496,10 +500,10 @@ impl Runtime {
         let etc_files =
             etc_files.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
         let generated = joined.shared.as_ref().map_or(etc_files.to_vec(), |shared| shared.files.clone());
-        let replaced = |file: &FileBind| record.mounts.iter().any(|point| point.target == file.target);
+        let is_overridden = |file: &FileBind| record.mounts.iter().any(|point| point.target == file.target);
         // Read-only if the root file system is, whichever container owns the files.
-        let as_root = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
-        generated.into_iter().filter(|file| !replaced(file)).map(as_root).collect()
+        let with_rootfs_access = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
+        generated.into_iter().filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
     }
 
     /// The container's namespaces, and the processes whose namespaces it joins.
@@ -510,7 +514,7 @@ impl Runtime {
     ) -> Result<(Namespaces, Vec<ProcessId>)> {
         let config = &record.config;
         let mut processes = Vec::new();
-        let mut of_mode = |mode: &str, kind: &str| -> Result<Namespace> {
+        let mut namespace_for_mode = |mode: &str, kind: &str| -> Result<Namespace> {
             match mode.split_once(':') {
                 _ if mode == "host" => Ok(Namespace::Host),
                 Some(("container", other)) => {
@@ -527,10 +531,10 @@ impl Runtime {
         };
         let namespaces = Namespaces {
             network: joined.namespace.clone(),
-            pid: of_mode(&config.pid_mode, "pid")?,
-            ipc: of_mode(&config.ipc_mode, "ipc")?,
-            uts: of_mode(&config.uts_mode, "uts")?,
-            cgroup: of_mode(&config.cgroupns_mode, "cgroup")?,
+            pid: namespace_for_mode(&config.pid_mode, "pid")?,
+            ipc: namespace_for_mode(&config.ipc_mode, "ipc")?,
+            uts: namespace_for_mode(&config.uts_mode, "uts")?,
+            cgroup: namespace_for_mode(&config.cgroupns_mode, "cgroup")?,
             user: record.resolved.own_ids,
         };
         Ok((namespaces, processes))
@@ -544,37 +548,39 @@ impl Runtime {
         attach: Option<Attach>,
         dns: Option<DnsSockets>,
         files: ContentsMemfd,
-        order: StartRequest,
+        start_request: StartRequest,
     ) -> Result<(Option<UnixStream>, Vec<String>)> {
-        let failed = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
-        let before = self.recorded_shim_process(&record.id);
-        let (ours, theirs) = UnixStream::pair().map_err(failed)?;
+        let spawn_error = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
+        let previous_shim = self.recorded_shim_process(&record.id);
+        let (parent_socket, shim_socket) = UnixStream::pair().map_err(spawn_error)?;
         let client = match attach {
             Some(attach) => {
-                let (mut client_end, shim_end) = UnixStream::pair().map_err(failed)?;
-                control::send_request(&mut client_end, &attach.shim_attach_request()).map_err(failed)?;
+                let (mut client_end, shim_end) = UnixStream::pair().map_err(spawn_error)?;
+                control::send_request(&mut client_end, &attach.shim_attach_request()).map_err(spawn_error)?;
                 Some((client_end, shim_end))
             }
             None => None,
         };
         // The shim runs in its own mount namespace, but must clean up in the caller's.
-        let mounts = std::fs::File::open("/proc/self/ns/mnt").map_err(failed)?;
+        let mounts = std::fs::File::open("/proc/self/ns/mnt").map_err(spawn_error)?;
         let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mounts.as_fd()];
         fds.extend(client.iter().map(|(_, shim_end)| shim_end.as_fd()));
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
         fds.push(files.as_fd());
         let files_sizes = files.sizes().to_vec();
-        let order = StartRequest { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..order };
-        let order = serde_json::to_vec(&order).unwrap_or_default();
-        descriptors::send_with_fds(&ours, &order, &fds).map_err(failed)?;
+        let start_request =
+            StartRequest { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..start_request };
+        let start_request = serde_json::to_vec(&start_request).unwrap_or_default();
+        descriptors::send_with_fds(&parent_socket, &start_request, &fds).map_err(spawn_error)?;
         drop(fds);
         drop(dns);
         let shim = Helper::new_hardened("skep-shim")?.args(["__shim"]).args(self.roots().helper_arguments(&record.id));
-        shim.spawn_detached(Some(theirs.as_fd()), None).map_err(failed)?;
-        drop(theirs);
-        let is_lost =
-            || self.recorded_shim_process(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
-        match serde_json::from_slice(&read_shim_start_report(&ours, is_lost).map_err(failed)?) {
+        shim.spawn_detached(Some(shim_socket.as_fd()), None).map_err(spawn_error)?;
+        drop(shim_socket);
+        let has_shim_died = || {
+            self.recorded_shim_process(&record.id).is_some_and(|shim| Some(shim) != previous_shim && !shim.is_alive())
+        };
+        match serde_json::from_slice(&read_shim_start_report(&parent_socket, has_shim_died).map_err(spawn_error)?) {
             Ok(StartReport::Started { warnings }) => Ok((client.map(|(client_end, _)| client_end), warnings)),
             Ok(StartReport::Failed { message, exit_code }) => {
                 Err(Error::Start { name: record.name.clone(), message, exit_code })
@@ -592,7 +598,7 @@ impl Runtime {
     /// about to start it. The lock is held.
     pub(crate) fn wait_for_stable_state(&self, id: &str) -> Result<Option<ContainerState>> {
         let deadline = Instant::now() + SHIM_TRANSITION_TIMEOUT;
-        let mut pause = Duration::from_millis(1);
+        let mut delay = Duration::from_millis(1);
         loop {
             let Some(state) = self.load_container_state(id)? else { return Ok(None) };
             match state.shim {
@@ -602,13 +608,14 @@ impl Runtime {
             if Instant::now() >= deadline {
                 return Err(Error::Busy(id.to_owned()));
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(50));
+            std::thread::sleep(delay);
+            delay = (delay * 2).min(Duration::from_millis(50));
         }
     }
 }
 
-/// The value must fit into one frame, in which `exec` gets it from the shim. The error does not show it.
+/// Validates a secret environment variable. Its value must fit into the single frame in which `exec` gets it from the shim. The error does
+/// not show the value.
 fn validate_secret_variable(name: &str, value: &[u8]) -> Result<()> {
     if value.len() <= control::PAYLOAD_MAX && !value.contains(&0) && str::from_utf8(value).is_ok() {
         return Ok(());
@@ -620,8 +627,8 @@ fn validate_secret_variable(name: &str, value: &[u8]) -> Result<()> {
     )))
 }
 
-/// Reads a shim's report; a shim that is `lost` sends none. EOF cannot be relied on: the container's first process
-/// holds a copy of the socket until it execs, and may wait for the shim forever.
+/// Reads a shim's start report, giving up once `is_lost` says that the shim has died. EOF cannot be relied on, because the container's
+/// first process holds a copy of the socket until it execs, and may wait for the shim forever.
 fn read_shim_start_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
@@ -658,9 +665,9 @@ impl DnsSockets {
     /// # Errors
     /// The namespace cannot be entered, or the sockets cannot be bound.
     pub(crate) fn open(namespace: &Path) -> Result<Self> {
-        let local = (Ipv4Addr::new(127, 0, 0, 11), 0);
+        let bind_address = (Ipv4Addr::new(127, 0, 0, 11), 0);
         let opened = skep_net::in_namespace(namespace, || -> io::Result<(UdpSocket, TcpListener)> {
-            Ok((UdpSocket::bind(local)?, TcpListener::bind(local)?))
+            Ok((UdpSocket::bind(bind_address)?, TcpListener::bind(bind_address)?))
         })?;
         let (udp, tcp) = opened.map_err(Error::syscall_error("open the container's name server"))?;
         let port = |address: io::Result<SocketAddr>| {

@@ -124,20 +124,20 @@ impl Runtime {
         stream: &UnixStream,
         mut timeout: Option<Duration>,
     ) -> Result<bool> {
-        let mut previous = None;
+        let mut previous_disconnect = None;
         loop {
             stream.set_read_timeout(timeout).map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
             match self.wait_for_container_exit(id, shim, stream) {
                 Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {}
-                ended => return ended.map(|_| true),
+                result => return result.map(|_| true),
             }
             let has_ended =
                 self.load_container_state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
-            let last = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
-            if !has_ended || previous.replace(last) == Some(last) {
+            let last_disconnect = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
+            if !has_ended || previous_disconnect.replace(last_disconnect) == Some(last_disconnect) {
                 return Ok(false);
             }
-            timeout = Some(if last.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
+            timeout = Some(if last_disconnect.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
         }
     }
 
@@ -146,8 +146,8 @@ impl Runtime {
         self.stop_with_signal(id, Some(libc::SIGKILL), Some(0), true).map(drop)
     }
 
-    /// Kills a container whose shim fails to stop it, and that shim. Both may be waiting for the disk, so nothing is
-    /// written or logged before.
+    /// Kills a container whose shim fails to stop it, and that shim. Both may be blocked on the disk, so nothing is written or logged
+    /// before they are killed.
     fn kill_unresponsive_shim(&self, record: &ContainerRecord, state: &ContainerState) -> Result<()> {
         let id = &record.id;
         if let Some(shim) = state.shim.filter(|shim| shim.is_alive()) {
@@ -155,7 +155,7 @@ impl Runtime {
             self.kill_processes(record, state);
             shim.wait_for_exit(KILL_TIMEOUT);
         } else {
-            // The cgroup may belong to a later run.
+            // Do not kill through the cgroup, which may belong to a later run of the container.
             fence::kill_container(state.init, None);
         }
         tracing::warn!(container.id = %id, "killed the container's shim because it did not respond");
@@ -167,15 +167,15 @@ impl Runtime {
             let state = ContainerState { stopped_by_user: true, ..state };
             state.store(&self.container_paths(id), Durability::Whole)?;
         }
-        let healed = self.repair_locked_container(id);
+        let repair_result = self.repair_locked_container(id);
         drop(lock);
-        let hangs = || {
+        let has_remaining_processes = || {
             Cgroup::find(&self.container_cgroup_path(record))
                 .and_then(|cgroups| cgroups.processes())
                 .is_ok_and(|remaining| !remaining.is_empty())
         };
-        match healed {
-            Err(_) if hangs() => Err(Error::WillNotDie(record.name.clone())),
+        match repair_result {
+            Err(_) if has_remaining_processes() => Err(Error::WillNotDie(record.name.clone())),
             other => other.map(drop),
         }
     }
@@ -222,8 +222,8 @@ impl Runtime {
         let signals = signals.iter().map(|signal| signal.as_deref().map(signal::parse).transpose());
         let signals = signals.collect::<Result<_, _>>()?;
         let id = self.resolve(name_or_id)?;
-        let handed = ContentsMemfd::new(contents.iter().flatten()).map_err(Error::syscall_error("memfd_create"))?;
-        let source = format!("/proc/{}/fd/{}", process::current_process_id().pid, handed.as_fd().as_raw_fd()).into();
+        let memfd = ContentsMemfd::new(contents.iter().flatten()).map_err(Error::syscall_error("memfd_create"))?;
+        let source = format!("/proc/{}/fd/{}", process::current_process_id().pid, memfd.as_fd().as_raw_fd()).into();
         let sizes = contents.iter().map(|content| content.as_ref().map(|bytes| bytes.len() as u64)).collect();
         self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
@@ -391,7 +391,7 @@ impl Runtime {
     }
 
     pub(super) fn read_shim_response(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
-        let failed = |source: std::io::Error| match source.kind() {
+        let to_error = |source: std::io::Error| match source.kind() {
             ErrorKind::WouldBlock => Error::ShimHangs(id.to_owned()),
             _ => Error::Shim { id: id.to_owned(), source },
         };
@@ -399,7 +399,7 @@ impl Runtime {
             .set_read_timeout(Some(SHIM_RESPONSE_TIMEOUT))
             .map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
         loop {
-            match control::read_frame(stream).map_err(failed)? {
+            match control::read_frame(stream).map_err(to_error)? {
                 Some((kind::DONE, response)) => return Ok(response),
                 Some((kind::REFUSED, reason)) => {
                     return Err(Error::Refused(String::from_utf8_lossy(&reason).into_owned()));
@@ -418,9 +418,9 @@ impl Runtime {
         shim: Option<ProcessId>,
         mut stream: &UnixStream,
     ) -> Result<i32> {
-        let failed = |source| Error::Shim { id: id.to_owned(), source };
+        let shim_error = |source| Error::Shim { id: id.to_owned(), source };
         loop {
-            match control::read_frame(&mut stream).map_err(failed)? {
+            match control::read_frame(&mut stream).map_err(shim_error)? {
                 Some((kind::ENDED, payload)) => {
                     let ended = serde_json::from_slice(&payload).unwrap_or(Ended { exit_code: 125 });
                     return Ok(ended.exit_code);
@@ -440,7 +440,7 @@ pub(super) fn send_request_on(stream: &mut UnixStream, id: &str, request: &Reque
     control::send_request(stream, request).map_err(|source| shim_unreachable_error(id, source))
 }
 
-/// A stopped shim reads nothing until it is continued.
+/// Sends SIGCONT to the shim, because a stopped process reads no requests.
 pub(super) fn continue_shim(stream: &UnixStream) {
     if let Ok(shim) = getsockopt(stream, PeerCredentials) {
         sys::kill(shim.pid(), libc::SIGCONT).ok();
@@ -477,7 +477,7 @@ fn merge_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }: &
     old.cpuset_mems = new.cpuset_mems.or(old.cpuset_mems.take());
     old.pids = new.pids.or(old.pids);
     old.blkio_weight = new.blkio_weight.or(old.blkio_weight);
-    // Removed limits must be written to the kernel, and before the new ones: a device may have several names.
+    // Removed limits must be written to the kernel too. They go before the new ones, because a device may have several names.
     for old in &mut old.block_devices {
         if unlimited.contains(&old.kind) || new.block_devices.iter().any(|new| new.kind == old.kind) {
             old.value = 0;

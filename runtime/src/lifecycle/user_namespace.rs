@@ -81,35 +81,37 @@ impl Runtime {
     /// The ID range for a container about to be created; `None` if it uses the host's IDs or if [`Runtime::allocate_id_range`]
     /// allocates a range.
     pub(super) fn inherited_id_range(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
-        let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
+        let config_error = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         let mode = UsernsMode::parse(&config.userns_mode)?;
         let is_auto = matches!(mode, UsernsMode::Own(_));
-        let default = if mode == UsernsMode::Default { default_remap_range() } else { Ok(None) };
-        let is_alone = dependencies::namespace_owners(config).next().is_none();
-        if mode == UsernsMode::Host || (!is_auto && is_alone && matches!(default, Ok(None))) {
+        let default_range = if mode == UsernsMode::Default { default_remap_range() } else { Ok(None) };
+        let shares_no_namespaces = dependencies::namespace_owners(config).next().is_none();
+        if mode == UsernsMode::Host || (!is_auto && shares_no_namespaces && matches!(default_range, Ok(None))) {
             return Ok(None);
         }
         if in_user_namespace() {
             return match is_auto {
-                true => invalid(
+                true => config_error(
                     "--userns auto needs root: rootless containers already run in the user's own user \
                          namespace",
                 ),
                 false => Ok(None),
             };
         }
-        let default = default?;
-        // A container that does not exist yet is reported at start.
-        let shared = dependencies::namespace_owners(config).filter_map(|other| self.record(other).ok());
-        let mut shared = shared.map(|(record, _)| record.resolved.own_ids);
-        let first = shared.next();
-        if first.is_some_and(|first| shared.any(|other| other != first)) {
-            return invalid("cannot share namespaces of containers that are in different user namespaces");
+        let default_range = default_range?;
+        // Skip namespace owners that do not exist yet. That error is reported at start.
+        let owner_ranges = dependencies::namespace_owners(config).filter_map(|other| self.record(other).ok());
+        let mut owner_ranges = owner_ranges.map(|(record, _)| record.resolved.own_ids);
+        let first_range = owner_ranges.next();
+        if first_range.is_some_and(|first_range| owner_ranges.any(|other| other != first_range)) {
+            return config_error("cannot share namespaces of containers that are in different user namespaces");
         }
-        if first == Some(None) && (is_auto || default.is_some()) {
-            return invalid("cannot share namespaces of a container in the host's user namespace: use --userns host");
+        if first_range == Some(None) && (is_auto || default_range.is_some()) {
+            return config_error(
+                "cannot share namespaces of a container in the host's user namespace: use --userns host",
+            );
         }
-        let ids = first.flatten().or(default);
+        let ids = first_range.flatten().or(default_range);
         if ids.is_some() || is_auto {
             validate_userns_options(config)?;
         }
@@ -126,15 +128,15 @@ impl Runtime {
         let lock = FileLock::exclusive(&self.roots().containers().join("ids.lock"))?;
         let allocated: Vec<OwnIds> =
             self.load_all_records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
-        let all = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
-        let found = find_free_range(all, size, &allocated).ok_or_else(|| {
+        let pool = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
+        let free_range = find_free_range(pool, size, &allocated).ok_or_else(|| {
             Error::InvalidConfig(format!(
                 "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
                  auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
                 RANGE_OWNERS[0]
             ))
         });
-        record.resolved.own_ids = Some(found?);
+        record.resolved.own_ids = Some(free_range?);
         Ok(Some(lock))
     }
 
@@ -181,18 +183,20 @@ impl Runtime {
         sandbox: &SandboxId,
     ) -> Result<()> {
         let Some(ids) = record.resolved.own_ids else { return Ok(()) };
-        let users_of = |other: &str| {
+        let user_namespace_of = |other: &str| {
             let (_, state) = self.record(other).ok()?;
             File::open(format!("/proc/{}/ns/user", state.init?.pid)).ok()
         };
-        let shared = dependencies::namespace_owners(&record.config).find_map(users_of);
-        Ok(self.net().provide_namespace(sandbox, || ids.create_network_namespace(shared.as_ref().map(AsFd::as_fd)))?)
+        let shared_userns = dependencies::namespace_owners(&record.config).find_map(user_namespace_of);
+        Ok(self
+            .net()
+            .provide_namespace(sandbox, || ids.create_network_namespace(shared_userns.as_ref().map(AsFd::as_fd)))?)
     }
 }
 
 /// Rejects options that are incompatible with a user namespace, with Docker's messages.
 fn validate_userns_options(config: &ContainerConfig) -> Result<()> {
-    let refusals = [
+    let conflicts = [
         (
             config.privileged,
             "privileged mode is incompatible with user namespaces.  You must run the container in the host namespace when \
@@ -204,8 +208,8 @@ fn validate_userns_options(config: &ContainerConfig) -> Result<()> {
         ),
         (config.pid_mode == "host", "cannot share the host PID namespace when user namespaces are enabled"),
     ];
-    match refusals.into_iter().find(|(is_set, _)| *is_set) {
-        Some((_, refusal)) => Err(Error::InvalidConfig(format!("{refusal} (--userns host)"))),
+    match conflicts.into_iter().find(|(is_set, _)| *is_set) {
+        Some((_, message)) => Err(Error::InvalidConfig(format!("{message} (--userns host)"))),
         None => Ok(()),
     }
 }
@@ -235,33 +239,36 @@ fn subordinate_range(user: &str) -> Option<OwnIds> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let name = user.parse().ok().and_then(|uid| login_name(uid, &read("/etc/passwd")));
     let names = [user, name.as_deref().unwrap_or(user)];
-    let first = |path: &str| parse_subid_ranges(&read(path), &names, 0).get(1).copied();
-    let ([_, user, users], [_, group, groups]) = (first("/etc/subuid")?, first("/etc/subgid")?);
-    Some(OwnIds { user, group, count: users.min(groups) })
+    let first_range = |path: &str| parse_subid_ranges(&read(path), &names, 0).get(1).copied();
+    let ([_, user, uid_count], [_, group, gid_count]) = (first_range("/etc/subuid")?, first_range("/etc/subgid")?);
+    Some(OwnIds { user, group, count: uid_count.min(gid_count) })
 }
 
 /// The first unused range of this size.
-fn find_free_range(all: OwnIds, size: u32, allocated: &[OwnIds]) -> Option<OwnIds> {
-    let part = |from: u32| {
-        from.checked_add(size).filter(|end| *end <= all.count)?;
-        Some(OwnIds { user: all.user.checked_add(from)?, group: all.group.checked_add(from)?, count: size })
+fn find_free_range(pool: OwnIds, size: u32, allocated: &[OwnIds]) -> Option<OwnIds> {
+    let subrange = |offset: u32| {
+        offset.checked_add(size).filter(|end| *end <= pool.count)?;
+        Some(OwnIds { user: pool.user.checked_add(offset)?, group: pool.group.checked_add(offset)?, count: size })
     };
-    let overlap = |[one, ones]: [u32; 2], [other, others]: [u32; 2]| {
-        u64::from(one) < u64::from(other) + u64::from(others) && u64::from(other) < u64::from(one) + u64::from(ones)
+    let overlap = |[start, length]: [u32; 2], [other, other_length]: [u32; 2]| {
+        u64::from(start) < u64::from(other) + u64::from(other_length)
+            && u64::from(other) < u64::from(start) + u64::from(length)
     };
-    let is_free = |part: &OwnIds| {
+    let is_free = |subrange: &OwnIds| {
         !allocated.iter().any(|other| {
-            overlap([part.user, part.count], [other.user, other.count])
-                || overlap([part.group, part.count], [other.group, other.count])
+            overlap([subrange.user, subrange.count], [other.user, other.count])
+                || overlap([subrange.group, subrange.count], [other.group, other.count])
         })
     };
-    let after = |first: u32, count: u32, all: u32| first.checked_add(count)?.checked_sub(all);
+    let end_offset = |first: u32, count: u32, pool: u32| first.checked_add(count)?.checked_sub(pool);
     let ends = allocated.iter().flat_map(|other| {
-        [after(other.user, other.count, all.user), after(other.group, other.count, all.group)].into_iter().flatten()
+        [end_offset(other.user, other.count, pool.user), end_offset(other.group, other.count, pool.group)]
+            .into_iter()
+            .flatten()
     });
     let mut starts: Vec<u32> = ends.chain([0]).collect();
     starts.sort_unstable();
-    starts.into_iter().filter_map(part).find(is_free)
+    starts.into_iter().filter_map(subrange).find(is_free)
 }
 
 #[cfg(test)]

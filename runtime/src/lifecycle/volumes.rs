@@ -30,14 +30,15 @@ use crate::runtime::Runtime;
 impl Runtime {
     /// Mounts what a container's volumes need, for as long as it is not [released](Self::release_volumes).
     ///
-    /// Refuses locked volumes. The container's run directory must exist already: that is how a volume operation sees the start.
+    /// Rejects locked volumes. The container's run directory must already exist, because a volume operation uses it to detect that the
+    /// container is starting.
     pub(super) fn mount_volumes(&self, record: &ContainerRecord) -> Result<()> {
         self.volumes().admit_container(record)?;
         for (volume, source) in self.volumes_with_own_mount(record)? {
-            let users = self.roots().mounted_volumes_dir().join(&volume.name);
-            files::make_directory(&users)?;
-            let _lock = FileLock::exclusive(&users.join("lock"))?;
-            files::replace_file_without_sync(&users.join(&record.id), b"", 0o600)?;
+            let users_directory = self.roots().mounted_volumes_dir().join(&volume.name);
+            files::make_directory(&users_directory)?;
+            let _lock = FileLock::exclusive(&users_directory.join("lock"))?;
+            files::replace_file_without_sync(&users_directory.join(&record.id), b"", 0o600)?;
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;
             }
@@ -59,47 +60,52 @@ impl Runtime {
 
     /// Unmounts a container's volumes unless another container uses them. Idempotent.
     pub(super) fn release_volume_mounts(&self, id: &str) -> Result<()> {
-        for users in list_directory_or_empty(&self.roots().mounted_volumes_dir())? {
-            let user = users.join(id);
-            if !user.exists() {
+        for users_directory in list_directory_or_empty(&self.roots().mounted_volumes_dir())? {
+            let user_marker = users_directory.join(id);
+            if !user_marker.exists() {
                 continue;
             }
-            let _lock = FileLock::exclusive(&users.join("lock"))?;
-            let is_other = |path: &PathBuf| path.file_name().and_then(|name| name.to_str()).is_some_and(names::is_id);
-            let others =
-                list_directory_or_empty(&users)?.into_iter().filter(|path| *path != user && is_other(path)).count();
-            if let Some(name) = users.file_name().and_then(|name| name.to_str()).filter(|_| others == 0) {
+            let _lock = FileLock::exclusive(&users_directory.join("lock"))?;
+            let is_container_marker =
+                |path: &PathBuf| path.file_name().and_then(|name| name.to_str()).is_some_and(names::is_id);
+            let other_user_count = list_directory_or_empty(&users_directory)?
+                .into_iter()
+                .filter(|path| *path != user_marker && is_container_marker(path))
+                .count();
+            if let Some(name) =
+                users_directory.file_name().and_then(|name| name.to_str()).filter(|_| other_user_count == 0)
+            {
                 unmount_tree(&self.volumes().data(name))?;
             }
-            files::remove_file(&user)?;
+            files::remove_file(&user_marker)?;
         }
         Ok(())
     }
 
     /// The mount points of a container's volumes that bind a host directory.
     pub(super) fn host_backed_volumes(&self, record: &ContainerRecord) -> Result<Vec<PathBuf>> {
-        let found = self.volumes_with_own_mount(record)?.into_iter();
-        Ok(found.filter(|(_, source)| source.is_host_bind()).map(|(volume, _)| volume.mountpoint).collect())
+        let mounted_volumes = self.volumes_with_own_mount(record)?.into_iter();
+        Ok(mounted_volumes.filter(|(_, source)| source.is_host_bind()).map(|(volume, _)| volume.mountpoint).collect())
     }
 
     fn volumes_with_own_mount(&self, record: &ContainerRecord) -> Result<Vec<(Volume, VolumeMountSource)>> {
-        let mut found: Vec<(Volume, VolumeMountSource)> = Vec::new();
+        let mut mounted_volumes: Vec<(Volume, VolumeMountSource)> = Vec::new();
         for point in &record.mounts {
             let MountType::Volume { name, .. } = &point.kind else { continue };
-            if found.iter().any(|(volume, _)| volume.name == *name) {
+            if mounted_volumes.iter().any(|(volume, _)| volume.name == *name) {
                 continue;
             }
             let volume = self.volumes().get(name)?;
-            found.extend(VolumeMountSource::from_options(&volume.options)?.map(|source| (volume, source)));
+            mounted_volumes.extend(VolumeMountSource::from_options(&volume.options)?.map(|source| (volume, source)));
         }
-        Ok(found)
+        Ok(mounted_volumes)
     }
 }
 
 impl VolumeMountSource {
     /// Mounts the volume's file system in the calling thread's mount namespace.
     pub(super) fn mount(&self, target: &Path) -> Result<()> {
-        let failed = |reason: String| KernelError::Mount {
+        let mount_error = |reason: String| KernelError::Mount {
             what: self.device.clone(),
             target: target.display().to_string(),
             source: std::io::Error::other(reason),
@@ -108,7 +114,7 @@ impl VolumeMountSource {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };
-        let Self { kind, device, options } = self.clone().with_resolved_server_address(resolve).map_err(failed)?;
+        let Self { kind, device, options } = self.clone().with_resolved_server_address(resolve).map_err(mount_error)?;
         Ok(mount_device(&device, &kind, &options, target)?)
     }
 }

@@ -44,7 +44,7 @@ impl ContainerInfo<'_> {
         }
         let command = [self.entrypoint, self.cmd].concat();
         let (entrypoint, arguments) = command.split_first().unzip();
-        let facts = json!({
+        let template_data = json!({
             "ID": short_id(self.id), "FullID": self.id, "Name": self.name, "Command": self.command_line(),
             "ImageID": short_id(self.image_id), "ImageFullID": self.image_id, "ImageName": self.image, "Hostname": self.host,
             "ContainerID": self.id, "ContainerName": format!("/{}", self.name), "ContainerEntrypoint": entrypoint,
@@ -53,8 +53,8 @@ impl ContainerInfo<'_> {
             // Scripts that parse these tags expect `docker`.
             "DaemonName": "docker",
         });
-        let filled = template::compile_verbatim(text).and_then(|template| template.render(&facts));
-        filled.map_err(Error::InvalidConfig)
+        let rendered = template::compile_verbatim(text).and_then(|template| template.render(&template_data));
+        rendered.map_err(Error::InvalidConfig)
     }
 }
 
@@ -78,15 +78,15 @@ pub(super) fn take_attribute_options(
 ) -> Result<BTreeMap<String, String>> {
     let variables = env.iter().filter_map(|variable| variable.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    let mut chosen = BTreeMap::new();
-    for (names, pattern, all) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
+    let mut attributes = BTreeMap::new();
+    for (names, pattern, candidates) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
         let listed: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
         let pattern = options.take_parsed(pattern, |pattern| Regex::new(pattern).ok())?;
         let is_chosen = |name: &str| listed.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
-        let found = all.iter().filter(|(name, _)| is_chosen(name));
-        chosen.extend(found.map(|(name, value)| (name.clone(), value.clone())));
+        let matching = candidates.iter().filter(|(name, _)| is_chosen(name));
+        attributes.extend(matching.map(|(name, value)| (name.clone(), value.clone())));
     }
-    Ok(chosen)
+    Ok(attributes)
 }
 
 #[cfg(test)]

@@ -125,12 +125,12 @@ fn parse_plain_line(line: &[u8]) -> Option<LogEntry> {
         b"stderr" => LogStream::Stderr,
         _ => return None,
     };
-    let end: &[u8] = match fields.next()? {
+    let line_ending: &[u8] = match fields.next()? {
         b"F" => b"\n",
         b"P" => b"",
         _ => return None,
     };
-    Some(LogEntry { time, stream, line: [fields.next()?, end].concat(), details: BTreeMap::new() })
+    Some(LogEntry { time, stream, line: [fields.next()?, line_ending].concat(), details: BTreeMap::new() })
 }
 
 #[cfg(test)]

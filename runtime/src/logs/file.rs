@@ -84,9 +84,9 @@ impl LogFile {
     /// Called when the container has exited: writes the queued entries, into the full file once `timeout` has passed, and frees the write
     /// buffer.
     pub(crate) fn flush_at_exit(&mut self, timeout: Duration) {
-        let end = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         while let Some(compressor) = self.blocking_compressor_fd()
-            && has_process_exited(compressor, end.saturating_duration_since(Instant::now()))
+            && has_process_exited(compressor, deadline.saturating_duration_since(Instant::now()))
         {
             self.resume_after_compression();
         }
@@ -97,15 +97,15 @@ impl LogFile {
     }
 
     fn write_or_count_lost(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
-        let written = self.ensure_file_open().and_then(|()| {
+        let write_result = self.ensure_file_open().and_then(|()| {
             if self.lost > 0 {
-                let missing = LogEntry::dropped_lines_notice(time, self.lost, &self.loss_reason);
-                self.append_entry(time, missing.stream, &missing.line)?;
+                let notice = LogEntry::dropped_lines_notice(time, self.lost, &self.loss_reason);
+                self.append_entry(time, notice.stream, &notice.line)?;
                 self.lost = 0;
             }
             self.append_entry(time, stream, text)
         });
-        if let Err(error) = written {
+        if let Err(error) = write_result {
             self.lost += 1;
             self.loss_reason = error.to_string();
         }
@@ -117,11 +117,11 @@ impl LogFile {
         }
         let mut file = File::options().create(true).read(true).append(true).mode(0o640).open(&self.settings.path)?;
         self.size = file.metadata()?.len();
-        let mut last = [b'\n'];
+        let mut last_byte = [b'\n'];
         if self.size > 0 {
-            file.read_exact_at(&mut last, self.size - 1)?;
+            file.read_exact_at(&mut last_byte, self.size - 1)?;
         }
-        if last != [b'\n'] {
+        if last_byte != [b'\n'] {
             file.write_all(b"\n")?;
         }
         self.file = Some(file);
@@ -159,12 +159,12 @@ impl LogFile {
             fs::remove_file(path).ok();
             return;
         }
-        for last in rotated_paths(path, max_files - 1) {
-            fs::remove_file(last).ok();
+        for oldest in rotated_paths(path, max_files - 1) {
+            fs::remove_file(oldest).ok();
         }
         for index in (2..*max_files).rev() {
-            for (younger, older) in rotated_paths(path, index - 1).iter().zip(rotated_paths(path, index)) {
-                fs::rename(younger, older).ok();
+            for (newer, older) in rotated_paths(path, index - 1).iter().zip(rotated_paths(path, index)) {
+                fs::rename(newer, older).ok();
             }
         }
         let [rotated, _] = rotated_paths(path, 1);
@@ -193,11 +193,11 @@ fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
         match file.write(&record[written..]) {
             Ok(count) if count > 0 => written += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            failed => {
+            failure => {
                 if written > 0 {
                     file.set_len(file.metadata()?.len().saturating_sub(written as u64))?;
                 }
-                return Err(failed.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
+                return Err(failure.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
             }
         }
     }
@@ -213,9 +213,9 @@ fn has_process_exited(output: BorrowedFd<'_>, limit: Duration) -> bool {
 
 /// Starts `skep __compress`. The returned pipe closes when it exits.
 fn spawn_compressor(path: &Path) -> io::Result<io::PipeReader> {
-    let (end, output) = io::pipe()?;
+    let (exit_pipe, output) = io::pipe()?;
     Helper::new("skep-compress").args(["__compress"]).args([path]).spawn_detached(None, Some(output.as_fd()))?;
-    Ok(end)
+    Ok(exit_pipe)
 }
 
 /// Identifies a file that is no longer written to. The inode alone may be reused once the file is gone.
@@ -231,22 +231,22 @@ pub(super) fn file_fingerprint(status: &fs::Metadata) -> String {
 pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
     let mut source = File::open(path)?;
     let status = source.metadata()?;
-    let half = with_suffix(path, ".gz.tmp");
+    let temporary_path = with_suffix(path, ".gz.tmp");
     let compressed = (|| {
-        let file = File::options().create(true).write(true).truncate(true).mode(0o640).open(&half)?;
+        let file = File::options().create(true).write(true).truncate(true).mode(0o640).open(&temporary_path)?;
         let mut writer = GzBuilder::new().comment(file_fingerprint(&status)).write(file, Compression::default());
         io::copy(&mut source, &mut writer)?;
         // Sync the compressed file before deleting the original, or a power cut could lose both.
         writer.finish()?.sync_all()?;
         // `path` may name another file by now, if the rotating process was killed and restarted.
         match fs::metadata(path)?.ino() == status.ino() {
-            true => fs::rename(&half, with_suffix(path, ".gz")),
+            true => fs::rename(&temporary_path, with_suffix(path, ".gz")),
             false => Err(io::ErrorKind::NotFound.into()),
         }
     })();
     match compressed {
         Ok(()) => fs::remove_file(path),
-        Err(error) => fs::remove_file(&half).and(Err(error)),
+        Err(error) => fs::remove_file(&temporary_path).and(Err(error)),
     }
 }
 

@@ -3,9 +3,9 @@
 use super::LogStream;
 use super::entry::LogEntry;
 
-/// A line longer than this is cut into several entries, bytes.
+/// A line longer than this many bytes is split into several entries.
 pub(super) const LINE_MAX: usize = 16 << 10;
-/// A line longer than this is read as several lines, bytes.
+/// A line longer than this many bytes is read as several lines.
 const JOINED_MAX: usize = 1 << 20;
 
 /// Whether the stream's next entry belongs to the same line.
@@ -24,9 +24,9 @@ impl LineJoiner {
     pub fn join(&mut self, mut entry: LogEntry) -> Option<LogEntry> {
         let is_continued = is_continued(&entry);
         let unfinished = &mut self.unfinished[entry.stream as usize];
-        if let Some(mut start) = unfinished.take() {
-            start.line.append(&mut entry.line);
-            entry.line = start.line;
+        if let Some(mut earlier_part) = unfinished.take() {
+            earlier_part.line.append(&mut entry.line);
+            entry.line = earlier_part.line;
         }
         if is_continued && entry.line.len() < JOINED_MAX {
             *unfinished = Some(entry);
@@ -53,7 +53,7 @@ pub(crate) struct LineSplitter {
 
 impl LineSplitter {
     /// Consumes one stream's output, and emits every complete or overlong line.
-    pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
+    pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut emit: impl FnMut(&[u8])) {
         let partial = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
             let capacity = LINE_MAX - partial.len();
@@ -63,11 +63,11 @@ impl LineSplitter {
             if end.is_none() && partial.len() + part.len() < LINE_MAX {
                 partial.extend_from_slice(part);
             } else if partial.is_empty() {
-                each(part);
+                emit(part);
             } else {
                 let mut line = std::mem::take(partial);
                 line.extend_from_slice(part);
-                each(&line);
+                emit(&line);
             }
         }
     }

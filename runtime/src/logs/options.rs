@@ -64,11 +64,11 @@ impl<'a> Options<'a> {
     /// `read` returns `None`; the error names the option.
     pub(super) fn take_parsed<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
-        let found = read(value);
-        if found.is_none() {
+        let parsed = read(value);
+        if parsed.is_none() {
             self.fail_unless_lenient(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
         }
-        Ok(found)
+        Ok(parsed)
     }
 
     /// Consumes a boolean option, in Go's syntax.

@@ -104,13 +104,13 @@ impl LogSegment {
         let mut position = self.file.metadata()?.len().min(self.length);
         let mut start = position;
         // The bytes between `position` and the earliest line scanned so far.
-        let mut rest = Vec::new();
+        let mut partial_line = Vec::new();
         while *remaining > 0 && position > 0 {
             let size = position.min(BLOCK);
             position -= size;
             let mut block = vec![0; size as usize];
             self.file.read_exact_at(&mut block, position)?;
-            block.append(&mut rest);
+            block.append(&mut partial_line);
             let mut end = block.len();
             while *remaining > 0 && end > 0 {
                 let line_start = block[..end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
@@ -126,7 +126,7 @@ impl LogSegment {
                 end = line_start;
             }
             block.truncate(end);
-            rest = block;
+            partial_line = block;
         }
         Ok(start)
     }
@@ -180,11 +180,11 @@ impl LogSegment {
 /// A file cannot be read.
 pub(super) fn open_segments(log: &Path, is_end: impl Fn(&LogSegment) -> bool) -> io::Result<Vec<LogSegment>> {
     let (mut segments, mut gaps) = (Vec::new(), 0);
-    // In this order, a file that is rotated meanwhile is met again, not missed.
+    // Open the newest first, so that a file that is rotated meanwhile is seen twice instead of missed.
     for index in 0.. {
         let [plain, compressed] = rotated_paths(log, index);
-        let found = if index == 0 { LogSegment::open(log, None) } else { LogSegment::open(&plain, Some(&compressed)) };
-        match found? {
+        let opened = if index == 0 { LogSegment::open(log, None) } else { LogSegment::open(&plain, Some(&compressed)) };
+        match opened? {
             Some(segment) if is_end(&segment) => break,
             Some(segment) => {
                 gaps = 0;

@@ -76,7 +76,7 @@ impl Runtime {
             Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => self
                 .load_record_and_state(&self.resolve(name_or_id)?)?
                 .ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?,
-            found => found?,
+            result => result?,
         };
         let paths = self.container_paths(&record.id);
         let path = readable_log_path(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
@@ -106,13 +106,13 @@ impl LogReader {
 
     /// Opens the files newer than the current one, so that rotation cannot lose them.
     fn open_newer_files(&mut self) -> Result<()> {
-        let is_end = |part: &LogSegment| {
-            self.text.as_ref().is_some_and(|(_, read)| is_same_segment(read, part))
-                || self.options.since.is_some_and(|since| part.is_older_than(since))
+        let is_end = |segment: &LogSegment| {
+            self.text.as_ref().is_some_and(|(_, current_segment)| is_same_segment(current_segment, segment))
+                || self.options.since.is_some_and(|since| segment.is_older_than(since))
         };
-        for part in open_segments(&self.path, is_end).map_err(self.log_read_error())? {
-            if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &part)) {
-                self.waiting.push_front((part, 0));
+        for segment in open_segments(&self.path, is_end).map_err(self.log_read_error())? {
+            if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &segment)) {
+                self.waiting.push_front((segment, 0));
             }
         }
         Ok(())
@@ -122,11 +122,11 @@ impl LogReader {
     fn seek_to_tail(&mut self) -> Result<()> {
         let Some(mut remaining) = self.options.tail else { return Ok(()) };
         let mut selected = VecDeque::new();
-        while let Some((part, _)) = self.waiting.pop_back() {
-            let start = part
+        while let Some((segment, _)) = self.waiting.pop_back() {
+            let start = segment
                 .find_tail_start(&mut remaining, |line| classify_tail_line(&self.options, line))
                 .map_err(self.log_read_error())?;
-            selected.push_front((part, start));
+            selected.push_front((segment, start));
             if remaining == 0 {
                 break;
             }
@@ -138,9 +138,9 @@ impl LogReader {
     /// Reads the queued files up to the next entry.
     fn read_queued_segments(&mut self) -> Result<()> {
         while self.read_current_segment()? {
-            let Some((part, start)) = self.waiting.pop_front() else { return Ok(()) };
+            let Some((segment, start)) = self.waiting.pop_front() else { return Ok(()) };
             self.partial.clear();
-            self.text = Some((part.read_from(start, self.options.follow).map_err(self.log_read_error())?, part));
+            self.text = Some((segment.read_from(start, self.options.follow).map_err(self.log_read_error())?, segment));
         }
         Ok(())
     }
@@ -209,12 +209,12 @@ impl Follow for LogReader {
                 watch.discard_pending_events();
             }
             // Check before reading, so that everything written before the writer exited is still read.
-            let is_written = self.has_live_writer();
+            let has_writer = self.has_live_writer();
             self.read_appended_entries()?;
             if self.ready.is_some() {
                 continue;
             }
-            if !is_written {
+            if !has_writer {
                 self.ended = true;
                 continue;
             }

@@ -1,7 +1,7 @@
 //! Validates and resolves a container's log driver and its options.
 //!
-//! Called by `create` (to validate) and at each start, which ignores what `create` rejects: an existing container must
-//! start, whichever release created it. Logs are bounded unless the user turns that off.
+//! `create` calls this module to validate the options. Each start calls it too, but ignores the options that `create` would reject, because
+//! an existing container must start whichever release created it. Logs are bounded unless the user turns that off.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -83,19 +83,20 @@ impl LogSettings {
 
 /// The path of a container's readable log; `None` if it has none.
 pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> Option<PathBuf> {
-    let is_off = || Options::new("", &config.options).take_bool("cache-disabled").ok().flatten() == Some(true);
+    let is_cache_disabled =
+        || Options::new("", &config.options).take_bool("cache-disabled").ok().flatten() == Some(true);
     match config.driver.as_str() {
         "none" => None,
         "" | "json-file" => Some(paths.log()),
         "local" => Some(plain_format_log_path(paths)),
-        _ => (!is_off()).then(|| plain_format_log_path(paths)),
+        _ => (!is_cache_disabled()).then(|| plain_format_log_path(paths)),
     }
 }
 
 /// Earlier releases stored every driver's log at the `json-file` path; an existing log continues there.
 fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
-    let (plain, shared) = (paths.plain_log_file(), paths.log());
-    if !plain.exists() && shared.exists() { shared } else { plain }
+    let (plain_path, legacy_path) = (paths.plain_log_file(), paths.log());
+    if !plain_path.exists() && legacy_path.exists() { legacy_path } else { plain_path }
 }
 
 /// Rejects an unknown log driver and unknown or invalid options. Does not contact the collector.
@@ -184,19 +185,19 @@ fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
 /// Parses `max-size`, `max-file` and `compress`, whose names may have a prefix.
 fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
     let name = |name: &str| format!("{prefix}{name}");
-    let is_endless = !compresses && options.take_if_equal(&name("max-size"), "-1");
-    let size = if is_endless { None } else { options.take_byte_size(&name("max-size"))? };
-    let has_max_size = is_endless || size.is_some();
+    let is_unlimited = !compresses && options.take_if_equal(&name("max-size"), "-1");
+    let size = if is_unlimited { None } else { options.take_byte_size(&name("max-size"))? };
+    let has_max_size = is_unlimited || size.is_some();
     let count = options.take_parsed(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
     let max_files = count.unwrap_or(if has_max_size && !compresses { 1 } else { DEFAULT_MAX_FILES });
     let compress = options.take_bool(&name("compress"))?;
-    if compress == Some(true) && (max_files == 1 || is_endless) {
+    if compress == Some(true) && (max_files == 1 || is_unlimited) {
         let message = "compress cannot be true when max-file is less than 2 or max-size is not set";
         options.fail_unless_lenient(Error::InvalidConfig(message.to_owned()))?;
     }
     Ok(LogSettings {
-        max_size: if is_endless { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
+        max_size: if is_unlimited { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
         max_files,
         compress: compress.unwrap_or(compresses && max_files > 1),
         format: Format::Plain,

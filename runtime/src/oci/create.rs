@@ -99,13 +99,13 @@ impl Containers {
         }
         let mut record = Record::new(id, directory, bundle.rootfs.clone(), bundle.cgroup.clone(), specification);
         record.scope = scope;
-        let created = create_container(&state_dir, &mut record, &bundle, options, &mut warnings);
-        if created.is_err()
+        let create_result = create_container(&state_dir, &mut record, &bundle, options, &mut warnings);
+        if create_result.is_err()
             && let Err(error) = self.remove_container_resources(&state_dir, &record)
         {
             tracing::warn!(container.id = id, error = %DisplayChain(&error), "cannot clean up after a failed container");
         }
-        created.map(|(pid, terminal)| Created { pid, terminal, warnings })
+        create_result.map(|(pid, terminal)| Created { pid, terminal, warnings })
     }
 
     /// Creates and locks a new container's directory, removing leftovers of a killed predecessor with the same id.
@@ -122,14 +122,14 @@ impl Containers {
             let lock = match FileLock::try_exclusive(&state_dir.join(LOCK)) {
                 Ok(Some(lock)) => lock,
                 Ok(None) => match Record::load(&state_dir)? {
-                    // Held by processes that a killed `create` left behind, for as long as a hook runs.
+                    // Processes left behind by a killed `create` hold the lock for as long as a hook runs.
                     Some(leftover) if leftover.was_creator_killed() => {
                         kill_and_wait(&leftover);
                         lock_container(&state_dir, id)?
                     }
                     _ => return Err(Error::Exists),
                 },
-                // Another process has just removed it.
+                // Another process has just removed the state directory.
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error.into()),
             };
@@ -158,16 +158,16 @@ pub fn open_descriptors() -> Vec<RawFd> {
 
 /// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `callers`
 /// that are among the requested number above the standard streams.
-pub(super) fn prepare_for_fork(callers: &[RawFd], listening: u32, more_files: u32) -> Result<Vec<RawFd>> {
-    let end = i64::from(listening) + i64::from(more_files) + 3;
-    let found: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < end).collect();
-    for number in &found {
+pub(super) fn prepare_for_fork(callers: &[RawFd], listen_fd_count: u32, extra_fd_count: u32) -> Result<Vec<RawFd>> {
+    let fd_limit = i64::from(listen_fd_count) + i64::from(extra_fd_count) + 3;
+    let passed_fds: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < fd_limit).collect();
+    for number in &passed_fds {
         // The descriptor must also stay open in this process if it re-executes itself.
         sys::dup_onto(sys::borrow_fd(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }
     harden::reexec_in_same_namespace()?;
-    Ok(found)
+    Ok(passed_fds)
 }
 
 /// Processes already in the bundle's cgroup do not belong to the container, but would be killed with it.
@@ -229,8 +229,8 @@ fn create_container(
     if let Some(linux) = record.specification.linux() {
         resctrl::join_resctrl_group(&bundle.id, linux)?;
     }
-    let gate = StartBarrier::create(state_dir).map_err(Error::system("create the container's start barrier"))?;
-    let mut launched = launch_container(bundle, gate, LaunchInputs::default()).map_err(|error| match error {
+    let barrier = StartBarrier::create(state_dir).map_err(Error::system("create the container's start barrier"))?;
+    let mut launched = launch_container(bundle, barrier, LaunchInputs::default()).map_err(|error| match error {
         KernelError::Process(_) => Error::Process(error),
         other => Error::Kernel(other),
     })?;

@@ -102,8 +102,8 @@ impl Containers {
         let context = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
         let mut plan = program::build_pre_exec_plan(&process, context, &mut warnings)?;
         plan.attributes.cpu_affinity = program::exec_cpu_masks(&process)?;
-        if let [Some(first), ..] = plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
-            tracing::debug!("initial CPU affinity: {first:#x}");
+        if let [Some(first_mask), ..] = plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
+            tracing::debug!("initial CPU affinity: {first_mask:#x}");
         }
         if let Some(linux) = linux {
             set_linux_attributes(&mut plan.attributes, linux)?;
@@ -130,10 +130,10 @@ impl Containers {
             },
         )?;
         warnings.extend(child.warnings);
-        let reported = write_pid_file(options.pid_file.as_deref(), child.pid)
+        let report_result = write_pid_file(options.pid_file.as_deref(), child.pid)
             .and_then(|()| send_or_return_terminal(child.pty_master, options.console_socket.as_deref()));
-        let terminal = reported.inspect_err(|_| {
-            // The caller would never learn of the process.
+        let terminal = report_result.inspect_err(|_| {
+            // Kill the process, because the caller would otherwise never learn that it is running.
             if let Err(error) = signal(child.pid, libc::SIGKILL).and_then(|()| reap(Some(child.pid))) {
                 tracing::warn!(container.id = id, %error, "cannot kill the process after a failed exec");
             }
@@ -147,15 +147,15 @@ fn inherited_stdio_or_terminal(terminal: bool) -> Result<Stdio> {
     if terminal {
         return Ok(Stdio::Terminal);
     }
-    let copy =
+    let duplicate_fd =
         |number| sys::borrow_fd(number).try_clone_to_owned().map(Some).map_err(Error::system("copy a standard stream"));
-    Ok(Stdio::Fds { stdin: copy(0)?, stdout: copy(1)?, stderr: copy(2)? })
+    Ok(Stdio::Fds { stdin: duplicate_fd(0)?, stdout: duplicate_fd(1)?, stderr: duplicate_fd(2)? })
 }
 
 fn read_process_file(path: &PathBuf) -> Result<Process> {
-    let failed = |source: io::Error| Error::Unreadable { path: path.clone(), source };
-    let text = fs::read(path).map_err(failed)?;
-    parse_spec_document(&text, "/scheduler/flags").map_err(|error| failed(error.into()))
+    let read_error = |source: io::Error| Error::Unreadable { path: path.clone(), source };
+    let text = fs::read(path).map_err(read_error)?;
+    parse_spec_document(&text, "/scheduler/flags").map_err(|error| read_error(error.into()))
 }
 
 /// The container's process spec, overridden by the exec options.
@@ -204,13 +204,13 @@ fn add_capabilities(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()
     for name in names {
         let capability: Capability = serde_json::from_value(name.as_str().into())
             .map_err(|_| Error::Invalid(format!("invalid capability: {name:?}")))?;
-        let extended = |set: &Option<oci_spec::runtime::Capabilities>| {
+        let with_capability = |set: &Option<oci_spec::runtime::Capabilities>| {
             let mut set = set.clone().unwrap_or_default();
             set.insert(capability);
             Some(set)
         };
         let (bounding, effective, permitted) =
-            (extended(sets.bounding()), extended(sets.effective()), extended(sets.permitted()));
+            (with_capability(sets.bounding()), with_capability(sets.effective()), with_capability(sets.permitted()));
         sets.set_bounding(bounding).set_effective(effective).set_permitted(permitted);
     }
     Ok(())

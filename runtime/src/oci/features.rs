@@ -16,9 +16,9 @@ const FILTER_FLAGS: [&str; 4] = [
 /// The document that `features` prints.
 pub fn features() -> Value {
     let capabilities: Vec<String> = {
-        let mut all: Vec<caps::Capability> = caps::all().into_iter().collect();
-        all.sort_by_key(|capability| capability.index());
-        all.iter().map(ToString::to_string).collect()
+        let mut all_capabilities: Vec<caps::Capability> = caps::all().into_iter().collect();
+        all_capabilities.sort_by_key(|capability| capability.index());
+        all_capabilities.iter().map(ToString::to_string).collect()
     };
     json!({
         "ociVersionMin": "1.0.0",

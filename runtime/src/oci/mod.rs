@@ -131,20 +131,20 @@ impl Containers {
     /// # Errors
     /// The directory cannot be read.
     pub fn list(&self) -> Result<Vec<State>> {
-        let mut found = Vec::new();
+        let mut states = Vec::new();
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(found),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(states),
             Err(error) => return Err(FileError::context("read", &self.root)(error).into()),
         };
         for entry in entries.flatten() {
             // Skip entries that were removed in the meantime or are not containers.
             if let Ok(Some(record)) = Record::load(&entry.path()) {
-                found.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
+                states.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
             }
         }
-        found.sort_by(|one, other| one.id.cmp(&other.id));
-        Ok(found)
+        states.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(states)
     }
 
     /// Starts the program of a created container. Returns once it is running.
@@ -168,13 +168,13 @@ impl Containers {
         }
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
         let pid = record.init.map_or(0, |init| init.pid);
-        let run = hooks::run_hooks(
+        let hook_result = hooks::run_hooks(
             "poststart",
             hooks,
             &hook_state(&record, "running", pid),
             &hook_environment(&record.bundle),
         );
-        run.map_err(|error| {
+        hook_result.map_err(|error| {
             kill_and_wait(&record);
             Error::Process(KernelError::Process(error))
         })
@@ -244,11 +244,11 @@ impl Containers {
     /// Removes a container's resources. The caller holds the lock, and no process is running.
     fn remove_container_resources(&self, directory: &Path, record: &Record) -> Result<()> {
         let cgroups = Paths::find(&record.cgroup)?;
-        let removed = match record.has_own_pid_namespace() {
+        let remove_result = match record.has_own_pid_namespace() {
             true => cgroups.remove_cgroups_without_killing(),
             false => Ok(cgroups.kill_and_remove_cgroups()?),
         };
-        match (removed, &record.scope) {
+        match (remove_result, &record.scope) {
             // Another bundle names the same cgroup: its processes belong to another container.
             (Err(error), _) => tracing::warn!(container.id = record.id, %error, "cannot remove the container's cgroup"),
             (Ok(()), Some(scope)) => scope.stop_and_reset_unit(),
@@ -262,13 +262,13 @@ impl Containers {
         remove_state_directory(directory)?;
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststop().clone());
         for hook in hooks.into_iter().flatten() {
-            let run = hooks::run_hooks(
+            let hook_result = hooks::run_hooks(
                 "poststop",
                 Some(&vec![hook]),
                 &hook_state(record, "stopped", 0),
                 &hook_environment(&record.bundle),
             );
-            if let Err(error) = run {
+            if let Err(error) = hook_result {
                 tracing::warn!(container.id = record.id, "{error}");
             }
         }
@@ -329,11 +329,11 @@ impl Containers {
             return Err(Error::WrongState("container not running".to_owned()));
         }
         resources::unlimit_swap_with_memory(&mut resources);
-        let bad = |error: serde_json::Error| Error::Invalid(format!("invalid resources: {error}"));
+        let invalid_resources_error = |error: serde_json::Error| Error::Invalid(format!("invalid resources: {error}"));
         let mut linux = record.specification.linux().clone().unwrap_or_default();
-        let mut merged = serde_json::to_value(linux.resources()).map_err(bad)?;
+        let mut merged = serde_json::to_value(linux.resources()).map_err(invalid_resources_error)?;
         resources::merge_resource_update(&mut merged, resources);
-        let merged: LinuxResources = serde_json::from_value(merged).map_err(bad)?;
+        let merged: LinuxResources = serde_json::from_value(merged).map_err(invalid_resources_error)?;
         let mut warnings = Vec::new();
         let cgroups = Paths::find(&record.cgroup)?;
         resources::reject_limit_below_usage(&cgroups, &merged)?;
@@ -422,7 +422,7 @@ fn thaw_container_cgroup(record: &Record) {
 /// Kills the first process and waits until it is gone, along with the rest of its PID namespace. For a container that
 /// was never ready, kills every process in its cgroups.
 fn kill_and_wait(record: &Record) {
-    let processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
+    let list_processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
     let deadline = Instant::now() + BUSY_TIMEOUT;
     while Instant::now() < deadline {
         let remaining = match record.init {
@@ -433,7 +433,7 @@ fn kill_and_wait(record: &Record) {
                     Vec::new()
                 }
             }
-            None => processes(),
+            None => list_processes(),
         };
         if remaining.is_empty() {
             return;
@@ -484,7 +484,7 @@ fn send_or_return_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> 
 pub fn signal(pid: i32, number: i32) -> std::io::Result<()> {
     match crate::kernel::sys::kill(pid, number) {
         Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
-        sent => sent,
+        send_result => send_result,
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) fn build_pre_exec_plan(
     let process = convert_process(requested)?;
     let filter = context.filter.map(|filter| compile_seccomp(filter, context.filters)).transpose()?.flatten();
     let mut plan = Plan::new(&process, false, filter, resolve_lsm_confinement(requested)?, warnings)?;
-    // The caller is a daemon, whose settings all its containers inherit alike.
+    // Keep the settings inherited from the caller. The caller is a daemon, so all its containers inherit the same settings.
     plan.forgets_starter = false;
     plan.capabilities = Grant::Sets(capability_sets(requested, warnings)?);
     plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
@@ -60,9 +60,10 @@ fn convert_process(requested: &Wanted) -> Result<Process> {
     }
     let limits = requested.rlimits().as_deref().unwrap_or_default();
     let mut kinds = HashSet::new();
-    if let Some(twice) = limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !kinds.insert(kind.clone()))
+    if let Some(duplicate) =
+        limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !kinds.insert(kind.clone()))
     {
-        return Err(Error::Invalid(format!("duplicate rlimit {twice}")));
+        return Err(Error::Invalid(format!("duplicate rlimit {duplicate}")));
     }
     let user = requested.user();
     let more_groups = user.additional_gids().iter().flatten().map(ToString::to_string);
@@ -86,10 +87,10 @@ fn convert_process(requested: &Wanted) -> Result<Process> {
 
 /// Keeps only the last variable of each name; programs would otherwise use the first.
 fn dedup_env(variables: &[String]) -> Vec<String> {
-    let name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
+    let variable_name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
     let mut names = HashSet::new();
     let mut unique: Vec<String> =
-        variables.iter().rev().filter(|variable| names.insert(name(variable))).cloned().collect();
+        variables.iter().rev().filter(|variable| names.insert(variable_name(variable))).cloned().collect();
     unique.reverse();
     unique
 }
@@ -110,16 +111,16 @@ fn spec_enum_name(value: impl serde::Serialize) -> String {
 /// If the specification lists no capabilities, the process has none.
 fn capability_sets(requested: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
     let Some(requested) = requested.capabilities() else { return Ok(Sets::default()) };
-    let mut set = |names: &Option<Capabilities>| {
+    let mut to_mask = |names: &Option<Capabilities>| {
         let names: Vec<String> = names.iter().flatten().map(spec_enum_name).collect();
         capabilities::resolve_available_capabilities(&names, false, warnings)
     };
     Ok(Sets {
-        bounding: set(requested.bounding())?,
-        effective: set(requested.effective())?,
-        permitted: set(requested.permitted())?,
-        inheritable: set(requested.inheritable())?,
-        ambient: set(requested.ambient())?,
+        bounding: to_mask(requested.bounding())?,
+        effective: to_mask(requested.effective())?,
+        permitted: to_mask(requested.permitted())?,
+        inheritable: to_mask(requested.inheritable())?,
+        ambient: to_mask(requested.ambient())?,
     })
 }
 
@@ -148,22 +149,22 @@ fn seccomp_filter_flags(filter: &LinuxSeccomp, uses_notify: bool) -> libc::c_ulo
 
 /// The seccomp agent, if the filter has notify rules.
 fn seccomp_notify_agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Option<Agent>> {
-    let refused = |problem: &str| Err(Error::Invalid(format!("linux.seccomp: SCMP_ACT_NOTIFY {problem}")));
+    let notify_error = |problem: &str| Err(Error::Invalid(format!("linux.seccomp: SCMP_ACT_NOTIFY {problem}")));
     if filter.default_action() == LinuxSeccompAction::ScmpActNotify {
-        return refused("cannot be the default action");
+        return notify_error("cannot be the default action");
     }
-    let calls = filter.syscalls().iter().flatten();
-    let notified: Vec<&LinuxSyscall> =
-        calls.filter(|call| call.action() == LinuxSeccompAction::ScmpActNotify).collect();
-    if notified.is_empty() {
+    let syscalls = filter.syscalls().iter().flatten();
+    let notify_rules: Vec<&LinuxSyscall> =
+        syscalls.filter(|call| call.action() == LinuxSeccompAction::ScmpActNotify).collect();
+    if notify_rules.is_empty() {
         return Ok(None);
     }
     // The process uses `write` to report that it is waiting.
-    if notified.iter().flat_map(|call| call.names()).any(|name| name == "write") {
-        return refused("cannot be used for write");
+    if notify_rules.iter().flat_map(|call| call.names()).any(|name| name == "write") {
+        return notify_error("cannot be used for write");
     }
     let Some(socket) = filter.listener_path().clone().filter(|path| !path.as_os_str().is_empty()) else {
-        return refused("needs a listenerPath");
+        return notify_error("needs a listenerPath");
     };
     let mut message = json!({ "ociVersion": SPECIFICATION, "fds": ["seccompFd"], "pid": 0, "state": state });
     if let Some(metadata) = filter.listener_metadata() {
@@ -206,18 +207,18 @@ fn process_attributes(requested: &Wanted) -> Result<ProcessAttributes> {
 /// The CPU affinity of an exec process; it does not apply to the container's first process.
 pub(super) fn exec_cpu_masks(requested: &Wanted) -> Result<[Vec<u64>; 2]> {
     let Some(affinity) = requested.exec_cpu_affinity() else { return Ok(Default::default()) };
-    let set = |list| parse_bitmask(list, CPU_MASK_WORDS, "execCPUAffinity");
-    Ok([set(affinity.initial())?, set(affinity.cpu_affinity_final())?])
+    let parse_mask = |list| parse_bitmask(list, CPU_MASK_WORDS, "execCPUAffinity");
+    Ok([parse_mask(affinity.initial())?, parse_mask(affinity.cpu_affinity_final())?])
 }
 
 /// Parses a list of CPUs or memory nodes into a bitmask; empty without a list. `name` is the list's name in the
 /// specification.
 pub(super) fn parse_bitmask(list: &Option<String>, word_count: usize, name: &str) -> Result<Vec<u64>> {
     let Some(list) = list.as_ref().filter(|list| !list.trim().is_empty()) else { return Ok(Vec::new()) };
-    let invalid = || Error::Invalid(format!("invalid {name} {list:?}"));
+    let invalid_list_error = || Error::Invalid(format!("invalid {name} {list:?}"));
     let mut bits = vec![0; word_count];
-    for number in parse_set(list).ok_or_else(invalid)?.into_iter().flat_map(|(first, last)| first..=last) {
-        *bits.get_mut(number as usize / 64).ok_or_else(invalid)? |= 1 << (number % 64);
+    for number in parse_set(list).ok_or_else(invalid_list_error)?.into_iter().flat_map(|(first, last)| first..=last) {
+        *bits.get_mut(number as usize / 64).ok_or_else(invalid_list_error)? |= 1 << (number % 64);
     }
     Ok(bits)
 }

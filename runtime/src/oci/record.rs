@@ -3,9 +3,9 @@
 //! | ROOT/ID/ | |
 //! |---|---|
 //! | `lock` | held by the process that changes the container |
-//! | `state.json` | [`Record`]: written before anything is made, and again once the first process is there |
+//! | `state.json` | [`Record`]: written before any resource is created, and again once the first process exists |
 //! | `start`, `outcome` | the start barrier at which the first process waits (`kernel/bundle/start_barrier.rs`) |
-//! | `root/` | its root file system, where that is mounted in a namespace that others are in |
+//! | `root/` | the container's root file system, if it is mounted in a shared mount namespace |
 //!
 //! The rest is read from the kernel each time: whether the first process is alive, waiting at the start barrier, or
 //! frozen.
@@ -118,8 +118,9 @@ impl Record {
     /// Whether a new namespace of this kind was created for the container.
     pub(super) fn has_own_namespace(&self, kind: LinuxNamespaceType) -> bool {
         let namespaces = self.specification.linux().as_ref().and_then(|linux| linux.namespaces().as_ref());
-        let is_new = |space: &LinuxNamespace| space.path().as_ref().is_none_or(|path| path.as_os_str().is_empty());
-        namespaces.into_iter().flatten().any(|space| space.typ() == kind && is_new(space))
+        let is_new =
+            |namespace: &LinuxNamespace| namespace.path().as_ref().is_none_or(|path| path.as_os_str().is_empty());
+        namespaces.into_iter().flatten().any(|namespace| namespace.typ() == kind && is_new(namespace))
     }
 
     /// The container's current status.

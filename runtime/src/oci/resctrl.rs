@@ -34,7 +34,7 @@ pub(super) fn join_resctrl_group(id: &str, linux: &Linux) -> Result<()> {
     }
 }
 
-/// The same for an exec process. The group's schemata are not checked: they may have been changed on purpose.
+/// Like `join_resctrl_group`, for an exec process. The group's schemata are not checked, because they may have been changed on purpose.
 ///
 /// # Errors
 /// The process cannot join the group.
@@ -49,8 +49,8 @@ pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
 pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
     // If the request cannot be resolved, no group was created either.
     let Ok(Some(group)) = requested_group(id, linux) else { return Ok(()) };
-    let created = group.counter.iter().chain((!group.is_named).then_some(&group.path));
-    for path in created {
+    let created_groups = group.counter.iter().chain((!group.is_named).then_some(&group.path));
+    for path in created_groups {
         match fs::remove_dir(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", path)(error)),
             _ => {}
@@ -63,9 +63,10 @@ fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(requested) = linux.intel_rdt().as_ref().filter(|requested| **requested != LinuxIntelRdt::default()) else {
         return Ok(None);
     };
-    let table = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
-    let mounted = table.lines().find(|line| line.contains(" - resctrl ")).and_then(|line| line.split(' ').nth(4));
-    let Some(root) = mounted else {
+    let mountinfo = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
+    let mount_point =
+        mountinfo.lines().find(|line| line.contains(" - resctrl ")).and_then(|line| line.split(' ').nth(4));
+    let Some(root) = mount_point else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
     Group::from_spec(id, requested, Path::new(&unescape_mount_path(root))).map(Some)
@@ -83,29 +84,29 @@ impl Group {
         }
         let path = root.join(clos_name.unwrap_or(id));
         let schemes = [requested.l3_cache_schema(), requested.mem_bw_schema()];
-        let shares = match requested.schemata().as_deref().unwrap_or_default() {
+        let schemata_lines = match requested.schemata().as_deref().unwrap_or_default() {
             [] => schemes.into_iter().flatten().flat_map(|text| text.lines()).map(str::to_owned).collect(),
             lines => lines.to_vec(),
         };
-        let is_counted = *requested.enable_monitoring() == Some(true);
-        let counter = is_counted.then(|| path.join("mon_groups").join(id));
-        Ok(Self { path, is_named: clos_name.is_some(), shares, counter })
+        let is_monitored = *requested.enable_monitoring() == Some(true);
+        let monitor_group = is_monitored.then(|| path.join("mon_groups").join(id));
+        Ok(Self { path, is_named: clos_name.is_some(), shares: schemata_lines, counter: monitor_group })
     }
 
     fn join_resctrl_group(&self) -> Result<()> {
         // A named group without schemata in the spec must already exist.
         if (!self.is_named || !self.shares.is_empty()) && create_directory_if_missing(&self.path)? {
             let schemata = self.path.join("schemata");
-            let written = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
-            if let Err(error) = written {
+            let write_result = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
+            if let Err(error) = write_result {
                 fs::remove_dir(&self.path).ok();
                 return Err(file_error("write", schemata)(error));
             }
         } else {
             self.check_schemata()?;
         }
-        if let Some(counter) = &self.counter {
-            create_directory_if_missing(counter)?;
+        if let Some(monitor_group) = &self.counter {
+            create_directory_if_missing(monitor_group)?;
         }
         self.add_current_process()
     }
@@ -123,10 +124,14 @@ impl Group {
     fn check_schemata(&self) -> Result<()> {
         let schemata = self.path.join("schemata");
         let text = fs::read_to_string(&schemata).map_err(file_error("read", schemata))?;
-        let present: Vec<_> = text.lines().flat_map(parse_schemata_line).collect();
-        match self.shares.iter().find(|line| parse_schemata_line(line).iter().any(|share| !present.contains(share))) {
-            Some(other) => {
-                Err(Error::Invalid(format!("the schemata of {} do not match {other:?}", self.path.display())))
+        let current_entries: Vec<_> = text.lines().flat_map(parse_schemata_line).collect();
+        match self
+            .shares
+            .iter()
+            .find(|line| parse_schemata_line(line).iter().any(|entry| !current_entries.contains(entry)))
+        {
+            Some(mismatch) => {
+                Err(Error::Invalid(format!("the schemata of {} do not match {mismatch:?}", self.path.display())))
             }
             None => Ok(()),
         }
@@ -144,9 +149,9 @@ fn create_directory_if_missing(path: &Path) -> Result<bool> {
 
 /// Parses a schemata line into (resource, domain, value), without the kernel's padding of spaces and zeros.
 fn parse_schemata_line(line: &str) -> Vec<(&str, &str, &str)> {
-    let Some((kind, shares)) = line.split_once(':') else { return Vec::new() };
-    let shares = shares.split(';').filter_map(|share| share.split_once('='));
-    shares.map(|(domain, value)| (kind.trim(), domain.trim(), value.trim().trim_start_matches('0'))).collect()
+    let Some((resource, entries)) = line.split_once(':') else { return Vec::new() };
+    let entries = entries.split(';').filter_map(|entry| entry.split_once('='));
+    entries.map(|(domain, value)| (resource.trim(), domain.trim(), value.trim().trim_start_matches('0'))).collect()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ struct CgroupSetting {
     files: [String; 2],
     value: String,
     name: &'static str,
-    /// Older kernels may lack it.
+    /// Whether a missing file is tolerated, because older kernels may lack the setting.
     optional: bool,
 }
 
@@ -33,7 +33,7 @@ impl CgroupSetting {
     fn write_to_cgroup(&self, cgroups: &Paths) -> Result<()> {
         match cgroups.write_controller_file(&self.controller, &self.files, &self.value, self.name) {
             Err(KernelError::Cgroup { source, .. }) if self.optional && source.kind() == ErrorKind::NotFound => Ok(()),
-            written => Ok(written?),
+            write_result => Ok(write_result?),
         }
     }
 }
@@ -54,14 +54,14 @@ struct RequestedLimits {
 pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
     let requested = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
-    let (idle, others): (Vec<&CgroupSetting>, Vec<&CgroupSetting>) =
+    let (idle_settings, other_settings): (Vec<&CgroupSetting>, Vec<&CgroupSetting>) =
         requested.settings.iter().partition(|setting| setting.name == IDLE);
-    idle.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))?;
+    idle_settings.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))?;
     cgroups.apply_limits(&requested.limits, warnings)?;
     for (device, kind, value) in &requested.block {
         cgroups.limit_block_device(device, (*kind, *value), warnings)?;
     }
-    others.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))
+    other_settings.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))
 }
 
 /// Rejects a memory limit below the current usage, if `checkBeforeUpdate` is set: it would cause an OOM kill.
@@ -111,13 +111,13 @@ fn convert_device_rule(requested: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
     if !access.chars().all(|letter| "rwm".contains(letter)) {
         return Err(Error::Invalid(format!("invalid device access {access:?}")));
     }
-    let rule = |kind| Rule { allow: requested.allow(), kind, major, minor, access: access.clone() };
-    let is_everything = major.is_none() && minor.is_none() && "rwm".chars().all(|letter| access.contains(letter));
+    let rule_for_kind = |kind| Rule { allow: requested.allow(), kind, major, minor, access: access.clone() };
+    let matches_all = major.is_none() && minor.is_none() && "rwm".chars().all(|letter| access.contains(letter));
     Ok(match requested.typ().unwrap_or(LinuxDeviceType::A) {
-        LinuxDeviceType::A if is_everything => vec![rule('a')],
-        LinuxDeviceType::A => vec![rule('b'), rule('c')],
-        LinuxDeviceType::B => vec![rule('b')],
-        LinuxDeviceType::C | LinuxDeviceType::U => vec![rule('c')],
+        LinuxDeviceType::A if matches_all => vec![rule_for_kind('a')],
+        LinuxDeviceType::A => vec![rule_for_kind('b'), rule_for_kind('c')],
+        LinuxDeviceType::B => vec![rule_for_kind('b')],
+        LinuxDeviceType::C | LinuxDeviceType::U => vec![rule_for_kind('c')],
         LinuxDeviceType::P => return Err(Error::Invalid("a device rule cannot have the type FIFO".to_owned())),
     })
 }
@@ -138,7 +138,7 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
     for limit in resources.hugepage_limits().iter().flatten() {
         // Limits both usage and reservations.
         for (prefix, optional) in [("", false), ("rsvd.", true)] {
-            let file = |last| format!("hugetlb.{}.{prefix}{last}", limit.page_size());
+            let file = |suffix| format!("hugetlb.{}.{prefix}{suffix}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
             let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
             requested.settings.push(CgroupSetting { optional, ..setting });
@@ -197,27 +197,27 @@ fn convert_cpu_limits(cpu: &LinuxCpu, requested: &mut RequestedLimits) {
 }
 
 fn convert_blkio_limits(block: &LinuxBlockIo, requested: &mut RequestedLimits) -> Result<()> {
-    let leaf = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
+    let leaf_weight_error = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
     if block.leaf_weight().is_some_and(|weight| weight != 0) {
-        return leaf();
+        return leaf_weight_error();
     }
     requested.limits.blkio_weight = block.weight().filter(|weight| *weight != 0);
     for device in block.weight_device().iter().flatten() {
         if device.leaf_weight().is_some_and(|weight| weight != 0) {
-            return leaf();
+            return leaf_weight_error();
         }
         let weight = device.weight().unwrap_or_default().into();
         requested.block.push((format!("{}:{}", device.major(), device.minor()), BlockLimitKind::Weight, weight));
     }
-    let mut throttle = |devices: &Option<Vec<LinuxThrottleDevice>>, kind| {
+    let mut add_throttles = |devices: &Option<Vec<LinuxThrottleDevice>>, kind| {
         for device in devices.iter().flatten() {
             requested.block.push((format!("{}:{}", device.major(), device.minor()), kind, device.rate()));
         }
     };
-    throttle(block.throttle_read_bps_device(), BlockLimitKind::ReadBytes);
-    throttle(block.throttle_write_bps_device(), BlockLimitKind::WriteBytes);
-    throttle(block.throttle_read_iops_device(), BlockLimitKind::Reads);
-    throttle(block.throttle_write_iops_device(), BlockLimitKind::Writes);
+    add_throttles(block.throttle_read_bps_device(), BlockLimitKind::ReadBytes);
+    add_throttles(block.throttle_write_bps_device(), BlockLimitKind::WriteBytes);
+    add_throttles(block.throttle_read_iops_device(), BlockLimitKind::Reads);
+    add_throttles(block.throttle_write_iops_device(), BlockLimitKind::Writes);
     Ok(())
 }
 

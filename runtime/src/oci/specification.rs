@@ -61,7 +61,7 @@ pub(super) fn load_config_json(bundle: &Path) -> Result<Spec> {
 pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
-    let renamed = |refusal: serde_json::Error| {
+    let parse_with_renamed_flags = |parse_error: serde_json::Error| {
         let mut document: Value = serde_json::from_slice(text)?;
         let mut is_renamed = false;
         for flag in document.pointer_mut(flags).and_then(Value::as_array_mut).into_iter().flatten() {
@@ -69,9 +69,9 @@ pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str)
                 (*flag, is_renamed) = (Value::from(*replacement), true);
             }
         }
-        if is_renamed { serde_json::from_value(document) } else { Err(refusal) }
+        if is_renamed { serde_json::from_value(document) } else { Err(parse_error) }
     };
-    serde_json::from_slice(text).or_else(renamed)
+    serde_json::from_slice(text).or_else(parse_with_renamed_flags)
 }
 
 /// Options of `create` that are not part of the bundle.
@@ -108,7 +108,7 @@ pub(super) fn convert_spec_to_bundle(
     let rootfs = directory.join(root.path());
     let rootfs = fs::canonicalize(&rootfs).map_err(|source| Error::Unreadable { path: rootfs, source })?;
     let namespaces = convert_namespaces(linux)?;
-    let users = user_namespace_id_maps(linux, &namespaces)?;
+    let id_maps = user_namespace_id_maps(linux, &namespaces)?;
     let is_new = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
     let has_new_uts = is_new(CloneFlags::CLONE_NEWUTS);
     check_hostname_needs_uts(specification, &namespaces)?;
@@ -141,9 +141,9 @@ pub(super) fn convert_spec_to_bundle(
         hostname: specification.hostname().clone().filter(|_| has_new_uts),
         domainname: specification.domainname().clone().filter(|_| has_new_uts),
         mounts: mounts
-            .map(|requested| convert_mount(requested, directory, (&users, &namespaces), warnings))
+            .map(|requested| convert_mount(requested, directory, (&id_maps, &namespaces), warnings))
             .collect::<Result<_>>()?,
-        users,
+        users: id_maps,
         shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| options.state_dir.join(SHARED_ROOT)),
         links: net_devices_to_move(linux, &namespaces)?,
         namespaces,
@@ -168,8 +168,9 @@ pub(super) fn convert_spec_to_bundle(
 fn check_mount_and_hook_counts(specification: &Spec) -> Result<()> {
     let mounts = specification.mounts().iter().flatten().count();
     let hooks = specification.hooks().as_ref().map_or(0, |hooks| {
-        let before = [hooks.prestart(), hooks.create_runtime(), hooks.create_container(), hooks.start_container()];
-        before.into_iter().chain([hooks.poststart(), hooks.poststop()]).flatten().flatten().count()
+        let pre_start_hooks =
+            [hooks.prestart(), hooks.create_runtime(), hooks.create_container(), hooks.start_container()];
+        pre_start_hooks.into_iter().chain([hooks.poststart(), hooks.poststop()]).flatten().flatten().count()
     });
     for (kind, count, limit) in [("mounts", mounts, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
         if count > limit {
@@ -209,9 +210,9 @@ fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeM
     if !links.is_empty() && namespaces.iter().all(|namespace| namespace.kind != CloneFlags::CLONE_NEWNET) {
         return Err(Error::Invalid("linux.netDevices needs a network namespace that is not the caller's".to_owned()));
     }
-    let invalid =
+    let invalid_name =
         links.iter().flat_map(|(name, new_name)| [name, new_name]).find(|name| !is_valid_interface_name(name));
-    match invalid {
+    match invalid_name {
         Some(name) => Err(Error::Invalid(format!("invalid network device name {name:?} in linux.netDevices"))),
         None => Ok(links),
     }
@@ -219,8 +220,8 @@ fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeM
 
 /// Whether an interface name is valid by the kernel's rules.
 fn is_valid_interface_name(name: &str) -> bool {
-    let is_refused = |letter: char| letter == '/' || letter == ':' || letter.is_ascii_whitespace();
-    !matches!(name, "" | "." | "..") && name.len() < libc::IFNAMSIZ && !name.contains(is_refused)
+    let is_forbidden = |letter: char| letter == '/' || letter == ':' || letter.is_ascii_whitespace();
+    !matches!(name, "" | "." | "..") && name.len() < libc::IFNAMSIZ && !name.contains(is_forbidden)
 }
 
 /// The container's scope, where systemd manages the cgroups.
@@ -240,27 +241,28 @@ pub(super) fn resolve_cgroup_path(id: &str, requested: Option<&Path>) -> Result<
 }
 
 fn convert_namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
-    let mut found: Vec<Namespace> = Vec::new();
+    let mut namespaces: Vec<Namespace> = Vec::new();
     for requested in linux.namespaces().iter().flatten() {
         let kind = CloneFlags::from_bits_retain(requested.typ() as i32);
         let name = requested.typ().to_string();
-        if found.iter().any(|other| other.kind == kind) {
+        if namespaces.iter().any(|other| other.kind == kind) {
             return Err(Error::Invalid(format!("there are two {name} namespaces")));
         }
         let path = requested.path().clone().filter(|path| !path.as_os_str().is_empty());
-        found.push(Namespace { name, kind, path });
+        namespaces.push(Namespace { name, kind, path });
     }
-    let is_new = |kind| found.iter().any(|namespace: &Namespace| namespace.kind == kind && namespace.path.is_none());
+    let is_new =
+        |kind| namespaces.iter().any(|namespace: &Namespace| namespace.kind == kind && namespace.path.is_none());
     if is_new(CloneFlags::CLONE_NEWUSER) && !is_new(CloneFlags::CLONE_NEWNS) {
         // Root in a new user namespace has no privileges in any existing mount namespace.
         return Err(Error::Invalid("a new user namespace needs a new mount namespace".to_owned()));
     }
-    Ok(found)
+    Ok(namespaces)
 }
 
 fn convert_id_mappings(mappings: &Option<Vec<LinuxIdMapping>>) -> Vec<Range> {
-    let range = |mapping: &LinuxIdMapping| [mapping.container_id(), mapping.host_id(), mapping.size()];
-    mappings.iter().flatten().map(range).collect()
+    let to_range = |mapping: &LinuxIdMapping| [mapping.container_id(), mapping.host_id(), mapping.size()];
+    mappings.iter().flatten().map(to_range).collect()
 }
 
 fn user_namespace_id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
@@ -298,10 +300,10 @@ fn parse_rootfs_propagation(linux: &Linux) -> Result<Option<nix::mount::MsFlags>
 
 fn format_time_offsets(linux: &Linux, has_new_timens: bool) -> Result<String> {
     let offsets = linux.time_offsets().iter().flatten();
-    let line = |(clock, offset): (&String, &oci_spec::runtime::LinuxTimeOffset)| {
+    let format_line = |(clock, offset): (&String, &oci_spec::runtime::LinuxTimeOffset)| {
         format!("{clock} {} {}\n", offset.secs().unwrap_or(0), offset.nanosecs().unwrap_or(0))
     };
-    let lines: String = offsets.map(line).collect();
+    let lines: String = offsets.map(format_line).collect();
     if !lines.is_empty() && !has_new_timens {
         return Err(Error::Invalid("linux.timeOffsets needs a time namespace of the container's own".to_owned()));
     }
@@ -428,8 +430,8 @@ fn idmapped_mount_ids(
     if options.maps_ids.is_none() {
         return Ok(None);
     }
-    let users = namespaces.iter().find(|namespace| namespace.kind == CloneFlags::CLONE_NEWUSER);
-    match (maps, users.and_then(|namespace| namespace.path.clone())) {
+    let user_namespace = namespaces.iter().find(|namespace| namespace.kind == CloneFlags::CLONE_NEWUSER);
+    match (maps, user_namespace.and_then(|namespace| namespace.path.clone())) {
         (Some(maps), _) => Ok(Some(Ids::Maps(maps.clone()))),
         (None, Some(path)) => Ok(Some(Ids::At(path))),
         (None, None) => Err(Error::Invalid(format!(

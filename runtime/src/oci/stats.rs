@@ -11,7 +11,7 @@ impl Containers {
     /// A container's current resource usage, as an event of type `stats`.
     ///
     /// # Errors
-    /// [`Error::WrongState`] once it has stopped.
+    /// [`Error::WrongState`] if the container has stopped.
     pub fn stats(&self, id: &str) -> Result<Value> {
         let (directory, record) = self.load_container_record(id)?;
         if record.status(&directory) == Status::Stopped {

@@ -28,12 +28,12 @@ pub struct ContainerConfig {
     pub id: Option<String>,
     /// The name; `None` generates one.
     pub name: Option<String>,
-    /// Arguments; empty for the image's.
+    /// The command's arguments; if empty, the image's `Cmd` is used.
     pub cmd: Vec<String>,
     /// The executable and its first arguments; `None` uses the image's, and an empty list (or one empty string) means none. When set, the
     /// image's `cmd` is not used.
     pub entrypoint: Option<Vec<String>>,
-    /// `NAME=value`; a `NAME` alone removes the image's.
+    /// Environment variables as `NAME=value`; a `NAME` without a value removes the image's variable of that name.
     pub env: Vec<String>,
     /// Working directory inside the container.
     pub working_dir: Option<String>,
@@ -66,7 +66,8 @@ pub struct ContainerConfig {
     pub mounts: Vec<MountSpec>,
     /// In-memory files. Their contents are supplied at each start: [`Runtime::start_with`](crate::Runtime::start_with).
     pub memory_files: Vec<MemoryFile>,
-    /// Names of environment variables whose values are in memory only. The values come with each start, like those files.
+    /// Names of environment variables whose values are in memory only. The values are supplied at each start, like the contents of
+    /// `memory_files`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secret_env: Vec<String>,
     /// `--volumes-from`: container, optionally `:ro`.
@@ -106,7 +107,7 @@ pub struct ContainerConfig {
     pub health: Option<HealthCheck>,
     /// The stop signal; `None` for the image's, else SIGTERM.
     pub stop_signal: Option<String>,
-    /// Seconds until a stop becomes a kill; `None` for the image's, else 10; -1 is never.
+    /// Seconds that `stop` waits before it kills the container; -1 waits forever. `None` uses the image's timeout, or 10 if it has none.
     pub stop_timeout: Option<i64>,
     /// Resource limits of processes.
     pub ulimits: Vec<Ulimit>,
@@ -248,7 +249,7 @@ pub enum NetworkMode {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointConfig {
-    /// Local network: name, id or prefix. Overlay: id.
+    /// The name, ID or ID prefix of a local network, or the ID of an overlay network.
     pub network: String,
     /// Whether it is an overlay of the swarm.
     pub overlay: bool,
@@ -273,7 +274,7 @@ pub struct EndpointConfig {
     /// The interface name in the container; `None` for `eth0` and so on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// Kernel parameters of that interface, with `IFNAME` for its name.
+    /// Kernel parameters of the endpoint's interface; `IFNAME` is a placeholder for the interface name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
     /// MAC address (`02:42:…`).
@@ -349,7 +350,7 @@ pub struct ContainerRecord {
     pub version: u32,
     /// The container's ID: 64 hexadecimal digits.
     pub id: String,
-    /// The name, without docker's slash.
+    /// The container name, without Docker's leading slash.
     pub name: String,
     /// When it was created.
     pub created: Timestamp,
@@ -375,7 +376,7 @@ impl ContainerRecord {
     /// Names of the networks that the container is, or will be, on.
     pub fn network_names(&self) -> Vec<String> {
         let config = &self.config;
-        let name = |endpoint: &EndpointConfig| {
+        let network_name_of = |endpoint: &EndpointConfig| {
             endpoint.network_name.as_ref().or(endpoint.local_name.as_ref()).unwrap_or(&endpoint.network).clone()
         };
         match &config.network {
@@ -383,7 +384,7 @@ impl ContainerRecord {
             NetworkMode::None => vec!["none".to_owned()],
             NetworkMode::Container(_) => Vec::new(),
             NetworkMode::Endpoints if config.endpoints.is_empty() => vec!["bridge".to_owned()],
-            NetworkMode::Endpoints => config.endpoints.iter().map(name).collect(),
+            NetworkMode::Endpoints => config.endpoints.iter().map(network_name_of).collect(),
         }
     }
 }
@@ -396,7 +397,7 @@ pub struct ResolvedConfig {
     pub entrypoint: Vec<String>,
     /// Arguments.
     pub cmd: Vec<String>,
-    /// Environment without what depends on the container (HOSTNAME, TERM).
+    /// Environment variables, without the container-specific defaults (HOSTNAME, TERM).
     pub env: Vec<String>,
     /// Working directory.
     pub working_dir: String,
@@ -411,9 +412,9 @@ pub struct ResolvedConfig {
     pub own_ids: Option<OwnIds>,
     /// Name of the signal.
     pub stop_signal: String,
-    /// Seconds; -1 is never.
+    /// Seconds that `stop` waits before it kills the container; -1 waits forever.
     pub stop_timeout: i64,
-    /// `None` when there is none, or it was switched off.
+    /// The health check; `None` if there is none or it is disabled.
     pub health: Option<HealthCheck>,
     /// Published ports, those of `-P` included.
     pub ports: Vec<PortMapping>,

@@ -11,8 +11,8 @@ use crate::runtime::Runtime;
 /// The setting that lists the address pools from which subnets are allocated.
 const POOLS_KEY: &str = "default-address-pools";
 
-/// Ignored settings that affect containers and images, each group after a hint on how to set it in skep. The rest only
-/// concern dockerd.
+/// Ignored settings that affect containers and images, as pairs of a hint on the skep equivalent and the setting names. Settings that are
+/// not listed only concern dockerd.
 const IGNORED_SETTINGS: [(&str, &[&str]); 7] = [
     ("give containers --log-driver and --log-opt", &["log-driver", "log-opts"]),
     (
@@ -42,7 +42,7 @@ const IGNORED_SETTINGS: [(&str, &[&str]); 7] = [
 ];
 
 impl Runtime {
-    /// Warnings about settings in Docker's `daemon.json` that skep ignores, one for each way of setting them instead.
+    /// Warnings about settings in Docker's `daemon.json` that skep ignores. Settings with the same skep equivalent share one warning.
     pub fn ignored_docker_settings(&self) -> Vec<String> {
         daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| ignored_setting_warnings(&settings))
     }
@@ -50,26 +50,26 @@ impl Runtime {
 
 /// The pools for automatically assigned subnets in Docker's settings; empty if there are none.
 pub(crate) fn address_pools() -> Vec<Pool> {
-    // Every command calls this. Those that depend on the file report its errors.
+    // Read errors are ignored because every command calls this function. Commands that depend on `daemon.json` report them.
     parse_pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
 }
 
 /// Parses the pools, yielding `None` for each that is not an IPv4 range with a valid subnet size.
 fn parse_pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
-    let listed = settings.get(POOLS_KEY).and_then(Value::as_array).into_iter().flatten();
-    listed.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))
+    let pool_entries = settings.get(POOLS_KEY).and_then(Value::as_array).into_iter().flatten();
+    pool_entries.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))
 }
 
 fn ignored_setting_warnings(settings: &Map<String, Value>) -> Vec<String> {
     let is_set = |name: &&&str| settings.get(**name).is_some_and(|value| !is_empty_value(value));
-    let sentence = |(remedy, names): (&str, &[&str])| {
+    let format_warning = |(remedy, names): (&str, &[&str])| {
         let names: Vec<&str> = names.iter().filter(is_set).copied().collect();
         (!names.is_empty()).then(|| format!("{SETTINGS}: skep ignores {} ({remedy})", names.join(", ")))
     };
-    let unfit = parse_pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
+    let invalid_pool_warnings = parse_pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
         format!("{SETTINGS}: skep ignores entry {number} of {POOLS_KEY} (it takes an IPv4 base, and a size from its length to 30)")
     });
-    IGNORED_SETTINGS.into_iter().filter_map(sentence).chain(unfit).collect()
+    IGNORED_SETTINGS.into_iter().filter_map(format_warning).chain(invalid_pool_warnings).collect()
 }
 
 fn is_empty_value(value: &Value) -> bool {

@@ -93,16 +93,16 @@ impl CachedContainer {
 impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
-        let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
+        let basic_fields = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
         let settings = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
-        (origin, settings, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
+        (basic_fields, settings, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for CachedContainer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (origin, settings, links, state, auto_remove, inode) = Deserialize::deserialize(deserializer)?;
-        let (id, name, image, image_id, command, created) = origin;
+        let (basic_fields, settings, links, state, auto_remove, inode) = Deserialize::deserialize(deserializer)?;
+        let (id, name, image, image_id, command, created) = basic_fields;
         let (exposed, publishes, labels, network, networks, mounts, annotations) = settings;
         let summary = ContainerSummary {
             id,
@@ -146,9 +146,9 @@ impl Runtime {
     pub fn list_with_networks(&self, all: bool) -> Result<Vec<ContainerSummary>> {
         let mut summaries = self.load_container_summaries(all)?;
         // If a sandbox record is corrupt, fall back to loading them individually.
-        let one_by_one =
-            |_| summaries.iter().filter_map(|found| self.load_network_sandbox(&found.id)).map(Arc::new).collect();
-        let sandboxes: Vec<Arc<Sandbox>> = self.net().sandboxes().unwrap_or_else(one_by_one);
+        let load_individually =
+            |_| summaries.iter().filter_map(|summary| self.load_network_sandbox(&summary.id)).map(Arc::new).collect();
+        let sandboxes: Vec<Arc<Sandbox>> = self.net().sandboxes().unwrap_or_else(load_individually);
         let sandboxes: BTreeMap<&str, &Arc<Sandbox>> =
             sandboxes.iter().map(|sandbox| (sandbox.id.as_str(), sandbox)).collect();
         for container in summaries.iter_mut().filter(|container| container.state.status.is_active()) {
@@ -158,11 +158,11 @@ impl Runtime {
     }
 
     fn load_container_summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let found = self.scan_containers()?;
-        if let Err(error) = self.remove_stale_resources(&found) {
+        let scan = self.scan_containers()?;
+        if let Err(error) = self.remove_stale_resources(&scan) {
             tracing::warn!(error = %DisplayChain(&error), "cannot clean up all leftovers of stopped or removed containers");
         }
-        let mut summaries = found.containers;
+        let mut summaries = scan.containers;
         summaries.retain(|container| all || container.state.status.is_active());
         summaries.sort_unstable_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
         Ok(summaries)

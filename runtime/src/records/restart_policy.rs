@@ -32,7 +32,7 @@ pub(crate) fn should_restart(policy: RestartPolicy, exit_code: i32, restarts: u3
     match policy {
         RestartPolicy::No => false,
         RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
-        RestartPolicy::OnFailure(times) => exit_code != 0 && (times == 0 || restarts < times),
+        RestartPolicy::OnFailure(max_restarts) => exit_code != 0 && (max_restarts == 0 || restarts < max_restarts),
     }
 }
 

@@ -78,14 +78,14 @@ impl Roots {
     /// Creates both directories and checks their owner. Their contents are trusted, including what to remove or kill.
     ///
     /// # Errors
-    /// One of them belongs to another user, or the run directory to another data root.
+    /// One of the directories belongs to another user, or the run directory belongs to another data root.
     pub(crate) fn ensure_owned_directories(&self) -> Result<()> {
         for (directory, flag) in [(&self.root, "--root"), (&self.run_root, "--run-root")] {
             files::make_directory(directory)?;
             if !is_own(directory) {
                 let directory = directory.display();
-                let refusal = format!("{directory} belongs to another user: choose a {flag} of your own");
-                return Err(Error::InvalidConfig(refusal));
+                let message = format!("{directory} belongs to another user: choose a {flag} of your own");
+                return Err(Error::InvalidConfig(message));
             }
         }
         self.claim_run_root()
@@ -191,7 +191,7 @@ impl ContainerPaths {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
-    /// Lists its anonymous volumes, from before their creation until config.json records them.
+    /// The file that lists the container's anonymous volumes, from before their creation until config.json records them.
     pub(crate) fn new_volumes_file(&self) -> PathBuf {
         self.directory.join("new-volumes.json")
     }
@@ -243,7 +243,7 @@ impl ContainerPaths {
         self.run.join("launch.json")
     }
 
-    /// What the first release wrote in place of launch.json.
+    /// The file that skep's first release wrote instead of launch.json.
     pub(crate) fn legacy_launch_file(&self) -> PathBuf {
         self.run.join("sandbox.json")
     }
@@ -304,8 +304,8 @@ impl ContainerPaths {
         files::remove_tree(&self.libcontainer_state_dir())?;
         unmount(&self.shared_memory())?;
         // Earlier releases created this as the lower directory for images without layers.
-        let empty = self.run.join("empty");
-        for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty, &self.run] {
+        let empty_dir = self.run.join("empty");
+        for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty_dir, &self.run] {
             match std::fs::remove_dir(directory) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(Error::file_error("remove", directory)(error));
@@ -326,8 +326,8 @@ pub(crate) const API_SOCKET: &str = "api.sock";
 /// [`Error::InvalidConfig`] if the path escapes the hierarchy.
 pub(crate) fn normalize_cgroup_parent(cgroup: &str) -> Result<String> {
     if cgroup.split('/').any(|part| part == "..") {
-        let refusal = format!("invalid cgroup parent {cgroup}: it must not lead out of the cgroup tree");
-        return Err(Error::InvalidConfig(refusal));
+        let message = format!("invalid cgroup parent {cgroup}: it must not lead out of the cgroup tree");
+        return Err(Error::InvalidConfig(message));
     }
     Ok(format!("/{}", cgroup.trim_matches('/')))
 }

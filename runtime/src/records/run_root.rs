@@ -1,6 +1,7 @@
 //! Ties a run directory to one data root.
 //!
-//! Crash recovery kills each container in the run directory that the data root does not have. So two data roots must never share one.
+//! Crash recovery kills each container that is in the run directory but not in the data root, so two data roots must never share a run
+//! directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,10 +16,10 @@ use crate::records::roots::{ContainerPaths, Roots};
 const LINK: &str = "data-root";
 
 impl Roots {
-    /// The data root to which the run directory belongs, if that is not this one.
+    /// The data root that owns the run directory, if it differs from `self.root`.
     pub fn conflicting_root(&self) -> Option<PathBuf> {
         let owner = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_without_link())?;
-        // After a rename of the data root, or its deletion while nothing ran.
+        // There is no conflict if the owning data root was renamed, or was deleted while no container was running.
         let is_replaced = || {
             matches!(owner.try_exists(), Ok(false)) && self.started_containers().all(|paths| paths.directory.exists())
         };
@@ -28,7 +29,7 @@ impl Roots {
     /// Checks, without changing anything, that the run directory can be used with this data root.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if it belongs to another one.
+    /// [`Error::InvalidConfig`] if the run directory belongs to another data root.
     pub fn check_run_root(&self) -> Result<()> {
         let Some(owner) = self.conflicting_root() else { return Ok(()) };
         let (run_root, root, owner) = (self.run_root.display(), self.root.display(), owner.display());
@@ -40,7 +41,7 @@ impl Roots {
         )))
     }
 
-    /// Records this data root in the run directory, unless that has another. Both directories exist.
+    /// Records this data root as the owner of the run directory, unless another data root owns it. Both directories must exist.
     pub(super) fn claim_run_root(&self) -> Result<()> {
         let link = self.run_root.join(LINK);
         if fs::read_link(&link).is_ok_and(|owner| owner == self.root || is_same_file(&owner, &self.root)) {
@@ -52,11 +53,11 @@ impl Roots {
         match fs::canonicalize(&self.root).and_then(|root| symlink(root, &link)) {
             // A full /run must not keep the user from stopping containers.
             Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
-            linked => linked.map_err(Error::file_error("create", &link)),
+            result => result.map_err(Error::file_error("create", &link)),
         }
     }
 
-    /// Version 0.2.0 made no link.
+    /// Infers the data root that owns the run directory when the `data-root` link is missing. Version 0.2.0 did not create that link.
     fn root_without_link(&self) -> Option<PathBuf> {
         match self.started_containers().next() {
             Some(_) => self.root_of_started_containers(),
@@ -64,7 +65,7 @@ impl Roots {
         }
     }
 
-    /// An agent keeps `ROOT/swarm.lock` open.
+    /// Finds the running agent's data root from its open files: an agent keeps `ROOT/swarm.lock` open.
     fn root_of_agent(&self) -> Option<PathBuf> {
         let pid: u32 = fs::read_to_string(self.run_root.join("swarm/agent.pid")).ok()?.trim().parse().ok()?;
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
@@ -72,9 +73,9 @@ impl Roots {
         paths.find(|path| path.ends_with("swarm.lock"))?.parent().map(Path::to_owned)
     }
 
-    /// Each container names its writable layer, `ROOT/containers/ID/upper`.
+    /// Infers the data root from a started container's launch file, which has the path of its writable layer, `ROOT/containers/ID/upper`.
     fn root_of_started_containers(&self) -> Option<PathBuf> {
-        // Where both roots have containers, the user must still be able to stop them.
+        // Report no conflict if this data root has started containers too, because the user must still be able to stop them.
         if self.started_containers().any(|paths| paths.directory.exists()) {
             return None;
         }
@@ -94,6 +95,6 @@ impl Roots {
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
-    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    identity(a).is_some_and(|file| Some(file) == identity(b))
+    let device_and_inode = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    device_and_inode(a).is_some_and(|file| Some(file) == device_and_inode(b))
 }

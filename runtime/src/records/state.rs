@@ -97,7 +97,7 @@ impl LivenessCache {
         // Open the pidfd before checking that the PID has not been reused.
         let pidfd = Pid::from_raw(process.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let Some(pidfd) = pidfd else { return process.is_alive() };
-        let inode = fstat(&pidfd).ok().map(|found| found.st_ino);
+        let inode = fstat(&pidfd).ok().map(|stat| stat.st_ino);
         let is_alive = match inode.is_some() && inode == self.pidfd_inode() {
             true => is_pidfd_alive(&pidfd),
             false => process.is_alive(),
@@ -107,7 +107,7 @@ impl LivenessCache {
         }
         // Before pidfds had their own file system (`PID_FS_MAGIC` in linux/magic.h), they all shared one inode.
         if let Some(inode) = inode.filter(|_| self.pidfd_inode().is_none())
-            && fstatfs(&pidfd).is_ok_and(|found| found.f_type == 0x5049_4446)
+            && fstatfs(&pidfd).is_ok_and(|stat| stat.f_type == 0x5049_4446)
         {
             self.mark.set(inode).ok();
         }
@@ -134,7 +134,7 @@ pub struct ContainerState {
     pub init: Option<ProcessId>,
     /// The container's shim, while there is one.
     pub shim: Option<ProcessId>,
-    /// Boot during which it was started last.
+    /// The ID of the host boot during which the container was last started.
     pub boot_id: String,
     /// The container's last exit code.
     pub exit_code: i32,
@@ -157,7 +157,7 @@ pub struct ContainerState {
 }
 
 impl ContainerState {
-    /// Replaces state.json, even when the disk is full: otherwise the exit status, or that it must stay stopped, would
+    /// Replaces state.json, even when the disk is full. Otherwise the exit status, or the fact that the container must stay stopped, would
     /// be lost.
     pub(crate) fn store(&self, paths: &ContainerPaths, durability: Durability) -> Result<()> {
         files::store_json_with_reserve(&paths.state_file(), self, durability)
@@ -212,7 +212,7 @@ pub struct HealthResult {
     pub output: String,
 }
 
-/// Exit code of a container that was killed because its shim was.
+/// Exit code of a container that was killed because its shim was killed.
 pub(crate) const EXIT_CODE_KILLED: i32 = 137;
 
 /// How long a shim may take to exit, or to start its container.

@@ -19,17 +19,17 @@ use crate::error::{Error, Result};
 use crate::records::state::Status;
 
 impl Status {
-    /// Whether `start` has something to start.
+    /// Whether a container in this status can be started.
     pub(crate) const fn can_start(self) -> bool {
         matches!(self, Self::Created | Self::Exited)
     }
 
-    /// Whether `start` has nothing to do: it runs, or will soon.
+    /// Whether the container is running or about to run, so that `start` has nothing to do.
     pub(crate) const fn is_started(self) -> bool {
         matches!(self, Self::Running | Self::Restarting)
     }
 
-    /// Whether `stop` has something to stop.
+    /// Whether a container in this status can be stopped.
     pub(crate) const fn can_stop(self) -> bool {
         self.is_active()
     }
@@ -102,7 +102,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// Whether the state allows it.
+    /// Whether this operation is allowed on a container in `status`.
     const fn is_allowed(self, status: Status) -> bool {
         match self {
             Self::Start => status.can_start(),

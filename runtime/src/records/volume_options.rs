@@ -27,24 +27,24 @@ impl VolumeMountSource {
         if options.is_empty() {
             return Ok(None);
         }
-        let invalid = |message: String| Err(Error::InvalidConfig(message));
+        let invalid_config = |message: String| Err(Error::InvalidConfig(message));
         if let Some(name) = options.keys().find(|name| !matches!(name.as_str(), "type" | "device" | "o" | "size")) {
-            return invalid(format!("invalid option: {name:?}"));
+            return invalid_config(format!("invalid option: {name:?}"));
         }
         if options.contains_key("size") {
             return volume_size_limit(options).map(|_| None);
         }
-        let value = |name: &str| options.get(name).cloned().unwrap_or_default();
-        let source = Self { kind: value("type"), device: value("device"), options: value("o") };
+        let option_value = |name: &str| options.get(name).cloned().unwrap_or_default();
+        let source = Self { kind: option_value("type"), device: option_value("device"), options: option_value("o") };
         // Compose files make NFS optional with variables that may all be unset. Docker requires only the keys.
         if options.contains_key("type") && options.contains_key("device") && options.values().all(String::is_empty) {
             return Ok(None);
         }
         if source.device.is_empty() {
-            return invalid("missing required option: \"device\"".to_owned());
+            return invalid_config("missing required option: \"device\"".to_owned());
         }
         if source.kind.is_empty() {
-            return invalid("missing required option: \"type\"".to_owned());
+            return invalid_config("missing required option: \"type\"".to_owned());
         }
         Ok(Some(source))
     }
@@ -62,12 +62,14 @@ impl VolumeMountSource {
     /// The server's host name, if it needs resolving: the kernel expects an address, which mount(8) helpers normally
     /// look up.
     fn unresolved_server_name(&self) -> Option<&str> {
-        let in_options = match self.kind.as_str() {
+        let server_in_options = match self.kind.as_str() {
             "nfs" | "nfs4" | "cifs" => self.options.split(',').find_map(|option| option.strip_prefix("addr=")),
             _ => None,
         };
-        let in_device = || self.device.strip_prefix("//")?.split('/').next().filter(|_| self.kind == "cifs");
-        in_options.or_else(in_device).filter(|name| !name.is_empty() && name.parse::<std::net::IpAddr>().is_err())
+        let server_in_device = || self.device.strip_prefix("//")?.split('/').next().filter(|_| self.kind == "cifs");
+        server_in_options
+            .or_else(server_in_device)
+            .filter(|name| !name.is_empty() && name.parse::<std::net::IpAddr>().is_err())
     }
 
     /// A copy with the server's name resolved by `resolve`.
@@ -81,8 +83,8 @@ impl VolumeMountSource {
         let Some(name) = self.unresolved_server_name().map(str::to_owned) else { return Ok(self) };
         let address = resolve(&name)?;
         let (name_option, address_option) = (format!("addr={name}"), format!("addr={address}"));
-        let is_named = self.options.split(',').any(|option| option == name_option);
-        Ok(if is_named {
+        let has_name_option = self.options.split(',').any(|option| option == name_option);
+        Ok(if has_name_option {
             let options = self
                 .options
                 .split(',')

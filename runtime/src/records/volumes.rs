@@ -139,13 +139,13 @@ impl Volumes {
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
         }
-        let copy = self.directory().join(".copy");
+        let copy_dir = self.directory().join(".copy");
         // Remove the leftovers of a copy that was killed.
-        files::remove_tree(&copy)?;
-        let created =
-            copy_volume(source, &copy, labels, anonymous).and_then(|()| self.rename_copy_to_volume(&copy, name));
+        files::remove_tree(&copy_dir)?;
+        let created = copy_volume(source, &copy_dir, labels, anonymous)
+            .and_then(|()| self.rename_copy_to_volume(&copy_dir, name));
         // Do not leave a failed copy behind: it may have filled the disk.
-        files::remove_tree(&copy).ok();
+        files::remove_tree(&copy_dir).ok();
         created
     }
 
@@ -194,11 +194,11 @@ impl Volumes {
     /// # Errors
     /// [`Error::NoSuchVolume`].
     pub fn get(&self, name: &str) -> Result<Volume> {
-        let found = if names::is_object_name(name) { self.load(name)? } else { None };
-        found.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))
+        let volume = if names::is_object_name(name) { self.load(name)? } else { None };
+        volume.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))
     }
 
-    /// Removes a volume; with `force`, one that does not exist is fine.
+    /// Removes a volume. With `force`, a missing volume is not an error.
     ///
     /// # Errors
     /// [`Error::VolumeInUse`], [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if something is mounted in it.
@@ -229,7 +229,7 @@ impl Volumes {
     }
 
     fn delete_volume_files(&self, name: &str) -> Result<()> {
-        // The mount that its options describe is skep's. Any other is the user's.
+        // skep owns only the mount that the volume's options describe. Any other mount belongs to the user.
         if matches!(VolumeMountSource::from_options(&self.get(name)?.options), Ok(Some(_)))
             && is_mount_point(&self.data(name))
         {
@@ -239,7 +239,8 @@ impl Volumes {
         files::remove_tree(&self.runtime.roots().mounted_volumes_dir().join(name))?;
         let directory = self.directory().join(name);
         quota::release_project_quota(&directory, &self.data(name));
-        // Renamed first, so that a kill cannot leave files without their record. On a full disk the rename may fail.
+        // Rename the directory first, so that a killed process cannot leave volume files without their volume.json. On a full disk the
+        // rename may fail.
         let removing_dir = self.directory().join(format!("{REMOVING_PREFIX}{}", names::random_id()));
         files::remove_tree(if fs::rename(&directory, &removing_dir).is_ok() { &removing_dir } else { &directory })?;
         self.runtime.journal().record_volume_event("destroy", name);
@@ -250,12 +251,13 @@ impl Volumes {
     fn remove_incomplete_volumes(&self) {
         for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-            // A user-chosen name will be requested again, and existing files must not be removed.
-            let is_unmade = || {
+            // Only empty volumes with generated names are removed: a user-chosen name will be requested again, and existing files must be
+            // preserved.
+            let is_incomplete = || {
                 let is_empty = fs::read_dir(self.data(&name)).map_or(true, |mut files| files.next().is_none());
                 names::is_id(&name) && matches!(self.load(&name), Ok(None)) && is_empty
             };
-            if (name.starts_with(REMOVING_PREFIX) || is_unmade())
+            if (name.starts_with(REMOVING_PREFIX) || is_incomplete())
                 && let Err(error) = files::remove_tree(&path)
             {
                 tracing::error!("{}", DisplayChain(&error));
@@ -276,7 +278,7 @@ impl Volumes {
             if should_prune(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
                 let _unpinned = match self.claim_for_removal(&volume.name) {
                     Err(Error::VolumeInUse { .. }) => continue,
-                    claimed => claimed?,
+                    claim_result => claim_result?,
                 };
                 match self.delete_volume_files(&volume.name) {
                     Ok(()) => removed.push(volume),
@@ -293,9 +295,9 @@ impl Volumes {
     /// # Errors
     /// The containers cannot be read.
     pub(crate) fn containers_using_volume(&self, name: &str) -> Result<Vec<String>> {
-        let uses = |kind: &MountType| matches!(kind, MountType::Volume { name: other, .. } if other == name);
+        let is_this_volume = |kind: &MountType| matches!(kind, MountType::Volume { name: other, .. } if other == name);
         let records = self.runtime.load_all_records()?;
-        Ok(records.into_iter().filter(|r| r.mounts.iter().any(|m| uses(&m.kind))).map(|r| r.id).collect())
+        Ok(records.into_iter().filter(|r| r.mounts.iter().any(|m| is_this_volume(&m.kind))).map(|r| r.id).collect())
     }
 
     /// The lock held while volumes are created or removed.
@@ -320,7 +322,7 @@ impl Volumes {
         // An existing directory without a record is adopted by the volume, but must not be removed on failure.
         let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_new {
-            // The process that created it was killed before it wrote the record.
+            // The process that created the directory was killed before it wrote volume.json.
             quota::release_project_quota(&directory, &self.data(name));
         }
         let created =
@@ -338,7 +340,8 @@ impl Volumes {
         fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
         set_mode(directory, 0o701)?;
         set_mode(&data, 0o755)?;
-        // Adopted files are labelled when a container mounts them, unless the directory looks finished.
+        // Label only an empty directory. Existing files are labelled when a container mounts them, which is skipped if the directory
+        // already has the label.
         let is_empty = |_: &String| fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none());
         if let Some(label) = selinux::shared_label().filter(is_empty) {
             selinux::set_file_label(&data, &label).map_err(Error::file_error("label", &data))?;
@@ -355,7 +358,7 @@ impl Volumes {
                  'prjquota' (a tmpfs takes its size with o=size=…)"
                     .to_owned(),
             )),
-            limited => Ok(limited?),
+            result => Ok(result?),
         }
     }
 
@@ -428,14 +431,15 @@ fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, 
 /// Copies a directory to a new path, and syncs it to disk.
 fn copy_directory(source: &Path, target: &Path) -> Result<()> {
     let open = |path: &Path| File::open(path).map_err(Error::file_error("open", path));
-    let from = open(source)?;
+    let source_dir = open(source)?;
     fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
-    let to = open(target)?;
-    copy_tree::copy_directory_tree(from.as_fd(), to.as_fd()).map_err(Error::file_error("copy", source))?;
+    let target_dir = open(target)?;
+    copy_tree::copy_directory_tree(source_dir.as_fd(), target_dir.as_fd())
+        .map_err(Error::file_error("copy", source))?;
     if let Some(label) = selinux::shared_label() {
         selinux::relabel_recursively(target, &label).map_err(Error::file_error("label", target))?;
     }
-    nix::unistd::syncfs(&to).map_err(|error| Error::file_error("write", target)(error.into()))
+    nix::unistd::syncfs(&target_dir).map_err(|error| Error::file_error("write", target)(error.into()))
 }
 
 #[cfg(test)]

@@ -14,18 +14,21 @@ use crate::kernel::bundle::users::Range;
 /// Returns a warning if those are not available.
 pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<String>> {
     let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let name = login_name(uid, &read("/etc/passwd")).or_else(|| login.map(str::to_owned));
+    let read_file = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let name = login_name(uid, &read_file("/etc/passwd")).or_else(|| login.map(str::to_owned));
     let name = name.unwrap_or_else(|| uid.to_string());
-    let subid_ranges = |path: &str, host_id: u32| parse_subid_ranges(&read(path), &[&name, &uid.to_string()], host_id);
-    let (users, groups) = (subid_ranges("/etc/subuid", uid), subid_ranges("/etc/subgid", gid));
-    let missing = if users.len() < 2 || groups.len() < 2 {
+    let subid_ranges =
+        |path: &str, host_id: u32| parse_subid_ranges(&read_file(path), &[&name, &uid.to_string()], host_id);
+    let (uid_ranges, gid_ranges) = (subid_ranges("/etc/subuid", uid), subid_ranges("/etc/subgid", gid));
+    let fallback_reason = if uid_ranges.len() < 2 || gid_ranges.len() < 2 {
         format!(
             "{name} has no range in /etc/subuid and /etc/subgid: have root run \
              `usermod --add-subuids 100000-165535 --add-subgids 100000-165535 {name}`, with numbers that nobody else has"
         )
     } else {
-        match run_idmap_helper("newuidmap", pid, &users).and_then(|()| run_idmap_helper("newgidmap", pid, &groups)) {
+        match run_idmap_helper("newuidmap", pid, &uid_ranges)
+            .and_then(|()| run_idmap_helper("newgidmap", pid, &gid_ranges))
+        {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 "newuidmap and newgidmap are not installed: they come with the package uidmap, or shadow-utils"
                     .to_owned()
@@ -36,25 +39,25 @@ pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<
     map_own_id_only(pid, uid, gid)?;
     Ok(Some(format!(
         "containers have your own id only, so that all of their files are yours, and their programs cannot become other \
-         users: {missing}"
+         users: {fallback_reason}"
     )))
 }
 
 /// Maps only the user's own ID, which needs no privilege.
 fn map_own_id_only(pid: i32, uid: u32, gid: u32) -> io::Result<()> {
-    let write = |file: &str, text: String| fs::write(format!("/proc/{pid}/{file}"), text);
-    write("setgroups", "deny".to_owned())?;
-    write("uid_map", format!("0 {uid} 1\n"))?;
-    write("gid_map", format!("0 {gid} 1\n"))
+    let write_proc_file = |file: &str, text: String| fs::write(format!("/proc/{pid}/{file}"), text);
+    write_proc_file("setgroups", "deny".to_owned())?;
+    write_proc_file("uid_map", format!("0 {uid} 1\n"))?;
+    write_proc_file("gid_map", format!("0 {gid} 1\n"))
 }
 
 fn run_idmap_helper(program: &str, pid: i32, ranges: &[Range]) -> io::Result<()> {
-    let numbers = ranges.iter().flatten().map(u32::to_string);
+    let range_args = ranges.iter().flatten().map(u32::to_string);
     let mut command = Command::new(program);
-    let ended = command.arg(pid.to_string()).args(numbers).stdin(Stdio::null()).output()?;
-    match ended.status.success() {
+    let output = command.arg(pid.to_string()).args(range_args).stdin(Stdio::null()).output()?;
+    match output.status.success() {
         true => Ok(()),
-        false => Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&ended.stderr).trim()))),
+        false => Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))),
     }
 }
 
@@ -65,17 +68,19 @@ pub(crate) fn login_name(uid: u32, passwd: &str) -> Option<String> {
     line.split(':').next().map(str::to_owned)
 }
 
-/// The user's own ID mapped to 0, followed by the ranges that the file lists for one of these names.
+/// The user's own ID mapped to 0, followed by the ranges that `text`, a subuid or subgid file, lists for any of `names`.
 pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], host_id: u32) -> Vec<Range> {
     let mut ranges = vec![[0, host_id, 1]];
-    let mut next = 1_u32;
+    let mut next_inner_id = 1_u32;
     for line in text.lines() {
         let fields: Vec<&str> = line.trim().split(':').collect();
         let [name, first, count] = fields[..] else { continue };
         let (Ok(first), Ok(count)) = (first.parse::<u32>(), count.parse::<u32>()) else { continue };
-        let Some(end) = next.checked_add(count).filter(|_| count > 0 && names.contains(&name)) else { continue };
-        ranges.push([next, first, count]);
-        next = end;
+        let Some(end) = next_inner_id.checked_add(count).filter(|_| count > 0 && names.contains(&name)) else {
+            continue;
+        };
+        ranges.push([next_inner_id, first, count]);
+        next_inner_id = end;
     }
     ranges
 }

@@ -39,11 +39,11 @@ fn running_keeper(roots: &Roots) -> Result<Option<ProcessId>> {
 pub(crate) fn keeper_and_network_pids(roots: &Roots) -> Vec<i32> {
     let Ok(Some(keeper)) = running_keeper(roots) else { return Vec::new() };
     let net = Net::open(NetPaths::new(&roots.root, &roots.run_root));
-    let leader = net.ok().and_then(|net| net.rootless_helper_pid());
-    [keeper.pid].into_iter().chain(leader).collect()
+    let network_helper_pid = net.ok().and_then(|net| net.rootless_helper_pid());
+    [keeper.pid].into_iter().chain(network_helper_pid).collect()
 }
 
-/// The keeper's namespaces, if it runs. They stay while the caller holds the shared lock.
+/// Opens the keeper's namespaces, if it is running. They stay alive while the caller holds the shared keeper lock.
 pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
     match running_keeper(roots)? {
         Some(keeper) => {
@@ -53,9 +53,9 @@ pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>
     }
 }
 
-/// Starts a keeper in this process's namespaces, and waits until it is recorded.
+/// Starts a keeper in this process's namespaces, and waits until its process ID is recorded.
 pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
-    let failed = Error::syscall_error("start the process that holds the rootless namespaces");
+    let spawn_error = Error::syscall_error("start the process that holds the rootless namespaces");
     let spawn_and_wait = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
         let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
@@ -69,7 +69,7 @@ pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
             _ => Ok(()),
         }
     };
-    spawn_and_wait().map_err(failed)
+    spawn_and_wait().map_err(spawn_error)
 }
 
 /// The keeper's entry point; returns its exit code.
@@ -91,8 +91,8 @@ fn hold_namespaces(roots: &Roots) -> Result<()> {
     nix::unistd::chdir("/").map_err(|errno| Error::syscall_error("chdir")(errno.into()))?;
     files::store_json_without_sync(&record_path(&roots.run_root), &process::current_process_id())?;
     io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::syscall_error("write"))?;
-    // Containers outlive the session that started this process, so it must too: probing for cgroups moves it into the
-    // user's own.
+    // Containers outlive the session that started the keeper, so the keeper must outlive it too. Probing for cgroups has the side effect of
+    // moving this process into the user's own cgroup.
     cgroup::are_available();
     let _alone = FileLock::exclusive(&keeper_lock_path(&roots.run_root))?;
     Net::open(NetPaths::new(&roots.root, &roots.run_root))?.tear_down_rootless_netns()?;

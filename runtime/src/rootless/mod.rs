@@ -35,7 +35,7 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// For a process that is already in the namespaces; `None` if the containers are rootful.
+    /// Takes the lock for a process that is already in the rootless namespaces. Returns `None` for rootful containers.
     pub(crate) fn acquire(run_root: &Path) -> Result<Option<Self>> {
         let lock = keeper::keeper_lock_path(run_root);
         if !lock.exists() {
@@ -55,16 +55,16 @@ impl Presence {
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.ensure_owned_directories()?;
     let presence = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
-    if let Some(existing) = keeper::open_keeper_namespaces(roots)? {
-        return existing.join().map(|()| (presence, Vec::new()));
+    if let Some(keeper_namespaces) = keeper::open_keeper_namespaces(roots)? {
+        return keeper_namespaces.join().map(|()| (presence, Vec::new()));
     }
     let _creation_lock = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
-    // Another process may have created them meanwhile.
-    if let Some(existing) = keeper::open_keeper_namespaces(roots)? {
-        return existing.join().map(|()| (presence, Vec::new()));
+    // Another process may have created the namespaces meanwhile.
+    if let Some(keeper_namespaces) = keeper::open_keeper_namespaces(roots)? {
+        return keeper_namespaces.join().map(|()| (presence, Vec::new()));
     }
     let warnings = match Namespaces::from_running_shim(roots) {
-        Some(leftover) => leftover.join().map(|()| Vec::new())?,
+        Some(shim_namespaces) => shim_namespaces.join().map(|()| Vec::new())?,
         None => {
             namespaces::kill_orphans(roots);
             namespaces::create_rootless_namespaces(login)?

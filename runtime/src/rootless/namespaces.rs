@@ -38,10 +38,10 @@ pub(super) struct Namespaces {
 impl Namespaces {
     /// Opens a process's namespaces.
     pub(super) fn of_process(process: ProcessId) -> io::Result<Self> {
-        let open = |name: &str| File::open(format!("/proc/{}/ns/{name}", process.pid));
-        let opened = Self { users: open("user")?, mounts: open("mnt")? };
+        let open_namespace = |name: &str| File::open(format!("/proc/{}/ns/{name}", process.pid));
+        let namespaces = Self { users: open_namespace("user")?, mounts: open_namespace("mnt")? };
         // The PID may have been reused in the meantime.
-        if process.is_alive() { Ok(opened) } else { Err(io::ErrorKind::NotFound.into()) }
+        if process.is_alive() { Ok(namespaces) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// Recovers the namespaces of a dead keeper from a shim, which holds its starter's mount namespace open for
@@ -49,9 +49,10 @@ impl Namespaces {
     pub(super) fn from_running_shim(roots: &Roots) -> Option<Self> {
         let mut shims = stored_container_states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
         shims.find_map(|shim| {
-            let is_mounts = |path: &Path| fs::read_link(path).is_ok_and(|to| to.to_string_lossy().starts_with("mnt:["));
-            let mut open = fs::read_dir(format!("/proc/{}/fd", shim.pid)).ok()?.flatten();
-            let mounts = open.find(|entry| is_mounts(&entry.path()))?;
+            let is_mount_namespace =
+                |path: &Path| fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with("mnt:["));
+            let mut fd_entries = fs::read_dir(format!("/proc/{}/fd", shim.pid)).ok()?.flatten();
+            let mounts = fd_entries.find(|entry| is_mount_namespace(&entry.path()))?;
             Some(Self { mounts: File::open(mounts.path()).ok()?, ..Self::of_process(shim).ok()? })
         })
     }
@@ -59,9 +60,9 @@ impl Namespaces {
     /// Joins the namespaces as root, keeping the working directory.
     pub(super) fn join(&self) -> Result<()> {
         let cwd = std::env::current_dir();
-        let joined =
+        let setns_result =
             setns(&self.users, CloneFlags::CLONE_NEWUSER).and_then(|()| setns(&self.mounts, CloneFlags::CLONE_NEWNS));
-        joined.map_err(|errno| Error::syscall_error("setns (into the user's namespaces)")(errno.into()))?;
+        setns_result.map_err(|errno| Error::syscall_error("setns (into the user's namespaces)")(errno.into()))?;
         // Entering a mount namespace resets the working directory. If the old one is gone, that only matters once it is
         // used.
         cwd.and_then(std::env::set_current_dir).ok();
@@ -92,8 +93,8 @@ pub(super) fn kill_orphans(roots: &Roots) {
             false
         }
     });
-    let end = Instant::now() + KILL_TIMEOUT;
-    while orphans.iter().any(|init| init.is_alive()) && Instant::now() < end {
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    while orphans.iter().any(|init| init.is_alive()) && Instant::now() < deadline {
         sleep(POLL_INTERVAL);
     }
 }
@@ -105,7 +106,7 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
     let helper = match sys::fork().map_err(Error::syscall_error("fork"))? {
         Fork::Child => {
             drop(channel);
-            // Stays outside the namespace to write its ID maps. Exits silently if it is not asked to.
+            // The child stays outside the new user namespace to write its ID maps. It exits silently if the parent does not request them.
             if wait_for_byte(far_end.as_fd()).is_ok() {
                 match ids::write_id_maps(parent_pid, login) {
                     Ok(warning) => warning
@@ -122,16 +123,16 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
         Fork::Parent(pid) => Pid::from_raw(pid),
     };
     drop(far_end);
-    let unshared = unshare(CloneFlags::CLONE_NEWUSER);
+    let unshare_result = unshare(CloneFlags::CLONE_NEWUSER);
     let mut report = Report::default();
-    let received = match unshared {
+    let receive_result = match unshare_result {
         Ok(()) => status::resume_child(&channel).and_then(|()| read_messages(&channel, &mut report, |_| false)),
         Err(_) => Ok(()),
     };
     drop(channel);
     waitpid(helper, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
-    unshared.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
-    received.map_err(Error::syscall_error("recvmsg"))?;
+    unshare_result.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
+    receive_result.map_err(Error::syscall_error("recvmsg"))?;
     if let Some(failure) = report.failure {
         return Err(Error::InvalidConfig(failure.message));
     }

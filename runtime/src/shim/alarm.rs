@@ -11,7 +11,7 @@ use crate::kernel::process;
 
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// From its deadline on, the kernel sends this process SIGCONT, which continues it and wakes its event loop.
+/// A timer that sends this process SIGCONT from its deadline on. The signal resumes a stopped process and wakes its event loop.
 #[derive(Debug)]
 pub(super) struct Alarm {
     deadline_ms: u64,
@@ -19,14 +19,14 @@ pub(super) struct Alarm {
 }
 
 impl Alarm {
-    /// The deadline is in milliseconds since boot.
+    /// Creates an alarm for a deadline in milliseconds since boot.
     pub(super) fn at(deadline_ms: u64) -> io::Result<Self> {
         let signal = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGCONT, si_value: 0 });
         let mut timer = Timer::new(ClockId::CLOCK_BOOTTIME, signal)?;
         // A value of 0 would disarm the timer.
-        let first = Duration::from_millis(deadline_ms.max(1));
+        let first_expiry = Duration::from_millis(deadline_ms.max(1));
         timer.set(
-            Expiration::IntervalDelayed(first.into(), REPEAT_INTERVAL.into()),
+            Expiration::IntervalDelayed(first_expiry.into(), REPEAT_INTERVAL.into()),
             TimerSetTimeFlags::TFD_TIMER_ABSTIME,
         )?;
         Ok(Self { deadline_ms, _timer: timer })

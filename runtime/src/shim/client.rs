@@ -23,9 +23,9 @@ pub(super) struct Client {
     socket: FramedSocket,
     /// The client's request, once received.
     pub(super) request: Option<Request>,
-    /// The write that its reply waits for, and the reply's kind and payload.
+    /// A deferred reply: the disk write that must complete first, the frame kind and the payload.
     pub(super) pending_reply: Option<(Ticket, u8, Vec<u8>)>,
-    /// When its hold ends without another keepalive.
+    /// When this client's hold, which keeps the container frozen, expires unless another keepalive arrives.
     pub(super) keepalive: Option<Alarm>,
     /// Whether this client started the container.
     first: bool,

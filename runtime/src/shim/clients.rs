@@ -32,9 +32,9 @@ impl Clients {
     pub(super) fn listen(paths: &ContainerPaths) -> Result<Self> {
         let socket = paths.shim_socket();
         files::remove_file(&socket)?;
-        let old = umask(Mode::from_bits_truncate(0o177));
+        let previous_umask = umask(Mode::from_bits_truncate(0o177));
         let listener = files::open_socket(&paths.run, "shim.sock", UnixListener::bind);
-        umask(old);
+        umask(previous_umask);
         let listener = listener.map_err(Error::file_error("listen on", &socket))?;
         listener.set_nonblocking(true).map_err(Error::file_error("listen on", &socket))?;
         Ok(Self { listener, list: Vec::new() })
@@ -45,8 +45,8 @@ impl Clients {
         self.listener.as_fd()
     }
 
-    /// Adds a client that connected before the container started. The container blocks for it, as for the client that
-    /// started it.
+    /// Adds a client that connected before the container started. Like the client that started the container, it blocks the container's
+    /// output if it does not read.
     pub(super) fn add_backpressure_client(&mut self, stream: UnixStream) -> Option<usize> {
         self.list.push(Client::new(stream, true).ok()?);
         Some(self.list.len() - 1)
@@ -89,12 +89,12 @@ impl Clients {
     /// Sends output to the clients attached to this stream.
     pub(super) fn broadcast_output(&mut self, stream: LogStream, bytes: &[u8]) {
         for client in &mut self.list {
-            let frame = match (&client.request, stream) {
+            let frame_kind = match (&client.request, stream) {
                 (Some(Request::Attach { stdout: true, .. }), LogStream::Stdout) => kind::STDOUT,
                 (Some(Request::Attach { stderr: true, .. }), LogStream::Stderr) => kind::STDERR,
                 _ => continue,
             };
-            client.send(frame, bytes);
+            client.send(frame_kind, bytes);
         }
     }
 

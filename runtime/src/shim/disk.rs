@@ -1,7 +1,8 @@
 //! The shim's disk thread. It does the writes of a running container in order, so that a disk that hangs delays no
 //! signal, thaw, lease renewal or DNS query.
 //!
-//! The thread starts with the first write and ends with the run: a container is created by a single thread.
+//! The thread starts with the first write and ends when the container exits, because the shim must be single-threaded to create a
+//! container.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -18,7 +19,7 @@ const BACKLOG_MAX: u64 = 1024;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A position in the queue.
+/// Identifies a write by its position in the disk queue.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Ticket(u64);
 
@@ -52,16 +53,16 @@ impl Worker {
 }
 
 impl DiskQueue {
-    /// Queues a write. If the host has no thread to spare, does it at once.
+    /// Queues a write. If the disk thread cannot be spawned, performs the write synchronously.
     pub(super) fn submit(&mut self, job: impl FnOnce() + Send + 'static) -> Ticket {
         self.worker = self.worker.take().or_else(|| Worker::spawn().ok());
         self.submitted += 1;
         let job: Job = Box::new(job);
-        let sent = match &self.worker {
+        let send_result = match &self.worker {
             Some(worker) => worker.jobs.send(job),
             None => Err(SendError(job)),
         };
-        if let Err(SendError(job)) = sent {
+        if let Err(SendError(job)) = send_result {
             self.finish();
             job();
         }

@@ -32,10 +32,10 @@ impl Shim {
         self.end_holds();
         self.disk.finish();
         self.output.drain_remaining_output(&mut run.ends, &mut self.clients);
-        let kills = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
+        let oom_kill_count = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
         self.state.exit_code = exit_code;
-        self.state.oom_killed = kills > run.oom_kills;
+        self.state.oom_killed = oom_kill_count > run.oom_kills;
         self.state.finished_at = Some(process::now());
         if !self.is_stop_requested()
             && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count)
@@ -75,15 +75,16 @@ impl Shim {
         if self.context.paths.config_file().exists() {
             let shim = self.state.shim.take();
             // The state file is not synced: after a power cut, a stale shim entry means the same as no entry.
-            let written = self.write_state_file(Durability::Whole);
-            if written.is_err() {
+            let write_result = self.write_state_file(Durability::Whole);
+            if write_result.is_err() {
                 self.log_write_error(self.write_fallback_exit_state(shim));
             }
-            self.log_write_error(written);
+            self.log_write_error(write_result);
         }
     }
 
-    /// Writes the exit state to a fallback file. Without it, a dead shim and a state of running would look like a kill.
+    /// Writes the exit state to a fallback file. Without that file, a container still recorded as running after its shim has exited would
+    /// appear to have been killed.
     fn write_fallback_exit_state(&self, shim: Option<ProcessId>) -> Result<()> {
         let directory = self.context.roots.fallback_exit_dir();
         files::make_directory(&directory)?;

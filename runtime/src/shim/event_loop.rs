@@ -33,25 +33,25 @@ impl Shim {
 
     /// Waits for events.
     fn poll_events(&mut self) -> Vec<(EventSource, PollFlags)> {
-        let trims = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
-        let mut watched = PollSet::default();
-        watched.add(EventSource::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
-        watched.add(EventSource::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
+        let should_trim_memory = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
+        let mut poll_set = PollSet::default();
+        poll_set.add(EventSource::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
+        poll_set.add(EventSource::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
         let run = self.phase.current_run();
         if let Some(run) = run {
             if !self.output.has_backpressure(&self.clients) {
                 for stream in [LogStream::Stdout, LogStream::Stderr] {
-                    watched.add(EventSource::Output(stream), run.ends.output_fd(stream), PollFlags::POLLIN);
+                    poll_set.add(EventSource::Output(stream), run.ends.output_fd(stream), PollFlags::POLLIN);
                 }
             }
-            watched.add(EventSource::Input, run.ends.pending_stdin_fd(), PollFlags::POLLOUT);
-            watched.add(EventSource::Probe, run.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
+            poll_set.add(EventSource::Input, run.ends.pending_stdin_fd(), PollFlags::POLLOUT);
+            poll_set.add(EventSource::Probe, run.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
         }
-        watched.add(EventSource::Log, self.output.log.blocking_process_fd(), PollFlags::POLLOUT);
-        watched.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
-        watched.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
-        watched.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
-        watched.add(EventSource::Disk, self.disk.completion_fd(), PollFlags::POLLIN);
+        poll_set.add(EventSource::Log, self.output.log.blocking_process_fd(), PollFlags::POLLOUT);
+        poll_set.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        poll_set.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
+        poll_set.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
+        poll_set.add(EventSource::Disk, self.disk.completion_fd(), PollFlags::POLLIN);
         let input_is_full = run.is_some_and(|run| run.ends.input_is_full());
         for (index, client) in self.clients.iter().enumerate() {
             let mut flags = PollFlags::empty();
@@ -61,7 +61,7 @@ impl Shim {
             if client.has_pending_output() {
                 flags |= PollFlags::POLLOUT;
             }
-            watched.add(EventSource::Client(index), Some(client.as_fd()), flags);
+            poll_set.add(EventSource::Client(index), Some(client.as_fd()), flags);
         }
         let timeout = match self.next_timer_deadline() {
             None => PollTimeout::NONE,
@@ -70,26 +70,26 @@ impl Shim {
                 PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
             }
         };
-        if trims {
+        if should_trim_memory {
             // Trim last: any code executed afterwards is paged back in.
             kernel::trim_memory();
         }
-        watched.poll(timeout)
+        poll_set.poll(timeout)
     }
 
     /// The next timer deadline.
     fn next_timer_deadline(&self) -> Option<Instant> {
-        let of_phase = match &self.phase {
+        let phase_deadlines = match &self.phase {
             Phase::Running(run) => {
-                let probing = run.prober.as_ref().filter(|_| self.can_probe());
-                [run.kill_at, probing.and_then(Prober::next_probe_deadline)]
+                let active_prober = run.prober.as_ref().filter(|_| self.can_probe());
+                [run.kill_at, active_prober.and_then(Prober::next_probe_deadline)]
             }
-            Phase::Between(next) => [Some(*next), None],
+            Phase::Between(restart_at) => [Some(*restart_at), None],
             Phase::Beginning | Phase::Over => [None, None],
         };
-        let of_helpers =
+        let helper_deadlines =
             [self.dns.as_ref().and_then(Server::next_deadline), self.ports.proxy_restart_deadline(), self.trim_at];
-        of_phase.into_iter().chain(of_helpers).chain([self.lease.kill_at]).flatten().min()
+        phase_deadlines.into_iter().chain(helper_deadlines).chain([self.lease.kill_at]).flatten().min()
     }
 
     fn dispatch_event(&mut self, source: EventSource, events: PollFlags) {
@@ -140,12 +140,13 @@ impl Shim {
         match self.phase {
             Phase::Running(_) => false,
             Phase::Between(_) if self.is_stop_requested() => true,
-            Phase::Between(next) => now >= next && !self.restart_container_process(),
+            Phase::Between(restart_at) => now >= restart_at && !self.restart_container_process(),
             Phase::Beginning | Phase::Over => true,
         }
     }
 
-    /// Probes wait for the disk thread's records: a fork would inherit their file locks, and may be frozen with them.
+    /// Whether a health probe may start. Probes wait until the disk thread has written the pending state and events, because a forked probe
+    /// would inherit their file locks and could be frozen while holding them.
     fn can_probe(&self) -> bool {
         self.state.status == Status::Running && self.disk.is_complete(self.last_record)
     }
@@ -173,11 +174,11 @@ impl Shim {
         let (Some(run), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
         let Some(prober) = &mut run.prober else { return };
         let uptime = run.started_at.elapsed();
-        let changed = health.record_probe_result(&prober.check, result, uptime).then_some(health.status);
+        let new_status = health.record_probe_result(&prober.check, result, uptime).then_some(health.status);
         prober.next = Instant::now() + health.next_probe_delay(&prober.check, uptime);
-        let written = files::store_json_without_sync(&self.context.paths.health_file(), health);
-        self.log_write_error(written);
-        if let Some(status) = changed {
+        let write_result = files::store_json_without_sync(&self.context.paths.health_file(), health);
+        self.log_write_error(write_result);
+        if let Some(status) = new_status {
             self.save_state_unsynced();
             self.emit_event(&format!("health_status: {}", status.as_str()), &[]);
         }

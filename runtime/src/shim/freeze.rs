@@ -21,15 +21,15 @@ impl Shim {
         self.clients.iter().any(|client| !client.is_disconnected() && client.request == Some(Request::Hold))
     }
 
-    /// Starts a hold. The reply does not wait for the disk, which would add to the pause.
+    /// Freezes the container on behalf of a client (a hold). The reply does not wait for disk writes, which would lengthen the pause.
     pub(super) fn freeze_for_client(&mut self, index: usize) {
-        let held = match self.state.status {
+        let freeze_result = match self.state.status {
             Status::Paused => Ok(()),
             _ => self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[])),
         };
         let is_running = self.phase.current_run().is_some();
         let client = self.clients.client_mut(index);
-        match held {
+        match freeze_result {
             Ok(()) => {
                 client.request = Some(Request::Hold);
                 client.send(kind::DONE, if is_running { HOLD_TRACKED } else { b"" });
@@ -46,12 +46,12 @@ impl Shim {
         }
     }
 
-    /// Ends the holds whose clients are silent.
+    /// Ends the holds whose clients have stopped sending keepalives.
     pub(super) fn expire_holds(&mut self) {
         for index in self.clients.indices() {
             let client = self.clients.client_mut(index);
-            let is_silent = client.keepalive.take_if(|alarm| alarm.overdue().is_some()).is_some();
-            if is_silent && matches!(client.request, None | Some(Request::Hold)) {
+            let keepalive_expired = client.keepalive.take_if(|alarm| alarm.overdue().is_some()).is_some();
+            if keepalive_expired && matches!(client.request, None | Some(Request::Hold)) {
                 client.send_final_frame(kind::REFUSED, HOLD_EXPIRED.as_bytes());
                 self.thaw_if_released_by(index);
                 self.log_warning(HOLD_EXPIRED);

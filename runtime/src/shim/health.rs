@@ -20,13 +20,14 @@ impl Health {
 
     /// Records one probe result; returns whether the status changed.
     pub(crate) fn record_probe_result(&mut self, check: &HealthCheck, result: HealthResult, uptime: Duration) -> bool {
-        let before = self.status;
+        let previous_status = self.status;
         if result.exit_code == 0 {
             self.failing_streak = 0;
             self.status = HealthStatus::Healthy;
         } else {
-            let starting = self.status == HealthStatus::Starting && uptime < duration_from_nanos(check.start_period_ns);
-            if !starting {
+            let in_start_period =
+                self.status == HealthStatus::Starting && uptime < duration_from_nanos(check.start_period_ns);
+            if !in_start_period {
                 self.failing_streak += 1;
                 if i64::from(self.failing_streak) >= check.retries {
                     self.status = HealthStatus::Unhealthy;
@@ -37,13 +38,14 @@ impl Health {
         if self.log.len() > LOG_MAX {
             self.log.remove(0);
         }
-        before != self.status
+        previous_status != self.status
     }
 
     /// How long until the next probe.
     pub(crate) fn next_probe_delay(&self, check: &HealthCheck, uptime: Duration) -> Duration {
-        let starting = self.status == HealthStatus::Starting && uptime < duration_from_nanos(check.start_period_ns);
-        let interval = duration_from_nanos(if starting { check.start_interval_ns } else { check.interval_ns });
+        let in_start_period =
+            self.status == HealthStatus::Starting && uptime < duration_from_nanos(check.start_period_ns);
+        let interval = duration_from_nanos(if in_start_period { check.start_interval_ns } else { check.interval_ns });
         interval.max(Duration::from_millis(1))
     }
 }
@@ -56,8 +58,8 @@ pub(crate) fn probe_timeout(check: &HealthCheck) -> Duration {
 /// The command line of a probe.
 pub(crate) fn probe_command(check: &HealthCheck) -> Vec<String> {
     match check.test.split_first() {
-        Some((kind, rest)) if kind == "CMD-SHELL" => vec!["/bin/sh".to_owned(), "-c".to_owned(), rest.join(" ")],
-        Some((_, rest)) => rest.to_vec(),
+        Some((kind, args)) if kind == "CMD-SHELL" => vec!["/bin/sh".to_owned(), "-c".to_owned(), args.join(" ")],
+        Some((_, args)) => args.to_vec(),
         None => Vec::new(),
     }
 }

@@ -14,14 +14,14 @@ use crate::error::{Error, Result};
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::fence::ExternalFence;
 
-/// How long after the grace period the fence acts in place of the shim.
+/// How long after the grace period the fence process kills the container if the shim has not.
 const FENCE_DELAY: Duration = Duration::from_secs(1);
 
 /// A container's lease, if it has one.
 #[derive(Default)]
 pub(super) struct Lease {
     alarm: Option<Alarm>,
-    /// Shared with the fence, and therefore never replaced.
+    /// The fence process's kill timer. The descriptor is shared with that process, so it is never replaced.
     fence_timer: Option<TimerFd>,
     has_expired: bool,
     /// The end of the grace period after the expiry. No later `stop` postpones it.
@@ -37,9 +37,9 @@ impl Lease {
         }
         match (&self.fence_timer, until_ms.zip(grace)) {
             (Some(timer), Some((until_ms, grace))) => {
-                let at = (Duration::from_millis(until_ms) + FENCE_DELAY).saturating_add(grace);
-                let at = at.min(Duration::from_millis(u64::MAX));
-                timer.set(Expiration::OneShot(at.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
+                let fence_deadline = (Duration::from_millis(until_ms) + FENCE_DELAY).saturating_add(grace);
+                let fence_deadline = fence_deadline.min(Duration::from_millis(u64::MAX));
+                timer.set(Expiration::OneShot(fence_deadline.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
             }
             (Some(timer), None) => timer.unset()?,
             (None, _) => {}
@@ -48,7 +48,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Fails if the lease has run out, as when a start has waited for the disk.
+    /// Fails if the lease has expired, for example while a slow disk delayed the container's start.
     pub(super) fn require_valid(&self) -> Result<()> {
         match self.alarm.as_ref().and_then(Alarm::overdue) {
             Some(_) => Err(Error::InvalidConfig(LEASE_EXPIRED.to_owned())),
@@ -77,7 +77,7 @@ impl Shim {
         self.ensure_fence()
     }
 
-    /// Starts an external fence for a leased container that has no other.
+    /// Starts an external fence process if the container has a lease but no live fence.
     pub(super) fn ensure_fence(&mut self) -> Result<()> {
         let (Some(run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else { return Ok(()) };
         if run.fence_pid.is_none() && !run.external_fence.as_ref().is_some_and(ExternalFence::is_alive) {
@@ -89,11 +89,11 @@ impl Shim {
 
     /// Stops the container if its lease has expired.
     pub(super) fn enforce_lease(&mut self) {
-        let Some(overdue) = self.lease.alarm.as_ref().and_then(Alarm::overdue) else { return };
+        let Some(time_since_expiry) = self.lease.alarm.as_ref().and_then(Alarm::overdue) else { return };
         if std::mem::replace(&mut self.lease.has_expired, true) {
             return;
         }
-        let grace = self.rules.grace_period().map(|grace| grace.saturating_sub(overdue));
+        let grace = self.rules.grace_period().map(|grace| grace.saturating_sub(time_since_expiry));
         self.lease.kill_at = grace.and_then(|grace| Instant::now().checked_add(grace));
         if self.is_stop_requested() {
             return;

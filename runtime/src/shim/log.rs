@@ -23,7 +23,7 @@ use crate::logs::settings::LogSettings;
 
 /// Bytes of pending lines above which the container blocks.
 const BACKPRESSURE_THRESHOLD: usize = 64 << 10;
-/// How long the log process may take to report whether it can send.
+/// How long the log process may take to report whether it can send to the log collector.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum time between attempts to respawn a killed log process.
 const RESPAWN_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,12 +51,12 @@ enum LogSink {
 
 impl Log {
     pub(super) fn new(settings: &LogSettings, context: &ShimContext) -> Self {
-        let keeper = match settings.file_settings() {
+        let sink = match settings.file_settings() {
             _ if settings.needs_log_process() => LogSink::There(Box::new(LogProcess::new(settings, context))),
             Some(file_settings) => LogSink::Here(Box::new(QueuedLogFile::new(LogFile::new(file_settings)))),
             None => LogSink::Nobody,
         };
-        Self { lines: LineSplitter::default(), keeper }
+        Self { lines: LineSplitter::default(), keeper: sink }
     }
 
     /// Starts the log process, if one is needed.
@@ -72,13 +72,13 @@ impl Log {
 
     /// Writes output from one stream to the log.
     pub(super) fn write(&mut self, stream: LogStream, bytes: &[u8]) {
-        let Self { lines, keeper } = self;
-        if !matches!(keeper, LogSink::Nobody) {
-            lines.feed_output(stream, bytes, |line| keeper.write_line(stream, line));
+        let Self { lines, keeper: sink } = self;
+        if !matches!(sink, LogSink::Nobody) {
+            lines.feed_output(stream, bytes, |line| sink.write_line(stream, line));
         }
     }
 
-    /// Passes the lines for a file to the disk thread.
+    /// Passes pending lines to the disk thread if the shim writes the log file itself.
     pub(super) fn submit(&mut self, disk: &mut DiskQueue) {
         if let LogSink::Here(file) = &mut self.keeper {
             file.submit(disk);
@@ -87,9 +87,9 @@ impl Log {
 
     /// Writes unterminated lines after the container has exited.
     pub(super) fn flush_at_container_exit(&mut self) {
-        let Self { lines, keeper } = self;
-        lines.flush_partial_lines(|stream, line| keeper.write_line(stream, line));
-        if let LogSink::Here(file) = keeper {
+        let Self { lines, keeper: sink } = self;
+        lines.flush_partial_lines(|stream, line| sink.write_line(stream, line));
+        if let LogSink::Here(file) = sink {
             file.flush_at_exit(COMPRESSION_TIMEOUT);
         }
     }
@@ -155,7 +155,7 @@ struct LogProcess {
     waiting: Vec<u8>,
     /// Bytes buffered before lines are dropped; `None` blocks the container instead.
     buffer_limit: Option<usize>,
-    /// The number of lines dropped since the last accepted one, and the reason.
+    /// The number of lines dropped since the last accepted one; `loss_reason` says why.
     lost: u64,
     loss_reason: &'static str,
 }
@@ -189,10 +189,10 @@ impl LogProcess {
         let driver_error = |message: String| Error::LogDriver(message);
         let socket = self.spawn("first").map_err(|error| driver_error(error.to_string()))?;
         let mut response = String::new();
-        let read = socket
+        let read_result = socket
             .set_read_timeout(Some(START_TIMEOUT))
             .and_then(|()| BufReader::new(&socket).read_line(&mut response));
-        match (read, response.trim_end()) {
+        match (read_result, response.trim_end()) {
             (Ok(1..), "") => {}
             (Ok(0), _) => return Err(driver_error("the log process was killed".to_owned())),
             (Ok(_), message) => return Err(driver_error(message.to_owned())),
@@ -203,7 +203,7 @@ impl LogProcess {
         Ok(())
     }
 
-    /// Spawns the process. `which` says whether the collector has to be reachable at start.
+    /// Spawns the log process. `which` is `"first"` if the collector must be reachable at start, or `"again"` for a respawn.
     fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
         self.spawned_at = Instant::now();
         let (shim_end, helper_end) = UnixStream::pair()?;
@@ -231,8 +231,8 @@ impl LogProcess {
     /// Writes a notice of the dropped lines, if there are any.
     fn report_lost_lines(&mut self) {
         if self.lost > 0 {
-            let missing = LogEntry::dropped_lines_notice(process::now(), self.lost, self.loss_reason);
-            Format::Plain.encode_entry(&mut self.waiting, missing.time, missing.stream, &missing.line, "");
+            let notice = LogEntry::dropped_lines_notice(process::now(), self.lost, self.loss_reason);
+            Format::Plain.encode_entry(&mut self.waiting, notice.time, notice.stream, &notice.line, "");
             self.lost = 0;
         }
     }
@@ -248,22 +248,22 @@ impl LogProcess {
     }
 
     fn flush(&mut self) {
-        let mut sent = 0;
-        while sent < self.waiting.len()
+        let mut bytes_sent = 0;
+        while bytes_sent < self.waiting.len()
             && let Some(socket) = &mut self.socket
         {
-            match socket.write(&self.waiting[sent..]) {
-                Ok(count) => sent += count,
+            match socket.write(&self.waiting[bytes_sent..]) {
+                Ok(count) => bytes_sent += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(_) => {
-                    let lines = self.waiting[sent..].iter().filter(|byte| **byte == b'\n').count();
+                    let lines = self.waiting[bytes_sent..].iter().filter(|byte| **byte == b'\n').count();
                     self.count_lost_lines(lines as u64, REASON_PROCESS_KILLED);
-                    (self.socket, sent) = (None, self.waiting.len());
+                    (self.socket, bytes_sent) = (None, self.waiting.len());
                 }
             }
         }
-        self.waiting.drain(..sent);
+        self.waiting.drain(..bytes_sent);
         if self.waiting.is_empty() {
             self.waiting = Vec::new();
         }
@@ -272,13 +272,13 @@ impl LogProcess {
     fn close(&mut self) {
         let Some(mut socket) = self.socket.take() else { return };
         self.report_lost_lines();
-        let sent = socket
+        let send_result = socket
             .set_nonblocking(false)
             .and_then(|()| socket.set_write_timeout(Some(DRAIN_TIMEOUT)))
             .and_then(|()| socket.write_all(&self.waiting))
             .and_then(|()| socket.shutdown(std::net::Shutdown::Write));
         self.waiting = Vec::new();
-        if sent.is_ok() && socket.set_read_timeout(Some(DRAIN_TIMEOUT)).is_ok() {
+        if send_result.is_ok() && socket.set_read_timeout(Some(DRAIN_TIMEOUT)).is_ok() {
             // EOF arrives when the log process exits.
             socket.read_to_end(&mut Vec::new()).ok();
         }

@@ -11,11 +11,11 @@ use super::disk::DiskQueue;
 use crate::logs::LogStream;
 use crate::logs::file::LogFile;
 
-/// A log file and the lines that wait for it.
+/// A log file and the lines waiting to be written to it.
 pub(super) struct QueuedLogFile {
-    /// `None` while the disk thread has it.
+    /// The log file; `None` while the disk thread owns it.
     file: Option<LogFile>,
-    /// Where that thread puts it back.
+    /// The slot through which the disk thread returns the file after a write.
     returned: Arc<Mutex<Option<LogFile>>>,
     batch: Batch,
     has_compressor_exited: bool,
@@ -62,24 +62,24 @@ impl QueuedLogFile {
     /// Queues the pending lines, unless the file is busy.
     pub(super) fn submit(&mut self, disk: &mut DiskQueue) {
         self.take_file_back();
-        let resumes = mem::take(&mut self.has_compressor_exited);
-        let has_work = resumes || (!self.batch.lines.is_empty() && self.blocking_compressor_fd().is_none());
+        let should_resume = mem::take(&mut self.has_compressor_exited);
+        let has_work = should_resume || (!self.batch.lines.is_empty() && self.blocking_compressor_fd().is_none());
         let Some(mut file) = self.file.take_if(|_| has_work) else { return };
-        // The lines that the file holds back may fill it again, so it gets no more until they are written.
-        let batch = if resumes { Batch::default() } else { mem::take(&mut self.batch) };
-        let returned = Arc::clone(&self.returned);
+        // The lines buffered during compression may fill the file again, so no new lines are submitted until those are written.
+        let batch = if should_resume { Batch::default() } else { mem::take(&mut self.batch) };
+        let return_slot = Arc::clone(&self.returned);
         disk.submit(move || {
-            if resumes {
+            if should_resume {
                 file.resume_after_compression();
             }
             batch.write_to(&mut file);
-            *returned.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+            *return_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
         });
-        // Without a thread the write is already done, and no completion follows.
+        // If there is no disk thread, the write has already finished and no completion event will follow.
         self.submit(disk);
     }
 
-    /// Writes the rest. The disk thread must have finished.
+    /// Writes the remaining lines. The disk thread must have finished.
     pub(super) fn flush_at_exit(&mut self, compression_timeout: Duration) {
         self.take_file_back();
         self.has_compressor_exited = false;

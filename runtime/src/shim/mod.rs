@@ -21,9 +21,9 @@
 //! | exit | records the exit and applies the restart policy | `end` |
 //! | teardown | releases resources, notifies clients and exits | `end` |
 //!
-//! Invariants: single-threaded between runs; the event loop never blocks on a client, on the log collector or on a write
-//! of the state or the log; the only writer of state.json while it lives, and of the log unless a log process is; holds
-//! nothing that is not needed until the end.
+//! Invariants: the shim is single-threaded between runs. Its event loop never blocks on a client, on the log collector or on a write of the
+//! state or the log. While it lives, it is the only writer of state.json, and also of the log unless there is a log process. It retains
+//! only resources that it needs until it exits.
 
 mod alarm;
 mod client;
@@ -150,15 +150,15 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
     inherited::detach_from_caller(c"skep-shim", starter.as_fd())?;
     nix::sys::prctl::set_child_subreaper(true)
         .map_err(|errno| Error::syscall_error("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
-    // Out of memory, the host should kill a container's program and leave the shim to report it. This needs a
-    // privilege.
+    // When the host runs out of memory, it should kill a container's process and leave the shim to report that. Lowering the OOM score
+    // requires privileges.
     inherited::set_oom_score(Some(OOM_SCORE)).ok();
     Ok(())
 }
 
 /// The shim's main function, once it has received its start request.
 fn supervise_container(inputs: StartInputs) -> Result<()> {
-    let StartInputs { context, mut starter, order, first_client, dns, mut files, lock } = inputs;
+    let StartInputs { context, mut starter, order: request, first_client, dns, mut files, lock } = inputs;
     let signals = signals::block_and_open_signalfd()?;
     let launch = Launch::load(&context.paths)?;
     let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch.secret_env)?;
@@ -178,15 +178,17 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         &context.roots,
         sources.chain(shared_memory),
     );
-    let state = register_shim(&context.paths, order.restarted)?;
-    // Under the lock: a client that comes later finds a running container.
-    let waiting = early_attach::connect_waiting_clients(&context.roots, &context.id);
+    let state = register_shim(&context.paths, request.restarted)?;
+    // This is done under the container's lock, so a client that arrives later finds a running container.
+    let early_clients = early_attach::connect_waiting_clients(&context.roots, &context.id);
     drop(lock);
     let clients = Clients::listen(&context.paths)?;
-    let (rules, mut lease) = (SupervisionSettings::from_launch(&launch), Lease::default());
-    lease.set(order.lease_until_ms, rules.grace_period()).map_err(Error::syscall_error("set the lease's timer"))?;
+    let (supervision, mut lease) = (SupervisionSettings::from_launch(&launch), Lease::default());
+    lease
+        .set(request.lease_until_ms, supervision.grace_period())
+        .map_err(Error::syscall_error("set the lease's timer"))?;
     let mut shim = Shim {
-        rules,
+        rules: supervision,
         phase: Phase::Beginning,
         backoff: Backoff::default(),
         going_down: false,
@@ -203,17 +205,17 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         files,
         secret_env,
         context,
-        state: ContainerState { leased: order.lease_until_ms.is_some(), ..state },
+        state: ContainerState { leased: request.lease_until_ms.is_some(), ..state },
         signals,
         clients,
     };
-    let published = shim.ports.reserve(&shim.context, &launch.ports, &launch.ipv4_ports);
+    let reserve_result = shim.ports.reserve(&shim.context, &launch.ports, &launch.ipv4_ports);
     if let Some(index) = first_client.and_then(|stream| shim.clients.add_backpressure_client(stream)) {
         // The client's request has already arrived: handle it now, so that the client misses no output.
         shim.handle_client_frames(index);
     }
-    shim.add_early_clients(waiting);
-    match published.and_then(|()| shim.start_container_process(launch)) {
+    shim.add_early_clients(early_clients);
+    match reserve_result.and_then(|()| shim.start_container_process(launch)) {
         Ok(warnings) => start_request::send_start_report(&mut starter, &StartReport::Started { warnings }),
         Err(error) => {
             let (message, exit_code) = shim.record_start_failure(&error);
@@ -242,16 +244,16 @@ fn network_namespace_path(launch: &Launch) -> Option<&Path> {
 
 /// Records this shim in state.json: from here on it owns the container's state.
 fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
-    let before: ContainerState = files::load_json(&paths.state_file())?.unwrap_or_default();
+    let previous_state: ContainerState = files::load_json(&paths.state_file())?.unwrap_or_default();
     let state = ContainerState {
         version: config::VERSION,
-        status: before.status,
+        status: previous_state.status,
         shim: Some(process::current_process_id()),
         boot_id: skep_common::procfs::boot_id(),
-        restart_count: if restarted { before.restart_count } else { 0 },
-        started_at: before.started_at,
-        finished_at: before.finished_at,
-        exit_code: before.exit_code,
+        restart_count: if restarted { previous_state.restart_count } else { 0 },
+        started_at: previous_state.started_at,
+        finished_at: previous_state.finished_at,
+        exit_code: previous_state.exit_code,
         ..ContainerState::default()
     };
     state.store(paths, Durability::Volatile)?;

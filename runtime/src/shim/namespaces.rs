@@ -23,18 +23,18 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     roots: &Roots,
     used: impl Iterator<Item = &'a Path>,
 ) {
-    let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces_directory();
-    if let Err(error) = release_netns_directory(keep_netns, &namespaces) {
+    let netns_dir = NetPaths::new(&roots.root, &roots.run_root).namespaces_directory();
+    if let Err(error) = release_netns_directory(keep_netns, &netns_dir) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let table = String::from_utf8_lossy(&table);
+    let mountinfo = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let mountinfo = String::from_utf8_lossy(&mountinfo);
     // Paths in the mount table contain no symbolic links.
-    let canonical = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (keep_netns, used) = (keep_netns.map(canonical), used.map(canonical).collect::<Vec<_>>());
-    let (volumes, containers) = (canonical(&roots.volumes()), canonical(&roots.container_run_root()));
+    let resolve_path = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let (keep_netns, used) = (keep_netns.map(resolve_path), used.map(resolve_path).collect::<Vec<_>>());
+    let (volumes, containers) = (resolve_path(&roots.volumes()), resolve_path(&roots.container_run_root()));
     let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
-    for path in releasable_mounts(&table, &volumes, &containers)
+    for path in releasable_mounts(&mountinfo, &volumes, &containers)
         .filter(|path| Some(path) != keep_netns.as_ref() && !is_used(path))
     {
         if let Err(errno) = umount2(&path, MntFlags::MNT_DETACH) {
@@ -75,8 +75,8 @@ pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
 }
 
 fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
-    let open = format!("/proc/self/fd/{}", namespace.as_raw_fd());
-    Ok(mount(Some(open.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+    let fd_path = format!("/proc/self/fd/{}", namespace.as_raw_fd());
+    Ok(mount(Some(fd_path.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
 /// Mount points below `volumes`, shared memory below `containers`, and nsfs mounts, from proc_pid_mountinfo(5).
@@ -89,8 +89,8 @@ fn releasable_mounts<'a>(
         let (mount, kind) = line.split_once(" - ")?;
         let path = PathBuf::from(unescape_mount_path(mount.split(' ').nth(4)?));
         let is_volume = path != volumes && path.starts_with(volumes);
-        let is_memory = path.starts_with(containers) && path.ends_with(SHARED_MEMORY);
-        (kind.starts_with("nsfs ") || is_volume || is_memory).then_some(path)
+        let is_shared_memory = path.starts_with(containers) && path.ends_with(SHARED_MEMORY);
+        (kind.starts_with("nsfs ") || is_volume || is_shared_memory).then_some(path)
     })
 }
 

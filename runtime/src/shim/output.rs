@@ -26,7 +26,7 @@ impl Output {
         Self { log: Log::new(settings, context), buffer: Vec::new() }
     }
 
-    /// Whether the container has to wait, for its log or for a client.
+    /// Whether the container's output must block because the log or a client is not keeping up.
     pub(super) fn has_backpressure(&self, clients: &Clients) -> bool {
         self.log.applies_backpressure() || clients.has_slow_client()
     }

@@ -15,7 +15,7 @@ pub(super) enum EventSource {
     Listener,
     /// The container has written something.
     Output(LogStream),
-    /// The process that blocks the log accepts more data, or has exited.
+    /// The helper process that pending log lines wait for can accept more data, or has exited.
     Log,
     /// The container's stdin is writable again.
     Input,

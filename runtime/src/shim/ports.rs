@@ -26,7 +26,7 @@ use crate::shim_log;
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     held: HeldPorts,
-    /// Listeners for the clients that no rule forwards.
+    /// Listeners for IPv6 clients that no DNAT rule forwards.
     ipv6_listeners: Option<Ipv6Listeners>,
     /// The socket to the proxy process, and when it started.
     listening: Option<(UnixStream, Instant)>,
@@ -61,8 +61,8 @@ impl Ports {
 
     /// Becomes readable when a client is waiting and no proxy runs.
     pub(super) fn pending_client_fd(&self) -> Option<BorrowedFd<'_>> {
-        let is_alone = self.listening.is_none() && self.next.is_none();
-        self.ipv6_listeners.as_ref().filter(|_| is_alone).map(AsFd::as_fd)
+        let has_no_proxy = self.listening.is_none() && self.next.is_none();
+        self.ipv6_listeners.as_ref().filter(|_| has_no_proxy).map(AsFd::as_fd)
     }
 
     /// Becomes readable when the proxy process has exited: it sends nothing else.
@@ -70,21 +70,21 @@ impl Ports {
         self.listening.as_ref().map(|(stream, _)| stream.as_fd())
     }
 
-    /// When [`Self::restart_proxy_if_due`] has something to do.
+    /// When [`Self::restart_proxy_if_due`] should next be called.
     pub(super) fn proxy_restart_deadline(&self) -> Option<Instant> {
         self.next
     }
 
     /// Handles the exit of the proxy process.
     pub(super) fn on_proxy_exit(&mut self, context: &ShimContext) {
-        let Some((_, since)) = self.listening.take() else { return };
+        let Some((_, started_at)) = self.listening.take() else { return };
         tracing::warn!(container.id = %context.id, "the port proxy exited and will be restarted");
-        self.next = Some(Instant::now() + self.backoff.next_delay(since.elapsed()));
+        self.next = Some(Instant::now() + self.backoff.next_delay(started_at.elapsed()));
     }
 
     /// Restarts the proxy if that is due.
     pub(super) fn restart_proxy_if_due(&mut self, context: &ShimContext, now: Instant) {
-        if self.next.is_none_or(|next| now < next) {
+        if self.next.is_none_or(|restart_at| now < restart_at) {
             return;
         }
         self.next = None;
@@ -108,7 +108,7 @@ impl Ports {
 
 /// Starts the proxy for a container's ports, or only for `listeners`, and waits until it listens.
 fn spawn_proxy(context: &ShimContext, listeners: Option<&Ipv6Listeners>) -> Result<UnixStream> {
-    let start = || -> io::Result<UnixStream> {
+    let spawn_helper = || -> io::Result<UnixStream> {
         let (shim_end, helper_end) = UnixStream::pair()?;
         let helper = Helper::new("skep-ports").args(["__ports"]).args(context.roots.helper_arguments(&context.id));
         helper.spawn_detached(Some(context.mounts.as_fd()), Some(helper_end.as_fd()))?;
@@ -116,12 +116,12 @@ fn spawn_proxy(context: &ShimContext, listeners: Option<&Ipv6Listeners>) -> Resu
         listeners.map_or(Ok(()), |listeners| send_listeners(&shim_end, listeners))?;
         Ok(shim_end)
     };
-    let shim_end = start().map_err(Error::syscall_error("start the proxy for the published ports"))?;
+    let shim_end = spawn_helper().map_err(Error::syscall_error("start the proxy for the published ports"))?;
     let mut response = String::new();
-    let read = BufReader::new(&shim_end).read_line(&mut response);
-    match (read, response.trim_end()) {
+    let read_result = BufReader::new(&shim_end).read_line(&mut response);
+    match (read_result, response.trim_end()) {
         (Ok(1..), "") => Ok(shim_end),
-        (Ok(1..), refusal) => Err(Error::Refused(refusal.to_owned())),
+        (Ok(1..), error_message) => Err(Error::Refused(error_message.to_owned())),
         (Ok(0), _) => Err(Error::Refused("the proxy for the published ports was killed: see shims.log".to_owned())),
         (Err(error), _) => Err(Error::syscall_error("read (from the port proxy)")(error)),
     }
@@ -135,9 +135,9 @@ fn send_listeners(stream: &UnixStream, listeners: &Ipv6Listeners) -> io::Result<
     let sockets = listeners.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
     let mut messages = (1..).zip(sockets.chunks(SOCKETS_MAX));
-    messages.try_for_each(|(number, some)| {
+    messages.try_for_each(|(number, chunk)| {
         let text: &[u8] = if number < count { b"more" } else { b"" };
-        descriptors::send_with_fds(stream, text, some)
+        descriptors::send_with_fds(stream, text, chunk)
     })
 }
 
@@ -145,9 +145,9 @@ fn send_listeners(stream: &UnixStream, listeners: &Ipv6Listeners) -> io::Result<
 fn receive_listeners(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     loop {
-        let (more, some) = descriptors::receive_with_fds(stream)?;
-        sockets.extend(some);
-        if more.is_empty() {
+        let (continuation_marker, fds) = descriptors::receive_with_fds(stream)?;
+        sockets.extend(fds);
+        if continuation_marker.is_empty() {
             return Ok(sockets);
         }
     }
@@ -160,12 +160,13 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     nix::sys::prctl::set_name(c"skep-ports").ok();
     let run_proxy = || -> Result<()> {
         setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::syscall_error("setns")(errno.into()))?;
-        let shim = io::stdout().as_fd().try_clone_to_owned().map_err(Error::syscall_error("dup"))?;
-        let shim = UnixStream::from(shim);
-        let inherited = if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim) };
-        let inherited = inherited.map_err(Error::syscall_error("take over the published ports"))?;
+        let shim_socket = io::stdout().as_fd().try_clone_to_owned().map_err(Error::syscall_error("dup"))?;
+        let shim_socket = UnixStream::from(shim_socket);
+        let inherited_listeners =
+            if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim_socket) };
+        let inherited_listeners = inherited_listeners.map_err(Error::syscall_error("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
-        Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, inherited, shim)?)
+        Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, inherited_listeners, shim_socket)?)
     };
     match run_proxy() {
         Ok(()) => 0,

@@ -51,17 +51,17 @@ impl Prober {
         Self { check, next: Instant::now() + first, running: None, paused: None }
     }
 
-    /// When [`Prober::start_probe`] has something to do.
+    /// When [`Prober::start_probe`] is next due, or when the running probe times out.
     pub(super) fn next_probe_deadline(&self) -> Option<Instant> {
         match &self.running {
             None => Some(self.next),
-            Some(running) if running.timed_out => None,
-            Some(running) => Some(running.deadline),
+            Some(probe) if probe.timed_out => None,
+            Some(probe) => Some(probe.deadline),
         }
     }
 
     pub(super) fn probe_output_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.running.as_ref().and_then(|running| running.output.as_ref()).map(AsFd::as_fd)
+        self.running.as_ref().and_then(|probe| probe.output.as_ref()).map(AsFd::as_fd)
     }
 
     /// Whether a probe should start now.
@@ -77,16 +77,16 @@ impl Prober {
     /// Extends a probe's deadline by exactly the time it was paused, so that a hanging probe still times out between
     /// pauses.
     pub(super) fn resume_probe_timeout(&mut self, now: Instant) {
-        if let (Some(since), Some(running)) = (self.paused.take(), &mut self.running) {
-            running.deadline += now.saturating_duration_since(since);
+        if let (Some(paused_at), Some(probe)) = (self.paused.take(), &mut self.running) {
+            probe.deadline += now.saturating_duration_since(paused_at);
         }
     }
 
     /// Kills an overdue probe. Its exit is handled like any other.
     pub(super) fn kill_probe_if_overdue(&mut self, now: Instant) {
-        if let Some(running) = self.running.as_mut().filter(|running| !running.timed_out && now >= running.deadline) {
-            running.timed_out = true;
-            kill(Pid::from_raw(running.process.pid), Signal::SIGKILL).ok();
+        if let Some(probe) = self.running.as_mut().filter(|probe| !probe.timed_out && now >= probe.deadline) {
+            probe.timed_out = true;
+            kill(Pid::from_raw(probe.process.pid), Signal::SIGKILL).ok();
         }
     }
 
@@ -106,44 +106,44 @@ impl Prober {
             process,
             privileged: container.privileged,
         };
-        let spawned = create_output_pipe().and_then(|(ours, theirs)| {
-            let stderr_fd = theirs.try_clone()?;
-            let stdio = Stdio::Fds { stdin: None, stdout: Some(theirs), stderr: Some(stderr_fd) };
-            Ok((ours, exec::spawn_pending(&config, stdio)))
+        let spawn_result = create_output_pipe().and_then(|(read_end, write_end)| {
+            let stderr_fd = write_end.try_clone()?;
+            let stdio = Stdio::Fds { stdin: None, stdout: Some(write_end), stderr: Some(stderr_fd) };
+            Ok((read_end, exec::spawn_pending(&config, stdio)))
         });
-        let failed =
+        let failure_result =
             |output: String| Some(HealthResult { start, end: crate::kernel::process::now(), exit_code: -1, output });
-        match spawned {
+        match spawn_result {
             Ok((output, Ok(process))) => {
                 let deadline = Instant::now() + health::probe_timeout(&self.check);
                 let (output, text) = (Some(output), Vec::new());
                 self.running = Some(RunningProbe { process, output, text, start, deadline, timed_out: false });
                 None
             }
-            Ok((_, Err(error))) => failed(crate::error_chain::DisplayChain(&error).to_string()),
-            Err(error) => failed(error.to_string()),
+            Ok((_, Err(error))) => failure_result(crate::error_chain::DisplayChain(&error).to_string()),
+            Err(error) => failure_result(error.to_string()),
         }
     }
 
     /// Reads a bounded amount of probe output, so that endless output cannot delay the timeout or other events.
     pub(super) fn read_probe_output(&mut self) {
-        let Some(running) = self.running.as_mut() else { return };
-        let Some(file) = running.output.as_mut() else { return };
+        let Some(probe) = self.running.as_mut() else { return };
+        let Some(file) = probe.output.as_mut() else { return };
         let mut buffer = [0; 1024];
         for _ in 0..BURST {
             match file.read(&mut buffer) {
                 Ok(0) => {
-                    running.output = None;
+                    probe.output = None;
                     return;
                 }
                 Ok(count) => {
-                    let free_space = OUTPUT_MAX.saturating_sub(running.text.len());
-                    running.text.extend_from_slice(&buffer[..count.min(free_space)]);
+                    let free_space = OUTPUT_MAX.saturating_sub(probe.text.len());
+                    probe.text.extend_from_slice(&buffer[..count.min(free_space)]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => {
-                    running.output = None;
+                    probe.output = None;
                     return;
                 }
             }
@@ -152,29 +152,29 @@ impl Prober {
 
     /// Handles a child's exit, and returns the result if the child was the probe.
     pub(super) fn on_child_exit(&mut self, pid: i32, exit_code: i32) -> Option<HealthResult> {
-        if self.running.as_ref().is_none_or(|running| running.process.pid != pid) {
+        if self.running.as_ref().is_none_or(|probe| probe.process.pid != pid) {
             return None;
         }
         self.read_probe_output();
-        let running = self.running.take()?;
-        let (exit_code, output) = if running.timed_out {
+        let probe = self.running.take()?;
+        let (exit_code, output) = if probe.timed_out {
             let timeout = duration::display(duration::nanoseconds(health::probe_timeout(&self.check)));
-            let separator = if running.text.is_empty() { "" } else { ": " };
-            let output = String::from_utf8_lossy(&running.text);
+            let separator = if probe.text.is_empty() { "" } else { ": " };
+            let output = String::from_utf8_lossy(&probe.text);
             (-1, format!("Health check exceeded timeout ({timeout}){separator}{output}"))
-        } else if let Some(failure) = running.process.wait_for_exec_error() {
+        } else if let Some(failure) = probe.process.wait_for_exec_error() {
             (-1, failure.to_string())
         } else {
-            (exit_code, String::from_utf8_lossy(&running.text).into_owned())
+            (exit_code, String::from_utf8_lossy(&probe.text).into_owned())
         };
-        Some(HealthResult { start: running.start, end: crate::kernel::process::now(), exit_code, output })
+        Some(HealthResult { start: probe.start, end: crate::kernel::process::now(), exit_code, output })
     }
 }
 
 fn create_output_pipe() -> io::Result<(File, std::os::fd::OwnedFd)> {
-    let (ours, theirs) = pipe2(OFlag::O_CLOEXEC)?;
-    fcntl(&ours, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok((File::from(ours), theirs))
+    let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC)?;
+    fcntl(&read_end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    Ok((File::from(read_end), write_end))
 }
 
 #[cfg(test)]

@@ -48,17 +48,19 @@ impl Shim {
     }
 
     /// Writes a container event to the journal.
-    pub(super) fn emit_event(&mut self, action: &str, more: &[(&'static str, &str)]) {
+    pub(super) fn emit_event(&mut self, action: &str, extra_attributes: &[(&'static str, &str)]) {
         let (journal, paths, action) =
             (Journal::new(&self.context.roots), self.context.paths.clone(), action.to_owned());
-        let more: Vec<_> = more.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
+        let extra_attributes: Vec<_> =
+            extra_attributes.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
         self.record(move || {
-            let more: Vec<_> = more.iter().map(|(key, value)| (*key, value.as_str())).collect();
-            journal.record_container_event_from_disk(&paths, &action, &more);
+            let extra_attributes: Vec<_> = extra_attributes.iter().map(|(key, value)| (*key, value.as_str())).collect();
+            journal.record_container_event_from_disk(&paths, &action, &extra_attributes);
         });
     }
 
-    /// If the disk hangs for so long that the queue is full, events are lost, and the state is saved later.
+    /// Queues a state or event write for the disk thread. If the disk hangs until the queue is full, events are dropped and the state is
+    /// saved later.
     fn record(&mut self, write: impl FnOnce() + Send + 'static) {
         if self.phase.current_run().is_none() {
             write();
@@ -67,7 +69,7 @@ impl Shim {
         }
     }
 
-    /// Sends a client its last frame, once everything that has happened so far is recorded.
+    /// Sends a client its last frame once all state changes and events so far have been written to disk.
     pub(super) fn reply_when_recorded(&mut self, index: usize, kind: u8, payload: Vec<u8>) {
         self.clients.client_mut(index).pending_reply = Some((self.last_record, kind, payload));
         self.send_recorded_replies();

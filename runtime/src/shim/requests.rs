@@ -33,8 +33,8 @@ impl Shim {
     /// A client has sent data or has disconnected.
     pub(super) fn handle_client_frames(&mut self, index: usize) {
         let had_stdin = self.clients.client_mut(index).wants_stdin();
-        for (frame, payload) in self.clients.client_mut(index).read() {
-            match frame {
+        for (frame_kind, payload) in self.clients.client_mut(index).read() {
+            match frame_kind {
                 kind::REQUEST => match serde_json::from_slice::<Request>(&payload) {
                     Ok(request) => self.on_request(index, request),
                     Err(_) => self
@@ -122,12 +122,14 @@ impl Shim {
     /// Reloads the DNS server for the container's current networks. Returns its ports as JSON.
     fn reload_dns(&mut self) -> Result<Vec<u8>> {
         let launch = Launch::load(&self.context.paths)?;
-        let missing = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
-        let config = start::dns_config(launch.dns.as_ref().ok_or_else(missing)?);
+        let no_dns_error = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
+        let config = start::dns_config(launch.dns.as_ref().ok_or_else(no_dns_error)?);
         match &mut self.dns {
             Some(server) => server.replace_config(config),
             None => {
-                let Namespace::Path(namespace) = &launch.container.namespaces.network else { return Err(missing()) };
+                let Namespace::Path(namespace) = &launch.container.namespaces.network else {
+                    return Err(no_dns_error());
+                };
                 let sockets = DnsSockets::open(namespace)?;
                 let server = Server::new(config, sockets.udp.into(), sockets.tcp.into());
                 self.dns = Some(server.map_err(|error| Error::InvalidConfig(DisplayChain(&error).to_string()))?);
@@ -144,11 +146,12 @@ impl Shim {
 
     /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
     fn replace_memory_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
-        let failed = || Error::syscall_error("read the contents of the in-memory files");
-        self.files = File::open(source).and_then(|updates| self.files.with_updates(updates, sizes)).map_err(failed())?;
-        let contents = self.files.read().map_err(failed())?;
+        let read_error = || Error::syscall_error("read the contents of the in-memory files");
+        self.files =
+            File::open(source).and_then(|updates| self.files.with_updates(updates, sizes)).map_err(read_error())?;
+        let contents = self.files.read().map_err(read_error())?;
         let mut to_send = BTreeSet::new();
-        let replaced = match self.phase.current_run().and_then(|run| run.memory_files.as_ref()) {
+        let rewrite_result = match self.phase.current_run().and_then(|run| run.memory_files.as_ref()) {
             Some(files) => {
                 files.rewrite_changed_files(&contents, |index| to_send.extend(signals.get(index).copied().flatten()))
             }
@@ -156,7 +159,7 @@ impl Shim {
         };
         // Signal even if one file could not be written, because the others have changed.
         to_send.into_iter().for_each(|signal| self.signal_container(signal));
-        replaced.map_err(Error::syscall_error("write a secret or config to tmpfs"))
+        rewrite_result.map_err(Error::syscall_error("write a secret or config to tmpfs"))
     }
 
     fn close_container_stdin(&mut self) {
@@ -196,7 +199,7 @@ impl Shim {
         match run.fence_pid {
             // The PID cannot have been reused: only this process can reap it.
             None => sys::kill(run.init.pid, signal).ok(),
-            // A stopped fence would not pass on the exit.
+            // Resume the fence process too: while stopped, it would not propagate the container's exit.
             Some(fence) => process::signal_unless_reaped(run.init, signal).and(sys::kill(fence, libc::SIGCONT)).ok(),
         };
         self.emit_event("kill", &[("signal", &signal.to_string())]);

@@ -9,7 +9,8 @@ use crate::records::resolve::merge_variables;
 pub(super) struct SecretEnv(Vec<String>);
 
 impl SecretEnv {
-    /// Takes the values from the end of `contents`, which leaves the in-memory files. The starter has validated them.
+    /// Removes the variables' values from the end of `contents`, leaving only the in-memory files. The process that started the shim has
+    /// validated the values.
     pub(super) fn take_from(contents: &mut ContentsMemfd, names: &[String]) -> Result<Self> {
         let values = contents.take_last(names.len()).map_err(Error::syscall_error("read the secret variables"))?;
         Ok(Self(
@@ -21,7 +22,7 @@ impl SecretEnv {
         ))
     }
 
-    /// Adds the variables to a process, replacing the image's of the same names.
+    /// Adds the variables to a process's environment, replacing image variables with the same names.
     pub(super) fn apply_to(&self, process: &mut Process) {
         process.env = merge_variables(&self.0, &process.env);
     }

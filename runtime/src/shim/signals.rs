@@ -9,7 +9,7 @@ use super::run_state::Phase;
 use crate::error::{Error, Result};
 use crate::kernel::process;
 
-/// From here on, signals are read from the descriptor.
+/// Blocks the signals that the shim handles and returns a signalfd from which to read them.
 ///
 /// # Errors
 /// No file descriptors are left.
@@ -37,7 +37,7 @@ impl Shim {
                 self.stop_container(None, None);
             }
         }
-        // Before the exit is recorded, because the fence may have acted first.
+        // Check the lease before recording an exit, because the fence process may already have killed the container.
         self.enforce_lease();
         while let Ok(Some((pid, exit_code))) = process::try_reap_child(None) {
             let Phase::Running(run) = &mut self.phase else { continue };

@@ -67,18 +67,18 @@ impl Shim {
         self.secret_env.apply_to(&mut launch.container.process);
         launch.container.contents =
             self.files.read().map_err(Error::syscall_error("read the contents of the in-memory files"))?;
-        let (mut ends, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
+        let (mut host_stdio, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
             .map_err(Error::syscall_error("pipe2"))?;
         let mut created =
             kernel::create_fenced(&launch.container, &self.context.paths.bundle(), stdio, self.lease.fence_timer())?;
         if let Some(master) = created.pty_master.take() {
-            ends.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
+            host_stdio.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
         }
         // Checked again, in case a PID was reused before its namespace was joined.
-        let started = require_namespace_owners_alive(&launch)
+        let start_result = require_namespace_owners_alive(&launch)
             .and_then(|()| self.lease.require_valid())
             .and_then(|()| Ok(kernel::start(&mut created)?));
-        if let Err(error) = started {
+        if let Err(error) = start_result {
             let child = Pid::from_raw(created.fence_pid.unwrap_or(created.init_pid));
             kill(child, Signal::SIGKILL).ok();
             waitpid(child, None).ok();
@@ -90,11 +90,11 @@ impl Shim {
             fence_pid: created.fence_pid,
             external_fence: None,
             started_at: Instant::now(),
-            ends,
+            ends: host_stdio,
             memory_files: created.memory_files.take(),
             prober: self.rules.health_check.clone().map(|check| {
-                let first = Health::starting().next_probe_delay(&check, Duration::ZERO);
-                Prober::new(check, first)
+                let first_probe_delay = Health::starting().next_probe_delay(&check, Duration::ZERO);
+                Prober::new(check, first_probe_delay)
             }),
             oom_kills: Cgroup::find(&self.rules.cgroup).map_or(0, |cgroup| cgroup.oom_kills()),
             kill_at: None,
@@ -107,7 +107,7 @@ impl Shim {
         self.state.oom_killed = false;
         self.state.error = String::new();
         self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
-        // Left by the previous run.
+        // Remove the previous run's health results.
         files::remove_file_and_temporary(&self.context.paths.health_file())?;
         self.write_state_file(Durability::Durable)?;
         Journal::new(&self.context.roots).record_container_event_from_disk(&self.context.paths, "start", &[]);
@@ -117,7 +117,7 @@ impl Shim {
 
     /// Starts the next run, or postpones it; false if there will be none.
     pub(super) fn restart_container_process(&mut self) -> bool {
-        let restarted = Launch::load(&self.context.paths).and_then(|launch| {
+        let restart_result = Launch::load(&self.context.paths).and_then(|launch| {
             let record: Option<ContainerRecord> = files::load_json(&self.context.paths.config_file())?;
             if let Some(path) = super::network_namespace_path(&launch)
                 && let Err(error) = super::namespaces::rebind_netns(path, &self.context.mounts)
@@ -136,7 +136,7 @@ impl Shim {
             self.state.restart_count += 1;
             self.start_container_process(launch).map(drop)
         });
-        match restarted {
+        match restart_result {
             Ok(()) => true,
             Err(error) => {
                 self.record_start_failure(&error);

@@ -17,7 +17,7 @@ use crate::streams::control::{StartReport, StartRequest};
 /// The start request and the descriptors that came with it.
 pub(super) struct StartInputs {
     pub(super) context: ShimContext,
-    /// The socket to the starter.
+    /// The socket to the process that started the shim.
     pub(super) starter: UnixStream,
     pub(super) order: StartRequest,
     /// The client that is attached from the start.
@@ -37,21 +37,21 @@ pub(super) struct StartInputs {
 pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
     let (text, fds) =
         descriptors::receive_with_fds(&starter).map_err(Error::syscall_error("receive the start request"))?;
-    let order: StartRequest =
+    let request: StartRequest =
         serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
     let lock = fds.next();
-    let missing = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let mounts = fds.next().ok_or_else(missing).map_err(Error::syscall_error("receive the start request"))?;
-    let first_client = if order.attach { fds.next().map(UnixStream::from) } else { None };
-    let dns = if order.dns { fds.next().zip(fds.next()) } else { None };
-    let files = fds.next().ok_or_else(missing).map_err(Error::syscall_error("receive the start request"))?;
-    let files = ContentsMemfd::from_received(files.into(), order.files.clone());
+    let eof_error = || io::Error::from(io::ErrorKind::UnexpectedEof);
+    let mounts = fds.next().ok_or_else(eof_error).map_err(Error::syscall_error("receive the start request"))?;
+    let first_client = if request.attach { fds.next().map(UnixStream::from) } else { None };
+    let dns = if request.dns { fds.next().zip(fds.next()) } else { None };
+    let files = fds.next().ok_or_else(eof_error).map_err(Error::syscall_error("receive the start request"))?;
+    let files = ContentsMemfd::from_received(files.into(), request.files.clone());
     let paths = roots.container_paths(&id);
     Ok(StartInputs {
         context: ShimContext { roots, paths, id, mounts },
         starter,
-        order,
+        order: request,
         first_client,
         dns,
         files,
@@ -59,7 +59,7 @@ pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStrea
     })
 }
 
-/// Reports the outcome to the starter. It may have been killed: the container keeps running.
+/// Reports the outcome to the process that started the shim. If that process was killed, the container keeps running.
 pub(super) fn send_start_report(starter: &mut UnixStream, report: &StartReport) {
     let mut text = serde_json::to_vec(report).unwrap_or_default();
     text.push(b'\n');

@@ -27,7 +27,7 @@ impl Attach {
 }
 
 impl Runtime {
-    /// Connects to the streams of a container that runs.
+    /// Connects to the streams of a running container.
     ///
     /// # Errors
     /// [`Error::NotRunning`](crate::Error::NotRunning), [`Error::Paused`](crate::Error::Paused),

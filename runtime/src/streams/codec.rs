@@ -16,7 +16,7 @@ pub enum Input<'a> {
     Window {
         /// The terminal's height, in lines.
         rows: u16,
-        /// Characters in a line.
+        /// The terminal's width in characters.
         columns: u16,
     },
     /// The client no longer reads the output: an exec process without a terminal gets SIGPIPE on its next write. A
@@ -32,7 +32,7 @@ pub enum Input<'a> {
 pub enum Output {
     /// From the program's standard output, or its terminal.
     Stdout(Vec<u8>),
-    /// From its standard error.
+    /// Bytes from the program's standard error.
     Stderr(Vec<u8>),
     /// The program ended with this exit code; nothing comes after it.
     Ended(i32),
@@ -72,10 +72,10 @@ impl OutputDecoder {
     /// # Errors
     /// [`Error::Refused`] if the streams are unavailable; or the data is not a valid message.
     pub fn decode(&mut self) -> Result<Option<Output>> {
-        while let Some((frame, payload)) =
+        while let Some((frame_kind, payload)) =
             self.frames.next_frame().map_err(Error::syscall_error("read the container's streams"))?
         {
-            match frame {
+            match frame_kind {
                 kind::STDOUT => return Ok(Some(Output::Stdout(payload))),
                 kind::STDERR => return Ok(Some(Output::Stderr(payload))),
                 kind::ENDED => {

@@ -16,8 +16,8 @@
 //! | `t` | from the client | terminate the exec's processes if it disconnects; helpers up to 0.2.0 ignore it |
 //! | `h` | from the client | keepalive of a hold; shims up to 0.2.0 ignore it |
 //! | `1` `2` | to the client | standard output, standard error |
-//! | `b` | to the client | [`ExecStarted`] as JSON: the program that was ordered runs |
-//! | `f` | to the client | [`ExecStartError`] as JSON: it does not |
+//! | `b` | to the client | [`ExecStarted`] as JSON: the requested program is running |
+//! | `f` | to the client | [`ExecStartError`] as JSON: the requested program did not start |
 //! | `k` | to the client | done |
 //! | `e` | to the client | refused: the reason as text |
 //! | `x` | to the client | [`Ended`] as JSON: the process has exited; a container has also been torn down |
@@ -36,7 +36,7 @@ use crate::streams::exec::ExecOptions;
 pub(crate) const PAYLOAD_MAX: usize = 64 << 10;
 const HEADER_LEN: usize = 5;
 
-/// The reply to [`Request::Hold`] of a shim that sends another frame before the container runs again: `REFUSED` if the
+/// The payload of a reply to [`Request::Hold`] that means the shim will send another frame before it thaws the container: `REFUSED` if the
 /// keepalives have stopped, otherwise `DONE`.
 pub(crate) const HOLD_TRACKED: &[u8] = b"tracked";
 
@@ -63,11 +63,12 @@ pub(crate) mod kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// The standard streams; then `ENDED` when the process ends.
+    /// Attaches to the standard streams. The shim sends `ENDED` when the process exits.
     Attach { stdin: bool, stdout: bool, stderr: bool },
-    /// `ENDED` when the container ends; with `next`, also when it ends to be restarted.
+    /// The shim replies `ENDED` when the container exits; with `next`, even if it will be restarted.
     Wait { next: bool },
-    /// `stop`: the signal, then SIGKILL after the timeout; then `ENDED`. `None` uses the container's setting.
+    /// Sends the stop signal, then SIGKILL after the timeout. The shim then replies `ENDED`. A field that is `None` uses the container's
+    /// setting.
     Stop {
         signal: Option<i32>,
         timeout: Option<i64>,
@@ -75,22 +76,22 @@ pub(crate) enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         for_removal: bool,
     },
-    /// A signal; then `DONE`.
+    /// Sends a signal to the container. The shim replies `DONE`.
     Kill { signal: i32 },
-    /// `DONE` with the value of an environment variable that holds a secret.
+    /// Reads an environment variable that holds a secret. The shim replies `DONE` with the value.
     SecretVariable { name: String },
-    /// Freeze; then `DONE`.
+    /// Freezes the container. The shim replies `DONE`.
     Pause,
-    /// Thaw; then `DONE`.
+    /// Thaws the container. The shim replies `DONE`.
     Unpause,
     /// Freeze for as long as the connection is open; `DONE` once frozen. An already paused container is left alone.
     Hold,
-    /// Terminal size; then `DONE`.
+    /// Resizes the terminal. The shim replies `DONE`.
     Resize { rows: u16, columns: u16 },
-    /// launch.json has changed; then `DONE`.
+    /// Reloads the restart policy after launch.json has changed. The shim replies `DONE`.
     Reload,
-    /// The container's networks in launch.json have changed; then `DONE` with the [`DnsPorts`](skep_net::DnsPorts) of
-    /// its DNS server, which it keeps from now on.
+    /// Reloads DNS after the container's networks in launch.json have changed. The shim replies `DONE` with the
+    /// [`DnsPorts`](skep_net::DnsPorts) of the container's DNS server, which it keeps from now on.
     Names,
     /// New contents of the in-memory files, concatenated in the file at `source`, which exists until `DONE`. For each changed file, its
     /// signal is sent, if it has one. A file without a size stays unchanged.
@@ -100,7 +101,7 @@ pub(crate) enum Request {
     Lease { until_ms: Option<u64> },
 }
 
-/// What the `exec` helper is to run.
+/// The request that tells the `exec` helper which process to run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     /// The container's first process.
@@ -128,7 +129,7 @@ pub(crate) enum ExecStartError {
     NotRunning,
     /// The container is paused.
     Paused,
-    /// Anything else, with its causes.
+    /// Any other error, as a message that includes its causes.
     Other(String),
 }
 
@@ -172,14 +173,14 @@ pub(crate) fn encode_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Appends a frame to a buffer; a payload that is too long becomes several frames.
 pub(crate) fn push_frame(buffer: &mut Vec<u8>, kind: u8, payload: &[u8]) {
-    let mut rest = payload;
+    let mut remaining_payload = payload;
     loop {
-        let (part, later) = rest.split_at(rest.len().min(PAYLOAD_MAX));
+        let (chunk, tail) = remaining_payload.split_at(remaining_payload.len().min(PAYLOAD_MAX));
         buffer.push(kind);
-        buffer.extend_from_slice(&(part.len() as u32).to_be_bytes());
-        buffer.extend_from_slice(part);
-        rest = later;
-        if rest.is_empty() {
+        buffer.extend_from_slice(&(chunk.len() as u32).to_be_bytes());
+        buffer.extend_from_slice(chunk);
+        remaining_payload = tail;
+        if remaining_payload.is_empty() {
             return;
         }
     }
@@ -231,13 +232,15 @@ pub(crate) fn push_chunked_json<T: Serialize>(buffer: &mut Vec<u8>, kind: u8, va
     push_frame(buffer, kind, b"");
 }
 
-/// Reads what [`push_chunked_json`] wrote, waiting for it.
+/// Blocks until it has read a JSON value written by [`push_chunked_json`].
 pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(stream: &mut UnixStream, kind: u8) -> io::Result<T> {
     let mut text = Vec::new();
     loop {
         match read_frame(stream)? {
-            Some((found, part)) if found == kind && part.is_empty() => return Ok(serde_json::from_slice(&text)?),
-            Some((found, part)) if found == kind => text.extend(part),
+            Some((frame_kind, chunk)) if frame_kind == kind && chunk.is_empty() => {
+                return Ok(serde_json::from_slice(&text)?);
+            }
+            Some((frame_kind, chunk)) if frame_kind == kind => text.extend(chunk),
             Some(_) => return Err(io::ErrorKind::InvalidData.into()),
             None => return Err(io::ErrorKind::UnexpectedEof.into()),
         }
@@ -247,11 +250,11 @@ pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(stream: &mut Uni
 /// Reads one frame, waiting for it; `None` at the end of the connection.
 pub(crate) fn read_frame(stream: &mut impl Read) -> io::Result<Option<(u8, Vec<u8>)>> {
     let mut header = [0; HEADER_LEN];
-    let mut filled = 0;
-    while filled < HEADER_LEN {
-        match stream.read(&mut header[filled..]) {
+    let mut bytes_read = 0;
+    while bytes_read < HEADER_LEN {
+        match stream.read(&mut header[bytes_read..]) {
             Ok(0) => return Ok(None),
-            Ok(count) => filled += count,
+            Ok(count) => bytes_read += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
             Err(error) => return Err(error),

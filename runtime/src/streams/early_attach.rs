@@ -6,9 +6,8 @@
 //! RUN_ROOT/ahead/ID.NAME      for which container, and what it wants of its program: a `Request` as JSON
 //! ```
 //!
-//! However the container is started, its shim connects to all these clients before the program runs, so they miss
-//! nothing. If the container is removed or fails to start, they are sent a refusal. A killed client leaves its two
-//! files until then.
+//! However the container is started, its shim connects to all waiting clients before the program runs, so they miss nothing. If the
+//! container is removed or fails to start, they are sent an error. A killed client's request file and socket remain until then.
 //!
 //! Invariant: **a client registers under the container's lock, and connecting to clients also takes it**, except in the
 //! container's shim, whose exit a registering client waits for.
@@ -60,9 +59,9 @@ impl Runtime {
         let (record, state) = self.record(name_or_id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
         if !state.status.is_active()
-            && let Some(pending) = self.register_early_client(&record, &attach.shim_attach_request())?
+            && let Some(waiting_client) = self.register_early_client(&record, &attach.shim_attach_request())?
         {
-            return Ok(Ahead::Awaited(pending));
+            return Ok(Ahead::Awaited(waiting_client));
         }
         self.attach(&record.id, attach).map(Ahead::Running)
     }
@@ -75,9 +74,9 @@ impl Runtime {
         let (record, state) = self.record(name_or_id)?;
         let request = Request::Wait { next: true };
         if !state.status.is_active()
-            && let Some(pending) = self.register_early_client(&record, &request)?
+            && let Some(waiting_client) = self.register_early_client(&record, &request)?
         {
-            return Ok(Ahead::Awaited(pending));
+            return Ok(Ahead::Awaited(waiting_client));
         }
         let socket = self.send_shim_request(&record.id, &request)?;
         Session::for_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
@@ -87,8 +86,8 @@ impl Runtime {
     fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
         let id = &record.id;
         self.modify_repaired_container(id, || {
-            let missing = || Error::NoSuchContainer(id.clone());
-            match self.wait_for_stable_state(id)?.ok_or_else(missing)?.status.is_active() {
+            let not_found_error = || Error::NoSuchContainer(id.clone());
+            match self.wait_for_stable_state(id)?.ok_or_else(not_found_error)?.status.is_active() {
                 true => Ok(None),
                 false => Awaited::new(self.clone(), record, request).map(Some),
             }
@@ -102,7 +101,7 @@ impl Awaited {
         files::make_directory(&directory)?;
         let name = short_id(&random_id()).to_owned();
         let listener = files::open_socket(&directory, &format!("{name}.sock"), UnixListener::bind);
-        let pending = Self {
+        let waiting_client = Self {
             runtime: Box::new(runtime),
             id: record.id.clone(),
             name,
@@ -110,9 +109,12 @@ impl Awaited {
             terminal: record.config.tty,
             takes_input: matches!(request, Request::Attach { stdin: true, .. }),
         };
-        pending.listener.set_nonblocking(true).map_err(Error::file_error("listen in", &directory))?;
-        files::store_json_without_sync(&directory.join(format!("{}.{}", pending.id, pending.name)), request)?;
-        Ok(pending)
+        waiting_client.listener.set_nonblocking(true).map_err(Error::file_error("listen in", &directory))?;
+        files::store_json_without_sync(
+            &directory.join(format!("{}.{}", waiting_client.id, waiting_client.name)),
+            request,
+        )?;
+        Ok(waiting_client)
     }
 
     /// The session, once the container is started; `None` before.
@@ -141,8 +143,8 @@ impl Awaited {
     /// # Errors
     /// The connection is broken.
     pub fn session(&self, socket: UnixStream) -> Result<Session> {
-        let caller = getsockopt(&socket, PeerCredentials).ok().map(|peer| peer.pid());
-        let shim = caller.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
+        let peer_pid = getsockopt(&socket, PeerCredentials).ok().map(|peer| peer.pid());
+        let shim = peer_pid.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
         let session = Session::for_container(Runtime::clone(&self.runtime), self.id.clone(), shim, socket)?;
         Ok(session.with_settings(self.terminal, self.takes_input, Vec::new()))
     }
@@ -159,7 +161,7 @@ pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStrea
     let directory = roots.early_attach_dir();
     // Without the directory, no client has ever waited.
     let Ok(entries) = fs::read_dir(&directory) else { return Vec::new() };
-    let mut called = Vec::new();
+    let mut clients = Vec::new();
     for entry in entries.flatten() {
         let file = entry.file_name();
         let name = file.to_str().and_then(|name| name.strip_prefix(id)?.strip_prefix('.'));
@@ -168,9 +170,9 @@ pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStrea
         // The connection fails if the client was killed.
         let socket = files::open_socket(&directory, &format!("{name}.sock"), UnixStream::connect).ok();
         remove_registration(roots, id, name);
-        called.extend(socket.zip(request));
+        clients.extend(socket.zip(request));
     }
-    called
+    clients
 }
 
 /// Tells the clients that wait for a container that it will not start.

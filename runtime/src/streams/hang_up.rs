@@ -16,7 +16,7 @@ use crate::runtime::Runtime;
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Runtime {
-    /// The exit code of the run that `shim` supervised, after repairing what it left.
+    /// Returns the exit code of the run that `shim` supervised, after repairing the container state that the shim left behind.
     ///
     /// # Errors
     /// [`Error::HungUp`] if the shim is alive and has disconnected this client.
@@ -49,6 +49,6 @@ impl Runtime {
 }
 
 /// Whether the shim supervises a later run, started by the process that repaired the previous one.
-fn is_different_shim(now: ProcessId, before: Option<ProcessId>) -> bool {
-    before.is_some_and(|before| before != now)
+fn is_different_shim(current: ProcessId, previous: Option<ProcessId>) -> bool {
+    previous.is_some_and(|previous| previous != current)
 }

@@ -4,7 +4,7 @@
 //! [`Input`](super::codec::Input) and [`OutputDecoder`](super::codec::OutputDecoder) for the bytes. The peer is the
 //! container's shim or the `exec` helper.
 //!
-//! The program may also be on another machine, to which the socket's bytes are carried: [`Session::remote`].
+//! The program may also run on another host, to which the socket's bytes are relayed; see [`Session::remote`].
 //!
 //! A session may be dropped at any time: the process keeps running, and its output goes where it would without a client (to the log for a
 //! container; nowhere for an exec process).
@@ -55,7 +55,7 @@ pub trait FarEnd: std::fmt::Debug + Send + Sync {
     /// Behaves like [`Peer::after_hang_up`]. May block until the session's socket is shut down.
     ///
     /// # Errors
-    /// Why the session broke.
+    /// Returns the error that broke the session.
     fn after_hang_up(&self) -> Result<i32>;
 }
 
@@ -101,7 +101,7 @@ impl Session {
         (&self.socket).write_all(&frame).map_err(Error::syscall_error("write to the session"))
     }
 
-    /// Whether the program has a terminal: one stream of output, whose window has a size.
+    /// Whether the program has a terminal, and therefore a single output stream and a window size.
     pub fn has_terminal(&self) -> bool {
         self.terminal
     }
@@ -111,7 +111,7 @@ impl Session {
         self.takes_input
     }
 
-    /// Warnings from the start.
+    /// The warnings produced while starting the program.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }

@@ -28,7 +28,7 @@ pub struct StatsSample {
     pub name: String,
     /// When this was read.
     pub read: Timestamp,
-    /// Counters of its cgroup; `None` when it does not run.
+    /// The container's cgroup counters; `None` if the container is not running.
     pub cgroup: Option<Stats>,
     /// Traffic by interface name, excluding loopback.
     pub interfaces: BTreeMap<String, InterfaceTraffic>,
@@ -108,7 +108,7 @@ impl Runtime {
     /// Returns a container's current resource usage.
     ///
     /// # Errors
-    /// [`crate::Error::NoSuchContainer`], or no cgroups.
+    /// [`crate::Error::NoSuchContainer`], or an error if cgroups are unavailable.
     pub fn stats(&self, name_or_id: &str) -> Result<StatsSample> {
         let (record, state) = self.cached_container_record(name_or_id)?;
         let cgroup = match state.status.is_active() {
@@ -130,16 +130,20 @@ impl Runtime {
     /// A container's current usage, for callers that poll many containers; `None` if it is not running.
     ///
     /// # Errors
-    /// [`crate::Error::NoSuchContainer`], or no cgroups.
+    /// [`crate::Error::NoSuchContainer`], or an error if cgroups are unavailable.
     pub fn usage(&self, name_or_id: &str) -> Result<Option<UsageSample>> {
         let (record, state) = self.cached_container_record(name_or_id)?;
         if !state.status.is_active() {
             return Ok(None);
         }
-        let counted = self.counters(&record)?.read_resource_usage()?;
-        let traffic = state.init.map(read_net_dev).unwrap_or_default();
-        let sum = |column: usize| counters(&traffic).filter_map(|(_, mut found)| found.nth(column)).sum();
-        Ok(Some(UsageSample { counted, received_bytes: sum(RX_BYTES_INDEX), sent_bytes: sum(TX_BYTES_INDEX) }))
+        let resource_usage = self.counters(&record)?.read_resource_usage()?;
+        let net_dev = state.init.map(read_net_dev).unwrap_or_default();
+        let sum_column = |column: usize| counters(&net_dev).filter_map(|(_, mut values)| values.nth(column)).sum();
+        Ok(Some(UsageSample {
+            counted: resource_usage,
+            received_bytes: sum_column(RX_BYTES_INDEX),
+            sent_bytes: sum_column(TX_BYTES_INDEX),
+        }))
     }
 
     fn counters(&self, record: &ContainerRecord) -> Result<Paths> {
@@ -149,7 +153,7 @@ impl Runtime {
     /// The processes of a container.
     ///
     /// # Errors
-    /// [`crate::Error::NotRunning`], or no cgroups.
+    /// [`crate::Error::NotRunning`], or an error if cgroups are unavailable.
     pub fn top(&self, name_or_id: &str) -> Result<Vec<TopRow>> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Top.check_allowed_in_status(state.status, &record.id)?;
@@ -165,15 +169,15 @@ impl Runtime {
 }
 
 /// The processes in the PID namespace of a container's first process; only that process if the namespace is the host's.
-fn pids_in_same_namespace(first: i32) -> Vec<i32> {
-    let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let init_namespace = namespace(&first.to_string());
-    if init_namespace.is_none() || init_namespace == namespace("self") {
-        return vec![first];
+fn pids_in_same_namespace(init_pid: i32) -> Vec<i32> {
+    let namespace_of = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+    let init_namespace = namespace_of(&init_pid.to_string());
+    if init_namespace.is_none() || init_namespace == namespace_of("self") {
+        return vec![init_pid];
     }
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let numbers = processes.filter_map(|entry| entry.file_name().into_string().ok());
-    numbers.filter(|pid| namespace(pid) == init_namespace).filter_map(|pid| pid.parse().ok()).collect()
+    let entry_names = processes.filter_map(|entry| entry.file_name().into_string().ok());
+    entry_names.filter(|pid| namespace_of(pid) == init_namespace).filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// The contents of /proc/PID/net/dev: the counters of the interfaces that a process sees.
@@ -191,15 +195,15 @@ fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>
 }
 
 fn parse_interface_traffic(text: &str) -> BTreeMap<String, InterfaceTraffic> {
-    let traffic = |(name, counters): (&str, _)| {
+    let to_traffic = |(name, counters): (&str, _)| {
         let counters: Vec<u64> = Iterator::collect(counters);
         let traffic_at = |first: usize| {
-            let counter = |index: usize| counters.get(first + index).copied().unwrap_or(0);
-            Traffic { bytes: counter(0), packets: counter(1), errors: counter(2), dropped: counter(3) }
+            let counter_at = |index: usize| counters.get(first + index).copied().unwrap_or(0);
+            Traffic { bytes: counter_at(0), packets: counter_at(1), errors: counter_at(2), dropped: counter_at(3) }
         };
         (name.to_owned(), InterfaceTraffic { received: traffic_at(RX_BYTES_INDEX), sent: traffic_at(TX_BYTES_INDEX) })
     };
-    counters(text).map(traffic).collect()
+    counters(text).map(to_traffic).collect()
 }
 
 fn read_proc_status(pid: i32) -> Option<BTreeMap<String, String>> {
@@ -211,11 +215,12 @@ fn read_proc_status(pid: i32) -> Option<BTreeMap<String, String>> {
 /// One process as ps(1) would report it; `None` if it has exited.
 pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
     let status = read_proc_status(pid)?;
-    let number = |name: &str| status.get(name).and_then(|text| text.split_whitespace().next()?.parse::<i64>().ok());
+    let status_number =
+        |name: &str| status.get(name).and_then(|text| text.split_whitespace().next()?.parse::<i64>().ok());
     let stat = ProcessStat::of(pid)?;
     let cpu_seconds = (stat.user_ticks + stat.system_ticks) / TICKS_PER_SECOND;
-    let started = procfs::boot_seconds() + (stat.start_ticks / TICKS_PER_SECOND) as i64;
-    let start = Timestamp::from_second(started).unwrap_or_default();
+    let start_seconds = procfs::boot_seconds() + (stat.start_ticks / TICKS_PER_SECOND) as i64;
+    let start = Timestamp::from_second(start_seconds).unwrap_or_default();
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let command = String::from_utf8_lossy(&command).trim_end_matches('\0').replace('\0', " ");
     let command = match command.is_empty() {
@@ -223,9 +228,9 @@ pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
         false => command,
     };
     Some(TopRow {
-        uid: u32::try_from(number("Uid")?).ok()?,
+        uid: u32::try_from(status_number("Uid")?).ok()?,
         pid,
-        ppid: i32::try_from(number("PPid")?).ok()?,
+        ppid: i32::try_from(status_number("PPid")?).ok()?,
         start,
         cpu_seconds,
         terminal: match stat.terminal {

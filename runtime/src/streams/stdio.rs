@@ -42,15 +42,15 @@ impl HostStdio {
         if terminal {
             return Ok((Self { terminal: true, ..Self::default() }, Stdio::Terminal));
         }
-        let pipe = || pipe2(OFlag::O_CLOEXEC);
-        let (stdout_ours, stdout) = pipe()?;
-        let (stderr_ours, stderr) = pipe()?;
-        let (stdin, stdin_ours) = match stdin_open {
-            true => pipe().map(|(theirs, ours)| (Some(theirs), Some(ours)))?,
+        let create_pipe = || pipe2(OFlag::O_CLOEXEC);
+        let (stdout_ours, stdout) = create_pipe()?;
+        let (stderr_ours, stderr) = create_pipe()?;
+        let (stdin, host_stdin) = match stdin_open {
+            true => create_pipe().map(|(child_end, host_end)| (Some(child_end), Some(host_end)))?,
             false => (None, None),
         };
         let streams = Self {
-            stdin: stdin_ours.map(into_nonblocking_file).transpose()?,
+            stdin: host_stdin.map(into_nonblocking_file).transpose()?,
             outputs: [Some(into_nonblocking_file(stdout_ours)?), Some(into_nonblocking_file(stderr_ours)?)],
             ..Self::default()
         };

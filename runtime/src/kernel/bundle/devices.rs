@@ -46,13 +46,14 @@ fn default_nodes() -> impl Iterator<Item = Node> {
 /// Creates the requested and default device nodes and the standard symlinks. In a user namespace, where nodes cannot be
 /// created, the host's are bind-mounted. The caller's umask must be 0.
 pub(super) fn create_devices(root: &Root, requested: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
-    let others = default_nodes().filter(|node| !requested.iter().any(|requested| requested.path == node.path));
-    for node in requested.iter().cloned().chain(others) {
-        let created = match in_user_namespace {
+    let remaining_defaults =
+        default_nodes().filter(|node| !requested.iter().any(|requested| requested.path == node.path));
+    for node in requested.iter().cloned().chain(remaining_defaults) {
+        let create_result = match in_user_namespace {
             true => bind_host_node(root, &node),
             false => create_node(root, &node),
         };
-        created.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
+        create_result.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
     }
     create_dev_symlinks(root).map_err(|error| setup_error("cannot create the links in /dev", error))
 }

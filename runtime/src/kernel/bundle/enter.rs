@@ -31,7 +31,8 @@ pub(crate) const CLONE_NEWTIME: CloneFlags = CloneFlags::from_bits_retain(libc::
 pub(super) struct HostHandles {
     pub(super) cgroups: Paths,
     handles: Vec<OwnedFd>,
-    /// Existing namespaces to join, the user namespace last: a process in that one can no longer join the host's.
+    /// The existing namespaces to join. The user namespace is last, because a process that has joined it can no longer join namespaces
+    /// owned by the host.
     joined: Vec<(CloneFlags, String, OwnedFd)>,
     /// The mount namespace to join, if the container has none of its own.
     pub(super) mounts: Option<OwnedFd>,
@@ -40,17 +41,17 @@ pub(super) struct HostHandles {
 }
 
 impl HostHandles {
-    pub(super) fn open(bundle: &Bundle, copies: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
+    pub(super) fn open(bundle: &Bundle, cloned_mounts: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
         let cgroups = Paths::find(&bundle.cgroup)?;
         let opened = |path: &Path| {
             let opened = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
             opened.map_err(|error| file_error("open the namespace", path, error.into()))
         };
-        let mut joined = Vec::new();
+        let mut namespaces_to_join = Vec::new();
         // The root is still built in a new mount namespace, where it is invisible until complete.
         for namespace in bundle.namespaces.iter().filter(|namespace| namespace.kind != CloneFlags::CLONE_NEWNS) {
             if let Some(path) = &namespace.path {
-                joined.push((namespace.kind, namespace.name.clone(), opened(path)?));
+                namespaces_to_join.push((namespace.kind, namespace.name.clone(), opened(path)?));
             }
         }
         let mounts = match bundle.find_namespace(CloneFlags::CLONE_NEWNS).map(|namespace| &namespace.path) {
@@ -58,15 +59,15 @@ impl HostHandles {
             Some(Some(path)) => Some(opened(path)?),
             None => Some(opened(Path::new("/proc/self/ns/mnt"))?),
         };
-        joined.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
-        let copy =
+        namespaces_to_join.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
+        let clone_source =
             |mount: &Mount| clone_bind_source(bundle, &mount.source_kind, mount.options.bind, mount.options.maps_ids);
-        let copies = match copies {
-            Some(copies) => copies,
-            None => bundle.mounts.iter().map(copy).collect::<Result<_>>()?,
+        let cloned_mounts = match cloned_mounts {
+            Some(cloned_mounts) => cloned_mounts,
+            None => bundle.mounts.iter().map(clone_source).collect::<Result<_>>()?,
         };
         let handles = cgroups.open_join_handles()?;
-        Ok(Self { cgroups, handles, joined, mounts, copies })
+        Ok(Self { cgroups, handles, joined: namespaces_to_join, mounts, copies: cloned_mounts })
     }
 }
 
@@ -95,16 +96,16 @@ fn clone_bind_source(
         Ok(tree) => tree,
     };
     if let Some(ids) = ids {
-        let map = || -> io::Result<()> {
-            let users = ids.open_user_namespace()?;
+        let apply_idmap = || -> io::Result<()> {
+            let user_namespace = ids.open_user_namespace()?;
             mount_api::set_attributes(
                 tree.as_fd(),
                 maps_ids == Some(true),
                 (libc::MOUNT_ATTR_IDMAP, 0),
-                Some(users.as_fd()),
+                Some(user_namespace.as_fd()),
             )
         };
-        map().map_err(|error| file_error("map the ids of", source, error))?;
+        apply_idmap().map_err(|error| file_error("map the ids of", source, error))?;
     }
     Ok(Some(tree))
 }
@@ -117,7 +118,7 @@ pub(super) fn enter_namespaces_and_fork_init(
     gate: &StartBarrier,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
-    let failed = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
+    let error_with_context = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
     cgroup::join_cgroups(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // At this point the process still has the host's `/proc` and its privileges on the host.
     if let Some(score) = bundle.plan.oom_score_adj {
@@ -125,24 +126,27 @@ pub(super) fn enter_namespaces_and_fork_init(
     }
     pre_exec::raise_hard_rlimits(&bundle.plan)?;
     // setns(2) fails for a process that shares its file system attributes with others.
-    unshare(CloneFlags::CLONE_FS).map_err(failed("unshare".to_owned()))?;
+    unshare(CloneFlags::CLONE_FS).map_err(error_with_context("unshare".to_owned()))?;
     if bundle.find_namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
-        unshare(CLONE_NEWTIME).map_err(failed("cannot create a time namespace".to_owned()))?;
+        unshare(CLONE_NEWTIME).map_err(error_with_context("cannot create a time namespace".to_owned()))?;
         if !bundle.time_offsets.is_empty() {
             fs::write("/proc/self/timens_offsets", &bundle.time_offsets)
                 .map_err(|error| setup_error("cannot set the clocks of the time namespace", error))?;
         }
     }
     for (kind, name, fd) in &entry.joined {
-        setns(fd, *kind).map_err(failed(format!("cannot join the {name} namespace")))?;
+        setns(fd, *kind).map_err(error_with_context(format!("cannot join the {name} namespace")))?;
     }
     enter_user_namespace(bundle, channel)?;
-    let later = CloneFlags::CLONE_NEWUSER | CLONE_NEWTIME;
-    let new = bundle.namespaces.iter().filter(|namespace| namespace.path.is_none() && !later.contains(namespace.kind));
-    let new = new.fold(CloneFlags::CLONE_NEWNS, |flags, namespace| flags | namespace.kind);
-    unshare(new).map_err(failed("cannot create the namespaces".to_owned()))?;
+    let separate_flags = CloneFlags::CLONE_NEWUSER | CLONE_NEWTIME;
+    let new_namespaces = bundle
+        .namespaces
+        .iter()
+        .filter(|namespace| namespace.path.is_none() && !separate_flags.contains(namespace.kind));
+    let new_namespaces = new_namespaces.fold(CloneFlags::CLONE_NEWNS, |flags, namespace| flags | namespace.kind);
+    unshare(new_namespaces).map_err(error_with_context("cannot create the namespaces".to_owned()))?;
     // Engines set up all other interfaces, and leave the loopback to the runtime that creates the namespace.
-    if new.contains(CloneFlags::CLONE_NEWNET) {
+    if new_namespaces.contains(CloneFlags::CLONE_NEWNET) {
         sys::set_loopback_up().map_err(|error| setup_error("cannot bring up the loopback interface", error))?;
     }
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
@@ -160,8 +164,8 @@ pub(super) fn enter_namespaces_and_fork_init(
 
 /// Creates a user namespace if a new one is requested, then becomes root in the current user namespace.
 fn enter_user_namespace(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
-    let Some(users) = bundle.find_namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
-    if users.path.is_none() {
+    let Some(user_namespace) = bundle.find_namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
+    if user_namespace.path.is_none() {
         unshare(CloneFlags::CLONE_NEWUSER)
             .map_err(|error| setup_error("cannot create a user namespace", error.desc()))?;
         report_step_and_wait(channel.as_fd(), Step::Users)

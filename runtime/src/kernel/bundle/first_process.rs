@@ -69,28 +69,28 @@ fn set_up_container(
     set_uts_names(bundle)?;
     // Clear the umask, so that files created here get exactly the requested modes.
     umask(Mode::empty());
-    let mut tree = RootfsBuilder::prepare_root(bundle)?;
-    for (mount, copied) in bundle.mounts.iter().zip(&entry.copies) {
-        tree.add_mount(mount, copied.as_ref(), &entry.cgroups)?;
+    let mut rootfs_builder = RootfsBuilder::prepare_root(bundle)?;
+    for (mount, cloned_mount) in bundle.mounts.iter().zip(&entry.copies) {
+        rootfs_builder.add_mount(mount, cloned_mount.as_ref(), &entry.cgroups)?;
     }
     let binds_dev = |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
     if !bundle.mounts.iter().any(binds_dev) {
         devices::create_devices(
-            &tree.root,
+            &rootfs_builder.root,
             &bundle.devices,
             bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_some(),
         )?;
     }
-    make_working_directory(&tree.root, &bundle.plan.working_directory)
+    make_working_directory(&rootfs_builder.root, &bundle.plan.working_directory)
         .map_err(|error| setup_error("cannot create the working directory", error))?;
     report_step_and_wait(channel.as_fd(), Step::Mounted)
         .map_err(|error| setup_error("the process creating the container has exited", error))?;
     let state = bundle.hook_state("created", getpid().as_raw());
     hooks::run_hooks("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
     tree::enter_rootfs(bundle)?;
-    let terminal = set_up_after_pivot(bundle, &tree.read_only_later, channel)?;
+    let terminal = set_up_after_pivot(bundle, &rootfs_builder.read_only_later, channel)?;
     // Drop the builder now, because its descriptors are about to be closed.
-    drop(tree);
+    drop(rootfs_builder);
     if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
         tree::attach_to_shared_namespace(root, namespace)?;
     }

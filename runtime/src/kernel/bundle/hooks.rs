@@ -58,8 +58,8 @@ pub(crate) fn run_hooks(
 }
 
 fn run_hook(hook: &Hook, state: &State<'_>, hook_env: &HookEnvironment) -> io::Result<()> {
-    let file = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
-    let (mut input, mut output) = (file(c"state")?, file(c"output")?);
+    let create_memfd = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
+    let (mut input, mut output) = (create_memfd(c"state")?, create_memfd(c"output")?);
     if let Some(label) = &hook_env.stream_label {
         [&input, &output].into_iter().try_for_each(|stream| selinux::set_open_file_label(stream, label))?;
     }
@@ -74,9 +74,9 @@ fn run_hook(hook: &Hook, state: &State<'_>, hook_env: &HookEnvironment) -> io::R
         command.current_dir(directory);
     }
     let explicit_env: Option<Vec<&OsStr>> = hook.env().as_ref().map(|env| env.iter().map(OsStr::new).collect());
-    let others = hook_env.environment.as_ref();
+    let default_env = hook_env.environment.as_ref();
     if let Some(environment) =
-        explicit_env.or_else(|| Some(others?.iter().map(|entry| OsStr::from_bytes(entry.as_bytes())).collect()))
+        explicit_env.or_else(|| Some(default_env?.iter().map(|entry| OsStr::from_bytes(entry.as_bytes())).collect()))
     {
         command.env_clear().envs(environment.into_iter().filter_map(split_env_entry));
     }
@@ -100,8 +100,8 @@ fn run_hook(hook: &Hook, state: &State<'_>, hook_env: &HookEnvironment) -> io::R
 
 fn split_env_entry(entry: &OsStr) -> Option<(&OsStr, &OsStr)> {
     let bytes = entry.as_bytes();
-    let middle = bytes.iter().position(|byte| *byte == b'=')?;
-    Some((OsStr::from_bytes(&bytes[..middle]), OsStr::from_bytes(&bytes[middle + 1..])))
+    let equals_index = bytes.iter().position(|byte| *byte == b'=')?;
+    Some((OsStr::from_bytes(&bytes[..equals_index]), OsStr::from_bytes(&bytes[equals_index + 1..])))
 }
 
 #[cfg(test)]

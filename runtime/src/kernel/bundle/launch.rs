@@ -72,41 +72,41 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 ///
 /// # Errors
 /// Errors reported by the container's processes or hooks. Nothing is left running; the caller cleans up the cgroups.
-pub(crate) fn launch_container(bundle: &Bundle, gate: StartBarrier, provided: LaunchInputs) -> Result<Launched> {
-    let LaunchInputs { streams, copies } = provided;
+pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: LaunchInputs) -> Result<Launched> {
+    let LaunchInputs { streams, copies } = inputs;
     let entry = HostHandles::open(bundle, copies)?;
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in a joined namespace must not be able to inspect or trace the processes that are entering it (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
-    let joiner = match sys::fork().map_err(syscall_error("fork"))? {
+    let child_pid = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
             // Close the parent's end, so that the init process can see EOF on the channel.
             drop(channel);
-            let ran = pre_exec::set_standard_streams(streams)
-                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &entry, &gate, &far_end));
-            if let Err(error) = ran {
+            let child_result = pre_exec::set_standard_streams(streams)
+                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &entry, &barrier, &far_end));
+            if let Err(error) = child_result {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
         Fork::Parent(pid) => pid,
     };
-    drop((far_end, entry, gate, streams));
+    drop((far_end, entry, barrier, streams));
     let mut report = Report::default();
-    let ready = supervise_setup(bundle, joiner, &channel, &mut report);
-    let started = report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
-    match (ready, started) {
+    let setup_result = supervise_setup(bundle, child_pid, &channel, &mut report);
+    let init_identity = report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
+    match (setup_result, init_identity) {
         (Ok(()), Some((pid, start_time))) => {
-            waitpid(Pid::from_raw(joiner), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
+            waitpid(Pid::from_raw(child_pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
             Ok(Launched { pid, start_time, terminal: report.terminal, channel })
         }
-        (ready, _) => {
+        (setup_result, _) => {
             drop(channel);
-            for pid in [Some(joiner), report.pid].into_iter().flatten().map(Pid::from_raw) {
+            for pid in [Some(child_pid), report.pid].into_iter().flatten().map(Pid::from_raw) {
                 kill(pid, Signal::SIGKILL).ok();
                 waitpid(pid, None).ok();
             }
-            Err(ready.err().unwrap_or_else(early_exit_error))
+            Err(setup_result.err().unwrap_or_else(early_exit_error))
         }
     }
 }
@@ -116,10 +116,10 @@ fn early_exit_error() -> KernelError {
     KernelError::Reported("the container's init process exited before it was ready".to_owned())
 }
 
-fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
+fn supervise_setup(bundle: &Bundle, child_pid: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
     if let Some(maps) = &bundle.users {
         wait_for_setup_step(channel, report, Step::Users)?;
-        maps.write_for_process(joiner).map_err(syscall_error("write (the ids of the user namespace)"))?;
+        maps.write_for_process(child_pid).map_err(syscall_error("write (the ids of the user namespace)"))?;
         status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     }
     wait_for_setup_step(channel, report, Step::Mounted)?;

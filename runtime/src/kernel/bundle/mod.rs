@@ -57,7 +57,7 @@ pub(crate) struct Bundle {
     pub(crate) namespaces: Vec<Namespace>,
     /// The mount point of the rootfs, if the container has no mount namespace of its own.
     pub(crate) shared_root: Option<PathBuf>,
-    /// Host network interfaces to move into the container: host name to container name.
+    /// Host network interfaces to move into the container, as a map from each interface's name on the host to its name in the container.
     pub(crate) links: BTreeMap<String, String>,
     /// The ID mappings of a new user namespace.
     pub(crate) users: Option<users::IdMaps>,

@@ -84,13 +84,14 @@ impl Options {
             maps_ids: None,
             data: String::new(),
         };
-        let rest: Vec<&str> = items.iter().map(String::as_str).filter(|option| !options.parse_option(option)).collect();
-        let (flags, data) = parse_mount_options(options.flags, &rest.join(","));
+        let unhandled_options: Vec<&str> =
+            items.iter().map(String::as_str).filter(|option| !options.parse_option(option)).collect();
+        let (flags, data) = parse_mount_options(options.flags, &unhandled_options.join(","));
         Self { flags, data, ..options }
     }
 
-    /// Parses an option that the runtime handles itself, instead of the file system or mount(8). Returns whether it is
-    /// one.
+    /// Parses an option that the runtime handles itself, instead of the file system or mount(8). Returns whether `option` is such an
+    /// option.
     fn parse_option(&mut self, option: &str) -> bool {
         match option {
             "bind" => self.bind = self.bind.or(Some(false)),

@@ -54,7 +54,7 @@ impl StartBarrier {
 
     /// Reports that the program is about to be executed.
     pub(super) fn report_exec(&self) {
-        // There may be no reader, but this process holds both ends.
+        // The write works even if no other process is reading, because this process holds both ends of the FIFO.
         write(&self.outcome, b" ").ok();
     }
 
@@ -80,12 +80,12 @@ fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
 /// # Errors
 /// No process is waiting, or it exits before it executes the program.
 pub(crate) fn release_barrier(directory: &Path) -> io::Result<Option<ProcessError>> {
-    let start = open_start_fifo(directory)?;
+    let start_fifo = open_start_fifo(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let outcome = open(&directory.join(OUTCOME), flags, Mode::empty())?;
     fcntl(&outcome, FcntlArg::F_SETFL(OFlag::empty()))?;
-    write(&start, b"1")?;
-    drop(start);
+    write(&start_fifo, b"1")?;
+    drop(start_fifo);
     let mut text = Vec::new();
     File::from(outcome).read_to_end(&mut text)?;
     match text.trim_ascii() {

@@ -80,46 +80,51 @@ impl<'a> RootfsBuilder<'a> {
         Ok(Self { bundle, root, stage, mount_count: 0, read_only_later: Vec::new() })
     }
 
-    /// Creates one mount. `copied` is the host mount that the caller cloned for it.
-    pub(super) fn add_mount(&mut self, requested: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
-        let placed = || -> io::Result<()> {
+    /// Creates one mount. `cloned_mount` is the host mount that the caller cloned for it.
+    pub(super) fn add_mount(
+        &mut self,
+        requested: &'a Mount,
+        cloned_mount: Option<&OwnedFd>,
+        cgroups: &Paths,
+    ) -> Result<()> {
+        let create_mount = || -> io::Result<()> {
             let source = match &requested.source_kind {
-                MountSourceKind::Bind { source, .. } if copied.is_none() => {
+                MountSourceKind::Bind { source, .. } if cloned_mount.is_none() => {
                     Some(open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
                 }
                 _ => None,
             };
-            let is_directory = match source.as_ref().or(copied) {
+            let is_directory = match source.as_ref().or(cloned_mount) {
                 Some(source) => file_type_of(&fstat(source)?) == SFlag::S_IFDIR,
                 None => true,
             };
-            validate_mount(requested, source.as_ref().or(copied))?;
-            let missing = if is_directory { Missing::MakeDirectory } else { Missing::MakeFile };
-            let target = open_mount_target(&self.root, requested, missing)?;
-            let stage = self.create_staging_point(is_directory)?;
-            match (&requested.source_kind, copied, source) {
+            validate_mount(requested, source.as_ref().or(cloned_mount))?;
+            let if_missing = if is_directory { Missing::MakeDirectory } else { Missing::MakeFile };
+            let target = open_mount_target(&self.root, requested, if_missing)?;
+            let staging_path = self.create_staging_point(is_directory)?;
+            match (&requested.source_kind, cloned_mount, source) {
                 (MountSourceKind::Bind { .. }, Some(tree), _) => {
-                    mount_api::attach_detached_mount(tree.as_fd(), &CString::new(stage.as_str())?)?;
+                    mount_api::attach_detached_mount(tree.as_fd(), &CString::new(staging_path.as_str())?)?;
                 }
                 (MountSourceKind::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
                     flags.set(MsFlags::MS_REC, requested.options.bind == Some(true));
-                    mount_trusted_path(Some(&descriptor_path(&source)), &stage, None, flags, "")?;
+                    mount_trusted_path(Some(&descriptor_path(&source)), &staging_path, None, flags, "")?;
                 }
                 (MountSourceKind::FileSystem { kind, source }, ..) => {
-                    self.mount_new_file_system(requested, (kind, source), &target, &stage)?
+                    self.mount_new_file_system(requested, (kind, source), &target, &staging_path)?
                 }
-                _ => self.mount_own_cgroups(requested, cgroups, &stage)?,
+                _ => self.mount_own_cgroups(requested, cgroups, &staging_path)?,
             }
-            apply_mount_options(requested, &stage)?;
-            mount_trusted_path(Some(&stage), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
+            apply_mount_options(requested, &staging_path)?;
+            mount_trusted_path(Some(&staging_path), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
         };
         let description = match &requested.source_kind {
             MountSourceKind::Bind { source, .. } => source.display().to_string(),
             MountSourceKind::Cgroups => "cgroup".to_owned(),
             MountSourceKind::FileSystem { source, .. } => source.clone(),
         };
-        placed().map_err(mount_error(format!("{description:?} to rootfs at {:?}", requested.target)))?;
+        create_mount().map_err(mount_error(format!("{description:?} to rootfs at {:?}", requested.target)))?;
         self.mount_count += 1;
         if is_tmpfs(&requested.source_kind) && requested.options.flags.contains(MsFlags::MS_RDONLY) {
             self.read_only_later.push(&requested.target);
@@ -153,7 +158,7 @@ impl<'a> RootfsBuilder<'a> {
             data = format!("mode={mode:o}{}{data}", if data.is_empty() { "" } else { "," });
         }
         let label = self.bundle.file_label();
-        // The kernel refuses the option for these.
+        // The kernel rejects the SELinux label option for proc, sysfs and mqueue.
         if !matches!(kind, "proc" | "sysfs" | "mqueue") {
             data = with_selinux_label(&data, label);
         }
@@ -204,14 +209,14 @@ fn is_tmpfs(source_kind: &MountSourceKind) -> bool {
 }
 
 /// Resolves a mount target. A target in `/proc` must be named directly: no symbolic link can redirect a mount there.
-fn open_mount_target(root: &Root, requested: &Mount, missing: Missing) -> io::Result<OwnedFd> {
+fn open_mount_target(root: &Root, requested: &Mount, if_missing: Missing) -> io::Result<OwnedFd> {
     let (target, links) = (&requested.target, symlink_policy(requested));
-    let found = if is_allowed_proc_target(target) {
-        root.resolve_path(target, links, missing)
+    let resolved = if is_allowed_proc_target(target) {
+        root.resolve_path(target, links, if_missing)
     } else {
-        resolve_mount_target(root, target, links, missing)
+        resolve_mount_target(root, target, links, if_missing)
     };
-    found.map_err(|error| match error.raw_os_error() {
+    resolved.map_err(|error| match error.raw_os_error() {
         // Use runc's message, which other tools match on.
         Some(libc::ELOOP) if links == Links::Refuse => {
             io::Error::other("it must be mounted on ordinary directory, and that is a symbolic link")
@@ -269,25 +274,25 @@ fn apply_mount_options(requested: &Mount, stage: &str) -> io::Result<()> {
 fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     let rootfs = &bundle.rootfs;
     let path = rootfs.to_str().ok_or(io::ErrorKind::InvalidInput)?;
-    let change = |path: &str, flags: MsFlags| mount_trusted_path(None, path, None, flags, "");
+    let set_propagation = |path: &str, flags: MsFlags| mount_trusted_path(None, path, None, flags, "");
     // An unbindable mount could not become the new root, so that flag is applied after the pivot.
     let propagation = bundle.propagation.filter(|flags| !flags.contains(MsFlags::MS_UNBINDABLE));
-    change("/", propagation.unwrap_or(MsFlags::MS_SLAVE | MsFlags::MS_REC))?;
+    set_propagation("/", propagation.unwrap_or(MsFlags::MS_SLAVE | MsFlags::MS_REC))?;
     if let Some(parent) = find_shared_parent_mount(rootfs) {
         // Mounts made here must not propagate to the host, and the kernel requires a private parent for the new root.
-        change(&parent, MsFlags::MS_PRIVATE)?;
+        set_propagation(&parent, MsFlags::MS_PRIVATE)?;
     }
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let original = open(rootfs, flags, Mode::empty())?;
+    let original_rootfs = open(rootfs, flags, Mode::empty())?;
     mount_trusted_path(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), "mode=700")?;
     // Keep the staging tmpfs out of recursive bind mounts.
-    change(path, MsFlags::MS_UNBINDABLE)?;
+    set_propagation(path, MsFlags::MS_UNBINDABLE)?;
     let base = open(rootfs, flags, Mode::empty())?;
     let path_in_base = |name: &str| format!("{}/{name}", descriptor_path(&base));
     fs::create_dir(path_in_base("root"))?;
     fs::create_dir(path_in_base("stage"))?;
     mount_trusted_path(
-        Some(&descriptor_path(&original)),
+        Some(&descriptor_path(&original_rootfs)),
         &path_in_base("root"),
         None,
         MsFlags::MS_BIND | MsFlags::MS_REC,
@@ -299,30 +304,32 @@ fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
 
 /// The mount point of the file system containing a path, if that mount has shared propagation.
 fn find_shared_parent_mount(path: &Path) -> Option<String> {
-    let table = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
-    let mounts = table.lines().filter_map(|line| {
+    let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
+    let mounts = mountinfo.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(' ').collect();
-        let shared = fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
-        Some((unescape_mount_path(fields.get(4)?), shared))
+        let is_shared =
+            fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
+        Some((unescape_mount_path(fields.get(4)?), is_shared))
     });
     // Of several mounts stacked on one point, the last is the visible one.
-    let (mount_point, shared) = mounts
+    let (mount_point, is_shared) = mounts
         .filter(|(point, _)| path.starts_with(point))
         .max_by_key(|(point, _)| Path::new(point).components().count())?;
-    shared.then_some(mount_point)
+    is_shared.then_some(mount_point)
 }
 
 /// Makes the bundle's rootfs this process's root, and detaches the host's.
 pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
-    let entered = if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_root_into(&bundle.rootfs) };
-    entered
+    let enter_result =
+        if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_root_into(&bundle.rootfs) };
+    enter_result
         .and_then(|()| verify_proc_self_is_procfs())
         .map_err(|error| setup_error("cannot enter the root file system", error))
 }
 
 /// Moves this process and its finished rootfs into a shared mount namespace, attaching the rootfs at `mount_point`.
 pub(super) fn attach_to_shared_namespace(mount_point: &Path, namespace: &OwnedFd) -> Result<()> {
-    let move_over = || -> io::Result<()> {
+    let move_rootfs = || -> io::Result<()> {
         let root = mount_api::clone_tree(c"/", true)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
         mount_api::attach_detached_mount(root.as_fd(), &CString::new(mount_point.as_os_str().as_bytes())?)?;
@@ -330,15 +337,15 @@ pub(super) fn attach_to_shared_namespace(mount_point: &Path, namespace: &OwnedFd
         chroot(".")?;
         Ok(chdir("/")?)
     };
-    move_over().map_err(|error| setup_error("cannot attach the root file system in the mount namespace", error))
+    move_rootfs().map_err(|error| setup_error("cannot attach the root file system in the mount namespace", error))
 }
 
-/// Checks that `/proc/self` is on procfs: descriptors are reopened through it, and one from the image could point
+/// Checks that `/proc/self` is on procfs. Descriptors are reopened through that path, and a `/proc/self` supplied by the image could point
 /// anywhere.
 fn verify_proc_self_is_procfs() -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let Ok(found) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
-    match fstatfs(&found)?.filesystem_type() == PROC_SUPER_MAGIC {
+    let Ok(proc_self) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
+    match fstatfs(&proc_self)?.filesystem_type() == PROC_SUPER_MAGIC {
         true => Ok(()),
         false => Err(io::Error::other("/proc/self is not on a proc file system: have the bundle mount proc on /proc")),
     }
@@ -346,11 +353,11 @@ fn verify_proc_self_is_procfs() -> io::Result<()> {
 
 fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let (old, new) = (open("/", flags, Mode::empty())?, open(rootfs, flags, Mode::empty())?);
-    fchdir(&new)?;
+    let (old_root, new_root) = (open("/", flags, Mode::empty())?, open(rootfs, flags, Mode::empty())?);
+    fchdir(&new_root)?;
     // This stacks the old root on top of the new one, from where it is then unmounted.
     pivot_root(".", ".")?;
-    fchdir(&old)?;
+    fchdir(&old_root)?;
     mount_trusted_path(None, ".", None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(chdir("/")?)
@@ -359,16 +366,16 @@ fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
 /// For hosts where `pivot_root` is impossible. The old root stays mounted underneath, so its `/proc` and `/sys` are
 /// removed first: they would let a user namespace mount new ones.
 fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
-    let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
-    for line in table.lines() {
-        let kind = line.split(" - ").nth(1).and_then(|rest| rest.split(' ').next());
-        let point = unescape_mount_path(line.split(' ').nth(4).unwrap_or_default());
-        if !matches!(kind, Some("proc" | "sysfs")) || Path::new(&point).starts_with(rootfs) {
+    let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo")?;
+    for line in mountinfo.lines() {
+        let fs_type = line.split(" - ").nth(1).and_then(|rest| rest.split(' ').next());
+        let mount_point = unescape_mount_path(line.split(' ').nth(4).unwrap_or_default());
+        if !matches!(fs_type, Some("proc" | "sysfs")) || Path::new(&mount_point).starts_with(rootfs) {
             continue;
         }
-        mount_trusted_path(None, &point, None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
-        if umount2(point.as_str(), MntFlags::MNT_DETACH).is_err() {
-            mount_trusted_path(Some("tmpfs"), &point, Some("tmpfs"), MsFlags::empty(), "")?;
+        mount_trusted_path(None, &mount_point, None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
+        if umount2(mount_point.as_str(), MntFlags::MNT_DETACH).is_err() {
+            mount_trusted_path(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), "")?;
         }
     }
     chdir(rootfs)?;
@@ -379,11 +386,11 @@ fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
 
 /// Remounts a path in this process's root, or the root itself, read-only.
 pub(super) fn remount_read_only(path: &str) -> Result<()> {
-    let forbid = || -> io::Result<()> {
-        let mounted = Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail)?;
-        let target = descriptor_path(&mounted);
+    let try_remount = || -> io::Result<()> {
+        let mount_fd = Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail)?;
+        let target = descriptor_path(&mount_fd);
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | current_mount_flags(&target);
         mount_trusted_path(None, &target, None, flags, "")
     };
-    forbid().map_err(|error| setup_error(&format!("cannot make {path} read-only"), error))
+    try_remount().map_err(|error| setup_error(&format!("cannot make {path} read-only"), error))
 }

@@ -78,7 +78,7 @@ pub(crate) fn create_namespace_in_child(
         Fork::Parent(pid) => pid,
     };
     drop(far_end);
-    let opened = wait_for_byte(channel.as_fd()).and_then(|()| {
+    let open_result = wait_for_byte(channel.as_fd()).and_then(|()| {
         maps.map_or(Ok(()), |maps| maps.write_for_process(pid))?;
         let path = format!("/proc/{pid}/ns/{name}");
         Ok(open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?)
@@ -86,7 +86,7 @@ pub(crate) fn create_namespace_in_child(
     // Closing the channel is not enough: another child of the caller may hold a copy of the descriptor.
     kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
     waitpid(Pid::from_raw(pid), None)?;
-    opened
+    open_result
 }
 
 #[cfg(test)]

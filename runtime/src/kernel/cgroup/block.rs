@@ -33,13 +33,13 @@ pub(super) fn apply_device_limit(
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     let directory = block_controller_directory(paths)?;
-    let Some((legacy, unified)) = throttle_file_and_key(kind) else {
+    let Some((v1_file, v2_key)) = throttle_file_and_key(kind) else {
         return set_weight(&directory, value, Some(number), warnings);
     };
     match paths.version() {
-        1 => write_cgroup_file(&directory.join(legacy), &format!("{number} {value}")),
-        _ if value == 0 => write_cgroup_file(&directory.join("io.max"), &format!("{number} {unified}=max")),
-        _ => write_cgroup_file(&directory.join("io.max"), &format!("{number} {unified}={value}")),
+        1 => write_cgroup_file(&directory.join(v1_file), &format!("{number} {value}")),
+        _ if value == 0 => write_cgroup_file(&directory.join("io.max"), &format!("{number} {v2_key}=max")),
+        _ => write_cgroup_file(&directory.join("io.max"), &format!("{number} {v2_key}={value}")),
     }
 }
 
@@ -73,12 +73,12 @@ fn throttle_file_and_key(kind: BlockLimitKind) -> Option<(&'static str, &'static
 }
 
 /// The file that this kernel has for weights.
-fn find_weight_file(directory: &Path, of_device: bool) -> Option<&'static str> {
-    let legacy = match of_device {
+fn find_weight_file(directory: &Path, is_per_device: bool) -> Option<&'static str> {
+    let v1_files = match is_per_device {
         false => ["blkio.weight", "blkio.bfq.weight"],
         true => ["blkio.weight_device", "blkio.bfq.weight_device"],
     };
-    legacy.into_iter().chain([V2_WEIGHT_FILE]).find(|name| directory.join(name).exists())
+    v1_files.into_iter().chain([V2_WEIGHT_FILE]).find(|name| directory.join(name).exists())
 }
 
 /// Converts a cgroup v1 weight (10 to 1000) to v2 (1 to 10000).

@@ -38,25 +38,25 @@ pub(crate) struct Rule {
 
 impl Rule {
     fn parse(text: &str) -> Result<Self> {
-        let bad = || KernelError::Config(format!("invalid device cgroup rule format: {text:?}"));
+        let format_error = || KernelError::Config(format!("invalid device cgroup rule format: {text:?}"));
         let mut fields = text.split_whitespace();
         let kind = match fields.next() {
             Some("a") => 'a',
             Some("b") => 'b',
             Some("c") => 'c',
-            _ => return Err(bad()),
+            _ => return Err(format_error()),
         };
-        let number = |text: &str| match text {
+        let parse_number = |text: &str| match text {
             "*" => Ok(None),
-            number => number.parse().map(Some).map_err(|_| bad()),
+            parse_number => parse_number.parse().map(Some).map_err(|_| format_error()),
         };
-        let (major, minor) = fields.next().and_then(|field| field.split_once(':')).ok_or_else(bad)?;
-        let access = fields.next().ok_or_else(bad)?.to_owned();
+        let (major, minor) = fields.next().and_then(|field| field.split_once(':')).ok_or_else(format_error)?;
+        let access = fields.next().ok_or_else(format_error)?.to_owned();
         let is_valid = !access.is_empty() && access.chars().all(|letter| "rwm".contains(letter));
         if !is_valid || fields.next().is_some() {
-            return Err(bad());
+            return Err(format_error());
         }
-        Ok(Self { allow: true, kind, major: number(major)?, minor: number(minor)?, access })
+        Ok(Self { allow: true, kind, major: parse_number(major)?, minor: parse_number(minor)?, access })
     }
 
     /// Whether this rule matches every device that the other one does.
@@ -149,14 +149,14 @@ pub(super) fn enforce_device_rules(paths: &Paths, rules: &[Rule]) -> Result<()> 
         let Some(directory) = paths.controller_directory("devices") else {
             return Ok(());
         };
-        let list = V1DeviceList::from_rules(rules)?;
+        let device_list = V1DeviceList::from_rules(rules)?;
         let (allow, deny) = (directory.join("devices.allow"), directory.join("devices.deny"));
         write_cgroup_file(&deny, "a")?;
-        if list.allows_others {
+        if device_list.allows_others {
             write_cgroup_file(&allow, "a")?;
         }
-        let file = if list.allows_others { deny } else { allow };
-        return write_values_separately(&file, list.exceptions.iter().map(|rule| rule.to_cgroup_line()));
+        let file = if device_list.allows_others { deny } else { allow };
+        return write_values_separately(&file, device_list.exceptions.iter().map(|rule| rule.to_cgroup_line()));
     }
     let unified = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
     let directory = unified.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;
@@ -180,17 +180,17 @@ impl V1DeviceList {
     /// The net effect of the rules, in order. They are not written one by one: the controller removes an exception only
     /// on an exact number match, and otherwise silently does nothing.
     fn from_rules(rules: &[Rule]) -> Result<Self> {
-        let mut list = Self { allows_others: false, exceptions: Vec::new() };
+        let mut device_list = Self { allows_others: false, exceptions: Vec::new() };
         for rule in rules {
             if rule.kind == 'a' {
-                list = Self { allows_others: rule.allow, exceptions: Vec::new() };
-            } else if rule.allow == list.allows_others {
-                list.remove_exception(rule)?;
+                device_list = Self { allows_others: rule.allow, exceptions: Vec::new() };
+            } else if rule.allow == device_list.allows_others {
+                device_list.remove_exception(rule)?;
             } else {
-                list.exceptions.push(rule.clone());
+                device_list.exceptions.push(rule.clone());
             }
         }
-        Ok(list)
+        Ok(device_list)
     }
 
     fn remove_exception(&mut self, rule: &Rule) -> Result<()> {
@@ -255,10 +255,11 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
             .fold(0, |bits, (_, bit)| bits | bit);
         if access_mask != 7 {
             // An allow rule matches if no other access is requested; a deny rule matches if any of its access bits is.
-            let (bits, leave) = if rule.allow { (7 & !access_mask, JUMP_UNEQUAL) } else { (access_mask, JUMP_EQUAL) };
+            let (bits, skip_opcode) =
+                if rule.allow { (7 & !access_mask, JUMP_UNEQUAL) } else { (access_mask, JUMP_EQUAL) };
             checks.push(bpf_instruction(COPY, CONTEXT, ACCESS, 0, 0));
             checks.push(bpf_instruction(AND, CONTEXT, 0, 0, bits));
-            checks.push(bpf_instruction(leave, CONTEXT, 0, 0, 0));
+            checks.push(bpf_instruction(skip_opcode, CONTEXT, 0, 0, 0));
         }
         if let Some(major) = rule.major {
             checks.push(bpf_instruction(JUMP_UNEQUAL, MAJOR, 0, 0, major as i32));

@@ -43,8 +43,8 @@ pub(crate) struct Hierarchy {
     pub(crate) controllers: Vec<String>,
     /// The name of a cgroup v1 hierarchy without controllers.
     pub(crate) name: Option<String>,
-    /// Containers need not join it, since nothing manages processes by it: a v2 hierarchy alongside v1 ones, with this
-    /// process in its root. Joining it is slow.
+    /// Whether containers need not join this hierarchy, because nothing uses it to manage processes. That is the case for a v2 hierarchy
+    /// alongside v1 hierarchies, if this process is in its root cgroup. Joining it is slow.
     pub(crate) optional: bool,
     /// Directory name of the mount point.
     directory: String,
@@ -81,8 +81,8 @@ impl Hierarchy {
     }
 }
 
-/// Set before this process enters its own cgroup namespace, where discovery would give wrong results, and by a shim, to
-/// avoid repeated discovery.
+/// The cached result of discovery. It is set before this process enters its own cgroup namespace, where discovery would give wrong results.
+/// A shim also sets it, to avoid repeated discovery.
 pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
@@ -91,52 +91,55 @@ pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
     if let Some(cached) = CACHED_HIERARCHIES.get() {
         return Ok(cached.clone());
     }
-    let mut found = read_mounted_hierarchies()?;
+    let mut hierarchies = read_mounted_hierarchies()?;
     let read_membership = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let is_users = in_user_namespace();
-    if is_users {
-        found = rootless_hierarchies(found, read_membership);
+    let is_rootless = in_user_namespace();
+    if is_rootless {
+        hierarchies = rootless_hierarchies(hierarchies, read_membership);
     }
-    for hierarchy in found.iter_mut().filter(|hierarchy| hierarchy.unified) {
+    for hierarchy in hierarchies.iter_mut().filter(|hierarchy| hierarchy.unified) {
         let path = hierarchy.base.join("cgroup.controllers");
-        let list = fs::read_to_string(&path).unwrap_or_default();
-        hierarchy.controllers = list.split_whitespace().map(str::to_owned).collect();
+        let controller_list = fs::read_to_string(&path).unwrap_or_default();
+        hierarchy.controllers = controller_list.split_whitespace().map(str::to_owned).collect();
     }
-    if found.is_empty() && !is_users {
+    if hierarchies.is_empty() && !is_rootless {
         return Err(KernelError::NoCgroup);
     }
-    if found.iter().any(|hierarchy| !hierarchy.unified && !hierarchy.controllers.is_empty()) {
-        let unmanaged = read_membership().lines().any(|line| line == "0::/");
-        for hierarchy in found.iter_mut().filter(|hierarchy| hierarchy.unified) {
-            hierarchy.optional = unmanaged;
+    if hierarchies.iter().any(|hierarchy| !hierarchy.unified && !hierarchy.controllers.is_empty()) {
+        let is_unmanaged = read_membership().lines().any(|line| line == "0::/");
+        for hierarchy in hierarchies.iter_mut().filter(|hierarchy| hierarchy.unified) {
+            hierarchy.optional = is_unmanaged;
         }
     }
-    Ok(found)
+    Ok(hierarchies)
 }
 
 /// The hierarchies visible to this process.
 pub(super) fn read_mounted_hierarchies() -> Result<Vec<Hierarchy>> {
-    let table = Path::new("/proc/self/mountinfo");
+    let mountinfo_path = Path::new("/proc/self/mountinfo");
     // `/proc/self/cgroup` has one line per hierarchy.
-    let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |membership| membership.lines().count());
-    let read = fs::File::open(table).and_then(|file| read_hierarchies(BufReader::with_capacity(PAGE, file), all));
-    read.map_err(cgroup_error("look for", table))
+    let expected_count =
+        fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |membership| membership.lines().count());
+    let read_result = fs::File::open(mountinfo_path)
+        .and_then(|file| read_hierarchies(BufReader::with_capacity(PAGE, file), expected_count));
+    read_result.map_err(cgroup_error("look for", mountinfo_path))
 }
 
 /// The part of the host's hierarchies that is delegated to a rootless user. If there is none, the user's systemd may
 /// provide a scope that has one.
-fn rootless_hierarchies(found: Vec<Hierarchy>, read_membership: impl Fn() -> String) -> Vec<Hierarchy> {
-    /// A second caller finds the process already moved by the first.
+fn rootless_hierarchies(hierarchies: Vec<Hierarchy>, read_membership: impl Fn() -> String) -> Vec<Hierarchy> {
+    /// Serializes the move into a systemd scope, so that a second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
     let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
-    let part =
-        |found| find_delegated_subtree(found, &read_membership(), |procs| access(procs, AccessFlags::W_OK).is_ok());
-    let delegated = part(found.clone());
-    if !delegated.is_empty() || !matches!(found.as_slice(), [Hierarchy { unified: true, .. }]) {
+    let find_subtree = |hierarchies| {
+        find_delegated_subtree(hierarchies, &read_membership(), |procs| access(procs, AccessFlags::W_OK).is_ok())
+    };
+    let delegated = find_subtree(hierarchies.clone());
+    if !delegated.is_empty() || !matches!(hierarchies.as_slice(), [Hierarchy { unified: true, .. }]) {
         return delegated;
     }
     match systemd::enter_users_scope() {
-        Ok(()) => part(found),
+        Ok(()) => find_subtree(hierarchies),
         Err(failure) => {
             tracing::debug!(%failure, "no cgroups are delegated to the user");
             delegated
@@ -147,43 +150,43 @@ fn rootless_hierarchies(found: Vec<Hierarchy>, read_membership: impl Fn() -> Str
 /// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
 /// topmost writable cgroup above this process's `membership`: processes cannot be moved through cgroups of other users.
 fn find_delegated_subtree(
-    mut found: Vec<Hierarchy>,
+    mut hierarchies: Vec<Hierarchy>,
     membership: &str,
     is_writable: impl Fn(&Path) -> bool,
 ) -> Vec<Hierarchy> {
     let membership =
         membership.lines().find_map(|line| line.strip_prefix("0::/")).filter(|membership| !membership.contains(".."));
-    let ([Hierarchy { unified: true, base, .. }], Some(membership)) = (found.as_mut_slice(), membership) else {
+    let ([Hierarchy { unified: true, base, .. }], Some(membership)) = (hierarchies.as_mut_slice(), membership) else {
         return Vec::new();
     };
-    let inner = base.join(membership);
-    let ancestors = inner.ancestors().take_while(|path| path.starts_with(&*base));
-    let Some(top) = ancestors.take_while(|path| is_writable(&path.join("cgroup.procs"))).last() else {
+    let current_cgroup = base.join(membership);
+    let ancestors = current_cgroup.ancestors().take_while(|path| path.starts_with(&*base));
+    let Some(delegated_root) = ancestors.take_while(|path| is_writable(&path.join("cgroup.procs"))).last() else {
         return Vec::new();
     };
-    *base = top.to_owned();
-    found
+    *base = delegated_root.to_owned();
+    hierarchies
 }
 
-/// Reads hierarchies from a mount table, stopping once `all` are found: all containers' mounts follow, and the kernel
-/// generates each line on demand.
-fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
-    let mut found: Vec<Hierarchy> = Vec::new();
-    for line in table.split(b'\n') {
+/// Reads hierarchies from a mount table, and stops once `expected_count` are found. Stopping early saves time, because the mounts of all
+/// containers follow and the kernel generates each line on demand.
+fn read_hierarchies(mountinfo: impl BufRead, expected_count: usize) -> io::Result<Vec<Hierarchy>> {
+    let mut hierarchies: Vec<Hierarchy> = Vec::new();
+    for line in mountinfo.split(b'\n') {
         let Some(hierarchy) = parse_mountinfo_line(&String::from_utf8_lossy(&line?)) else { continue };
         let is_duplicate = |other: &Hierarchy| {
             other.unified == hierarchy.unified
                 && other.controllers == hierarchy.controllers
                 && other.name == hierarchy.name
         };
-        if !found.iter().any(is_duplicate) {
-            found.push(hierarchy);
+        if !hierarchies.iter().any(is_duplicate) {
+            hierarchies.push(hierarchy);
         }
-        if found.len() == all {
+        if hierarchies.len() == expected_count {
             break;
         }
     }
-    Ok(found)
+    Ok(hierarchies)
 }
 
 /// Parses a line of proc_pid_mountinfo(5) into a hierarchy.

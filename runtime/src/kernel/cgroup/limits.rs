@@ -26,8 +26,8 @@ pub(super) fn memory_plus_swap_limit(limits: &CgroupLimits) -> Option<i64> {
 }
 
 fn apply_v1_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
-    let of_memory = [limits.memory, limits.memory_reservation, limits.memory_swappiness];
-    if of_memory.iter().any(Option::is_some) || limits.oom_kill_disable {
+    let memory_settings = [limits.memory, limits.memory_reservation, limits.memory_swappiness];
+    if memory_settings.iter().any(Option::is_some) || limits.oom_kill_disable {
         apply_v1_memory_limits(&paths.require_controller_directory("memory", "a memory limit")?, limits, warnings)?;
     }
     if let Some(period) = limits.cpu_period {
@@ -52,23 +52,23 @@ fn apply_v1_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
 
 fn apply_v1_memory_limits(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let limit = directory.join("memory.limit_in_bytes");
-    let both = directory.join("memory.memsw.limit_in_bytes");
+    let memsw_file = directory.join("memory.memsw.limit_in_bytes");
     if let Some(memory) = limits.memory {
-        let swap = memory_plus_swap_limit(limits).filter(|_| both.exists());
+        let swap = memory_plus_swap_limit(limits).filter(|_| memsw_file.exists());
         if swap.is_none() && limits.memory_swap.is_some_and(|swap| swap != 0 && swap != -1) {
             warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
         }
         // Order the writes so that the memory limit never exceeds memory plus swap, even temporarily.
-        let grows = swap.is_some_and(|swap| {
-            let now: u64 = read_number(&both);
-            swap < 0 || swap as u64 > now
+        let is_increase = swap.is_some_and(|swap| {
+            let current_limit: u64 = read_number(&memsw_file);
+            swap < 0 || swap as u64 > current_limit
         });
-        if let (Some(swap), true) = (swap, grows) {
-            write_cgroup_file(&both, &swap.to_string())?;
+        if let (Some(swap), true) = (swap, is_increase) {
+            write_cgroup_file(&memsw_file, &swap.to_string())?;
         }
         write_cgroup_file(&limit, &memory.to_string())?;
-        if let (Some(swap), false) = (swap, grows) {
-            write_cgroup_file(&both, &swap.to_string())?;
+        if let (Some(swap), false) = (swap, is_increase) {
+            write_cgroup_file(&memsw_file, &swap.to_string())?;
         }
     }
     if let Some(reservation) = limits.memory_reservation {
@@ -102,8 +102,8 @@ fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
         write_cgroup_file(&directory.join("memory.max"), &format_limit_or_max(memory))?;
         let swap_file = directory.join("memory.swap.max");
         match memory_plus_swap_limit(limits) {
-            Some(both) if swap_file.exists() => {
-                let swap = if both < 0 { -1 } else { (both - memory).max(0) };
+            Some(memory_plus_swap) if swap_file.exists() => {
+                let swap = if memory_plus_swap < 0 { -1 } else { (memory_plus_swap - memory).max(0) };
                 write_cgroup_file(&swap_file, &format_limit_or_max(swap))?;
             }
             Some(_) if limits.memory_swap.is_some_and(|swap| swap > 0) => {
@@ -116,9 +116,9 @@ fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
         let directory = paths.require_controller_directory("memory", "a memory reservation")?;
         write_cgroup_file(&directory.join("memory.low"), &format_limit_or_max(reservation))?;
     }
-    let unknown =
+    let unsupported_flags =
         [("oom-kill-disable", limits.oom_kill_disable), ("memory-swappiness", limits.memory_swappiness.is_some())];
-    for (flag, _) in unknown.into_iter().filter(|(_, is_set)| *is_set) {
+    for (flag, _) in unsupported_flags.into_iter().filter(|(_, is_set)| *is_set) {
         warnings.push(format!("cgroup version 2 does not support --{flag}: discarded"));
     }
     if limits.cpu_quota.is_some() || limits.cpu_period.is_some() {
@@ -217,10 +217,10 @@ fn move_processes_to_leaf(directory: &Path) -> Result<()> {
         }
         _ => {}
     }
-    let (from, to) = (directory.join("cgroup.procs"), leaf.join("cgroup.procs"));
-    let list = fs::read_to_string(&from).map_err(cgroup_error("read", &from))?;
-    for pid in list.lines() {
-        match write_cgroup_file(&to, pid) {
+    let (source_procs, leaf_procs) = (directory.join("cgroup.procs"), leaf.join("cgroup.procs"));
+    let pid_list = fs::read_to_string(&source_procs).map_err(cgroup_error("read", &source_procs))?;
+    for pid in pid_list.lines() {
+        match write_cgroup_file(&leaf_procs, pid) {
             Err(KernelError::Cgroup { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
         }

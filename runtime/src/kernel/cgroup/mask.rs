@@ -30,8 +30,8 @@ pub(crate) enum CgroupMask {
         /// Whether v2 was mounted for this purpose, because it is not the host's only hierarchy.
         is_mounted: bool,
     },
-    /// The hierarchies are unmounted in a copy of the mount namespace. This is the original, which keeps them for the
-    /// mounts of the container's next run.
+    /// The hierarchies are unmounted in a copy of the mount namespace. The file is the original mount namespace, which keeps the
+    /// hierarchies for the mounts of the container's next run.
     Apart(File),
 }
 
@@ -41,21 +41,22 @@ impl CgroupMask {
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
-        let found = discover_hierarchies()?;
+        let hierarchies = discover_hierarchies()?;
         // On a host without cgroup v2, mounting it once would make every process appear in a v2 cgroup from then on.
-        let cover = match in_user_namespace() || !found.iter().any(|it| it.unified) && !has_v1_mount_outside_root() {
-            true => Self::in_private_namespace(found),
+        let mask = match in_user_namespace() || !hierarchies.iter().any(|it| it.unified) && !has_v1_mount_outside_root()
+        {
+            true => Self::in_private_namespace(hierarchies),
             false => Self::with_dummy_v2_path(directory),
         };
-        cover.map_err(cgroup_error("hide", Path::new(ROOT)))
+        mask.map_err(cgroup_error("hide", Path::new(ROOT)))
     }
 
-    fn in_private_namespace(found: Vec<Hierarchy>) -> io::Result<Self> {
-        let original = File::open("/proc/self/ns/mnt")?;
+    fn in_private_namespace(hierarchies: Vec<Hierarchy>) -> io::Result<Self> {
+        let original_namespace = File::open("/proc/self/ns/mnt")?;
         unshare(CloneFlags::CLONE_NEWNS)?;
-        let cover = Self::Apart(original);
-        unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| found))?;
-        Ok(cover)
+        let mask = Self::Apart(original_namespace);
+        unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| hierarchies))?;
+        Ok(mask)
     }
 
     /// With v2, libcontainer does not read the mount table, as it does for each v1 controller. It writes its PID to
@@ -65,15 +66,15 @@ impl CgroupMask {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let up = Path::new(ROOT).components().skip(1).map(|_| Path::new(".."));
-        let path = up.collect::<PathBuf>().join(directory.strip_prefix("/").map_err(io::Error::other)?);
+        let parent_components = Path::new(ROOT).components().skip(1).map(|_| Path::new(".."));
+        let path = parent_components.collect::<PathBuf>().join(directory.strip_prefix("/").map_err(io::Error::other)?);
         if statfs(ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC {
             return Ok(Self::Detour { path, is_mounted: false });
         }
-        let original = File::open("/proc/self/ns/cgroup")?;
-        let cover = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
-        setns(original, CloneFlags::CLONE_NEWCGROUP)?;
-        Ok(cover?)
+        let original_namespace = File::open("/proc/self/ns/cgroup")?;
+        let mask = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
+        setns(original_namespace, CloneFlags::CLONE_NEWCGROUP)?;
+        Ok(mask?)
     }
 
     /// The cgroup path to give libcontainer; `None` if any path will do.
@@ -87,12 +88,12 @@ impl CgroupMask {
 
 impl Drop for CgroupMask {
     fn drop(&mut self) {
-        let lifted = match self {
+        let unmask_result = match self {
             Self::Detour { is_mounted: false, .. } => Ok(()),
             Self::Detour { .. } => umount2(ROOT, MntFlags::MNT_DETACH),
-            Self::Apart(original) => setns(original, CloneFlags::CLONE_NEWNS),
+            Self::Apart(original_namespace) => setns(original_namespace, CloneFlags::CLONE_NEWNS),
         };
-        if let Err(errno) = lifted {
+        if let Err(errno) = unmask_result {
             tracing::warn!(%errno, "cannot unmask the cgroup hierarchies");
         }
     }
@@ -107,21 +108,21 @@ fn mount_cgroup2_read_only() -> nix::Result<()> {
 
 /// Whether a v1 hierarchy is mounted outside the usual cgroup root.
 fn has_v1_mount_outside_root() -> bool {
-    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    table.lines().filter_map(|line| line.split_once(" - cgroup ")).any(|(mount, _)| {
+    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    mountinfo.lines().filter_map(|line| line.split_once(" - cgroup ")).any(|(mount, _)| {
         mount.split(' ').nth(4).is_some_and(|path| !Path::new(&unescape_mount_path(path)).starts_with(ROOT))
     })
 }
 
 /// Unmounts the hierarchies in this mount namespace.
-fn unmount_hierarchies(found: &[Hierarchy]) -> io::Result<()> {
+fn unmount_hierarchies(hierarchies: &[Hierarchy]) -> io::Result<()> {
     let unmount = |path: &Path| match umount2(path, MntFlags::MNT_DETACH) {
         Err(nix::Error::EINVAL) => Ok(()),
-        unmounted => unmounted,
+        unmount_result => unmount_result,
     };
     unmount(Path::new(ROOT))?;
     // Usually these were already unmounted with their common parent directory.
-    for Hierarchy { base, .. } in found.iter().filter(|it| it.base != Path::new(ROOT) && it.base.exists()) {
+    for Hierarchy { base, .. } in hierarchies.iter().filter(|it| it.base != Path::new(ROOT) && it.base.exists()) {
         unmount(base)?;
     }
     Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|remaining| !remaining.unified) {

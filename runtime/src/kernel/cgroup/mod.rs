@@ -96,15 +96,15 @@ pub(crate) fn write_cgroup_file(path: &Path, value: &str) -> Result<()> {
 
 /// Writes each value separately: the kernel accepts one value per write.
 fn write_values_separately(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
-    let written = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
+    let write_result = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
         values.into_iter().try_for_each(|value| io::Write::write_all(&mut file, value.as_ref().as_bytes()))
     });
-    written.map_err(cgroup_error("write", path))
+    write_result.map_err(cgroup_error("write", path))
 }
 
 /// Whether containers get cgroups at all: in rootless mode they do not unless cgroups are delegated.
 pub fn are_available() -> bool {
-    discover_hierarchies().is_ok_and(|found| !found.is_empty())
+    discover_hierarchies().is_ok_and(|hierarchies| !hierarchies.is_empty())
 }
 
 impl Paths {
@@ -119,25 +119,27 @@ impl Paths {
     /// As [`Self::find`], for a running container. A rootless container started without delegated cgroups has none,
     /// even if the user has some now.
     pub(crate) fn find_for_running(path: &CgroupPath) -> Result<Self> {
-        let mut found = Self::find(path)?;
-        if in_user_namespace() && !found.directories().any(|directory| directory.exists()) {
-            found.hierarchies.clear();
+        let mut paths = Self::find(path)?;
+        if in_user_namespace() && !paths.directories().any(|directory| directory.exists()) {
+            paths.hierarchies.clear();
         }
-        Ok(found)
+        Ok(paths)
     }
 
     /// Like [`Self::find`], with the hierarchies already known.
     pub(crate) fn find_in_hierarchies(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
-        let parent: Vec<String> = path.parent.split('/').filter(|part| !part.is_empty()).map(str::to_owned).collect();
-        let bad = |part: &str| part.is_empty() || part == "." || part == ".." || part.contains('/');
-        if parent.iter().any(|part| bad(part)) || bad(&path.name) {
+        let parent: Vec<String> =
+            path.parent.split('/').filter(|component| !component.is_empty()).map(str::to_owned).collect();
+        let is_invalid =
+            |component: &str| component.is_empty() || component == "." || component == ".." || component.contains('/');
+        if parent.iter().any(|component| is_invalid(component)) || is_invalid(&path.name) {
             return Err(KernelError::Config(format!("invalid cgroup path {:?} / {:?}", path.parent, path.name)));
         }
-        let legacy = hierarchies.iter().any(|h| !h.unified && !h.controllers.is_empty());
-        Ok(Self { version: if legacy { 1 } else { 2 }, hierarchies, parent, name: path.name.clone() })
+        let has_v1_controllers = hierarchies.iter().any(|h| !h.unified && !h.controllers.is_empty());
+        Ok(Self { version: if has_v1_controllers { 1 } else { 2 }, hierarchies, parent, name: path.name.clone() })
     }
 
-    /// 1 (also for the hybrid layout) or 2.
+    /// The cgroup version: 1 (also for the hybrid layout) or 2.
     pub(crate) fn version(&self) -> u8 {
         self.version
     }
@@ -175,11 +177,11 @@ impl Paths {
 
     /// Checks that cgroups can be created.
     pub(crate) fn check_writable(&self) -> Result<()> {
-        let writable = |hierarchy: &Hierarchy| {
+        let check_access = |hierarchy: &Hierarchy| {
             access(&hierarchy.base, AccessFlags::W_OK)
                 .map_err(|error| cgroup_error("write to", &hierarchy.base)(error.into()))
         };
-        self.hierarchies.iter().try_for_each(writable)
+        self.hierarchies.iter().try_for_each(check_access)
     }
 
     /// Recreates the cgroups and sets the limits, removing any leftovers of a killed predecessor.
@@ -214,8 +216,8 @@ impl Paths {
 
     fn recreate_using_remover(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional) {
-            let fresh = self.make_directory(hierarchy)?;
-            if !fresh {
+            let is_new = self.make_directory(hierarchy)?;
+            if !is_new {
                 remove(self)?;
                 return self.recreate_using_remover(remove);
             }
@@ -276,8 +278,11 @@ impl Paths {
 
     /// Each v1 hierarchy's name inside containers, with the container's directory in it.
     pub(crate) fn v1_directories(&self) -> Vec<(String, PathBuf)> {
-        let legacy = self.hierarchies.iter().filter_map(|hierarchy| Some((hierarchy.to_v1_mount()?, hierarchy)));
-        legacy.map(|(inside, hierarchy)| (inside.directory, self.directory(hierarchy))).collect()
+        let v1_hierarchies =
+            self.hierarchies.iter().filter_map(|hierarchy| Some((hierarchy.to_v1_mount()?, hierarchy)));
+        v1_hierarchies
+            .map(|(container_mount, hierarchy)| (container_mount.directory, self.directory(hierarchy)))
+            .collect()
     }
 
     /// Creates the missing cgroups and leaves existing ones unchanged.
@@ -289,13 +294,13 @@ impl Paths {
     /// Creates the directory and its parents in one hierarchy. Returns false if it already existed.
     fn make_directory(&self, hierarchy: &Hierarchy) -> Result<bool> {
         let mut path = hierarchy.base.clone();
-        let mut fresh = false;
-        for part in self.parent.iter().chain([&self.name]) {
+        let mut is_new = false;
+        for component in self.parent.iter().chain([&self.name]) {
             if self.version == 2 && hierarchy.unified {
                 limits::enable_subtree_controllers(&path, &hierarchy.controllers, path == hierarchy.base)?;
             }
-            path.push(part);
-            fresh = match fs::create_dir(&path) {
+            path.push(component);
+            is_new = match fs::create_dir(&path) {
                 Ok(()) => true,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
                 Err(error) => return Err(cgroup_error("create", &path)(error)),
@@ -304,7 +309,7 @@ impl Paths {
                 limits::inherit_cpuset(&path)?;
             }
         }
-        Ok(fresh)
+        Ok(is_new)
     }
 
     /// Opens the files through which a single-threaded process joins the cgroups, by writing `0` to each.
@@ -314,7 +319,7 @@ impl Paths {
         self.open_sub_cgroup_join_handles(&[])
     }
 
-    /// The same for the named sub-cgroups of the container; the last one for each hierarchy wins.
+    /// Like `open_join_handles`, for the named sub-cgroups of the container. If several apply to a hierarchy, the last one wins.
     pub(crate) fn open_sub_cgroup_join_handles(&self, sub: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
         let unknown = |sub: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| sub.applies_to_hierarchy(hierarchy));
         if let Some(unknown) = sub.iter().find(unknown) {
@@ -323,8 +328,8 @@ impl Paths {
         let mut handles = Vec::with_capacity(self.hierarchies.len());
         for hierarchy in &self.hierarchies {
             let file = if hierarchy.unified { "cgroup.procs" } else { "tasks" };
-            let inner = sub.iter().rev().find(|sub| sub.applies_to_hierarchy(hierarchy));
-            let path = self.directory(hierarchy).join(inner.map_or(Path::new(""), |sub| &sub.path)).join(file);
+            let sub_cgroup = sub.iter().rev().find(|sub| sub.applies_to_hierarchy(hierarchy));
+            let path = self.directory(hierarchy).join(sub_cgroup.map_or(Path::new(""), |sub| &sub.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
                 Ok(handle) => handles.push(handle),
                 // The container was created without this optional hierarchy.
@@ -339,8 +344,8 @@ impl Paths {
     pub(crate) fn open_join_handle_at(&self, path: &Path) -> Option<OwnedFd> {
         let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified)?;
         let directory = unified.base.join(path);
-        let plain = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
-        if !plain || !directory.starts_with(self.directory(unified)) {
+        let is_plain_path = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
+        if !is_plain_path || !directory.starts_with(self.directory(unified)) {
             return None;
         }
         let flags = OFlag::O_WRONLY | OFlag::O_CLOEXEC;
@@ -358,16 +363,16 @@ impl Paths {
     /// The PIDs of all the container's processes, in this process's PID namespace.
     ///
     /// # Errors
-    /// The cgroup cannot be read. That it does not exist is no error: there are no processes.
+    /// The cgroup cannot be read. A missing cgroup is not an error, and has no processes.
     pub fn processes(&self) -> Result<Vec<i32>> {
         // One hierarchy would normally do, but read all: a killed predecessor may have got only halfway through them.
-        let mut found = Vec::new();
+        let mut pids = Vec::new();
         for directory in self.directories() {
-            collect_processes(&directory, &mut found)?;
+            collect_processes(&directory, &mut pids)?;
         }
-        found.sort_unstable();
-        found.dedup();
-        Ok(found)
+        pids.sort_unstable();
+        pids.dedup();
+        Ok(pids)
     }
 
     /// Sends a signal to every process. See [`super::kill_all`].
@@ -405,12 +410,12 @@ impl Paths {
     }
 
     fn remove_cgroups_with_timeout(&self, timeout: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
-        let end = Instant::now() + timeout;
-        let mut remaining: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
+        let deadline = Instant::now() + timeout;
+        let mut remaining_dirs: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
         let mut pause = Duration::from_micros(200);
         loop {
             let mut failure = None;
-            remaining.retain(|directory| match remove_cgroup_tree(directory) {
+            remaining_dirs.retain(|directory| match remove_cgroup_tree(directory) {
                 Ok(()) => false,
                 Err(error) => {
                     failure = Some(error);
@@ -420,7 +425,7 @@ impl Paths {
             let Some(error) = failure else {
                 return Ok(());
             };
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err(error);
             }
             clear()?;
@@ -434,11 +439,11 @@ impl Paths {
         if let Err(error) = self.set_frozen(true) {
             tracing::debug!(%error, "cannot freeze the processes before killing them");
         }
-        let killed = self.signal_all_processes(Signal::SIGKILL);
+        let kill_result = self.signal_all_processes(Signal::SIGKILL);
         if let Err(error) = self.thaw() {
             tracing::debug!(%error, "cannot thaw the processes");
         }
-        killed
+        kill_result
     }
 
     /// Freezes all processes (`pause`). Returns once they are frozen.
@@ -447,13 +452,13 @@ impl Paths {
     /// The host has no freezer, or freezing took over 5 seconds (the cgroup is then thawed).
     pub fn freeze(&self) -> Result<()> {
         let path = self.set_frozen(true)?;
-        let end = Instant::now() + FREEZE_AND_KILL_TIMEOUT;
+        let deadline = Instant::now() + FREEZE_AND_KILL_TIMEOUT;
         loop {
             let state = fs::read_to_string(&path).map_err(cgroup_error("read", &path))?;
             if state.trim() == "FROZEN" || state.lines().any(|line| line == "frozen 1") {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 self.thaw()?;
                 let timed_out = io::Error::from(io::ErrorKind::TimedOut);
                 return Err(cgroup_error("freeze", &path)(timed_out));
@@ -520,25 +525,26 @@ impl Paths {
     }
 }
 
-/// Moves this process from its caller's cgroups into skep's own below `parent`, so that a shim neither dies with the
-/// session or service that started it nor counts against their limits. Also moves `others`, which the container depends
-/// on. The caller must be single-threaded.
+/// Moves this process from its caller's cgroups into skep's own below `parent`, so that a shim neither dies with the session or service
+/// that started it nor counts against their limits. Also moves the processes in `helper_pids`, which the container depends on. The caller
+/// must be single-threaded.
 ///
 /// On failure the process stays in its cgroups: later cgroup operations will report the cause.
-pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
-    if let Ok(found) = discover_hierarchies() {
-        discover::CACHED_HIERARCHIES.get_or_init(|| found);
+pub(crate) fn move_to_shim_cgroup(parent: &str, helper_pids: &[i32]) {
+    if let Ok(hierarchies) = discover_hierarchies() {
+        discover::CACHED_HIERARCHIES.get_or_init(|| hierarchies);
     }
-    let moved = Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
-        let handles = shims.open_join_handles().or_else(|_| {
-            shims.create_missing_cgroups()?;
-            shims.open_join_handles()
-        })?;
-        join_cgroups(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
-        Ok(handles)
-    });
-    match moved {
-        Ok(handles) => others.iter().for_each(|pid| move_process_to_cgroups(&handles, *pid)),
+    let move_result =
+        Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
+            let handles = shims.open_join_handles().or_else(|_| {
+                shims.create_missing_cgroups()?;
+                shims.open_join_handles()
+            })?;
+            join_cgroups(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
+            Ok(handles)
+        });
+    match move_result {
+        Ok(handles) => helper_pids.iter().for_each(|pid| move_process_to_cgroups(&handles, *pid)),
         Err(error) => tracing::warn!(error = %DisplayChain(&error), "cannot leave the caller's cgroups"),
     }
 }
@@ -546,13 +552,13 @@ pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
 /// Moves another process into the cgroups.
 fn move_process_to_cgroups(handles: &[OwnedFd], pid: i32) {
     let number = pid.to_string();
-    let joined = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
-    if let Err(errno) = joined {
+    let join_result = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
+    if let Err(errno) = join_result {
         tracing::warn!(pid, %errno, "cannot move the process out of the caller's cgroups");
     }
 }
 
-/// Joins, by handles from [`Paths::open_join_handles`]. The caller has a single thread.
+/// Moves this process into the cgroups, using handles from [`Paths::open_join_handles`]. The caller must be single-threaded.
 pub(crate) fn join_cgroups(handles: &[impl AsFd]) -> io::Result<()> {
     for handle in handles {
         nix::unistd::write(handle, b"0")?;
@@ -569,27 +575,29 @@ fn missing_controller_error(controller: &str, feature: &'static str) -> KernelEr
 }
 
 fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut directories = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            found.push(entry.path());
+            directories.push(entry.path());
         }
     }
-    Ok(found)
+    Ok(directories)
 }
 
-fn collect_processes(directory: &Path, found: &mut Vec<i32>) -> Result<()> {
+fn collect_processes(directory: &Path, pids: &mut Vec<i32>) -> Result<()> {
     let path = directory.join("cgroup.procs");
     match fs::read_to_string(&path) {
-        Ok(list) => found.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0)),
+        Ok(pid_list) => {
+            pids.extend(pid_list.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0))
+        }
         Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
         // A threaded cgroup: its processes are listed in an ancestor.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
         Err(error) => return Err(cgroup_error("read", &path)(error)),
     }
     match subdirectories(directory) {
-        Ok(children) => children.iter().try_for_each(|path| collect_processes(path, found)),
+        Ok(children) => children.iter().try_for_each(|path| collect_processes(path, pids)),
         Err(error) if is_cgroup_removed_error(&error) => Ok(()),
         Err(error) => Err(cgroup_error("read", directory)(error)),
     }

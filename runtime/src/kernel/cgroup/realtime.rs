@@ -17,9 +17,11 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
     if runtime.is_none() && period.is_none() {
         return Ok(());
     }
-    let missing = || KernelError::Config("the kernel does not support CPU real-time scheduler".to_owned());
-    let cpu_dir =
-        paths.controller_directory("cpu").filter(|cpu_dir| cpu_dir.join(RUNTIME).exists()).ok_or_else(missing)?;
+    let unsupported_error = || KernelError::Config("the kernel does not support CPU real-time scheduler".to_owned());
+    let cpu_dir = paths
+        .controller_directory("cpu")
+        .filter(|cpu_dir| cpu_dir.join(RUNTIME).exists())
+        .ok_or_else(unsupported_error)?;
     if let Some(period) = period {
         write_cgroup_file(&cpu_dir.join(PERIOD), &period.to_string())?;
     }
@@ -32,15 +34,16 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
 /// Raises the real-time runtime of skep's cgroups above `cpu_dir` (nearest first) to what their children need. If the host
 /// has too little, the kernel reports that for the container's cgroup.
 fn raise_ancestor_runtime(cpu_dir: &Path, ancestors: &[PathBuf], runtime: u64) {
-    let mut needed = Vec::new();
+    let mut required_runtimes = Vec::new();
     let (mut descendant, mut required) = (cpu_dir, runtime);
     for ancestor in ancestors {
-        let others = subdirectories(ancestor).unwrap_or_default().into_iter().filter(|child| child != descendant);
-        required += others.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
-        needed.push((ancestor.join(RUNTIME), required));
+        let siblings = subdirectories(ancestor).unwrap_or_default().into_iter().filter(|child| child != descendant);
+        required += siblings.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
+        required_runtimes.push((ancestor.join(RUNTIME), required));
         descendant = ancestor;
     }
-    for (file, required) in needed.into_iter().rev().filter(|(file, required)| read_number(file) < *required) {
+    for (file, required) in required_runtimes.into_iter().rev().filter(|(file, required)| read_number(file) < *required)
+    {
         if let Err(error) = write_cgroup_file(&file, &required.to_string()) {
             tracing::debug!(%error, "cannot raise the real-time runtime of a parent cgroup");
         }

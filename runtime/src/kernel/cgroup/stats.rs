@@ -105,14 +105,16 @@ impl Paths {
         let mut usage = Usage::default();
         let (memory, inactive) = match self.version() {
             1 => {
-                usage.cpu_ns =
-                    self.controller_directory("cpuacct").map_or(0, |at| read_number(&at.join("cpuacct.usage")));
+                usage.cpu_ns = self
+                    .controller_directory("cpuacct")
+                    .map_or(0, |cgroup_dir| read_number(&cgroup_dir.join("cpuacct.usage")));
                 ("memory.usage_in_bytes", "total_inactive_file")
             }
             _ => {
                 let directory = self.unified_directory();
-                usage.cpu_ns =
-                    directory.map_or(0, |at| read_keyed_value(&at.join("cpu.stat"), "usage_usec")).saturating_mul(1000);
+                usage.cpu_ns = directory
+                    .map_or(0, |cgroup_dir| read_keyed_value(&cgroup_dir.join("cpu.stat"), "usage_usec"))
+                    .saturating_mul(1000);
                 ("memory.current", "inactive_file")
             }
         };
@@ -143,10 +145,13 @@ impl Paths {
 
     fn read_block_io_stats(&self) -> Vec<BlockTraffic> {
         if self.version() != 1 {
-            let text = self.controller_directory("io").and_then(|at| fs::read_to_string(at.join("io.stat")).ok());
+            let text = self
+                .controller_directory("io")
+                .and_then(|cgroup_dir| fs::read_to_string(cgroup_dir.join("io.stat")).ok());
             return parse_v2_block_stats(&text.unwrap_or_default());
         }
-        // BFQ counts only on the disks that it schedules, and has its file wherever it is loaded.
+        // BFQ counts I/O only on the disks that it schedules, but its statistics file exists whenever BFQ is loaded. So use the first file
+        // that has counters.
         let files = [
             "blkio.throttle.io_service_bytes_recursive",
             "blkio.throttle.io_service_bytes",
@@ -197,13 +202,13 @@ impl Paths {
         let mut stats = Stats::default();
         if let Some(directory) = self.unified_directory() {
             let text = fs::read_to_string(directory.join("cpu.stat")).unwrap_or_default();
-            let nanoseconds = |name: &str| parse_keyed_value(&text, name).saturating_mul(1000);
-            stats.cpu_usage_ns = nanoseconds("usage_usec");
-            stats.cpu_user_ns = nanoseconds("user_usec");
-            stats.cpu_system_ns = nanoseconds("system_usec");
+            let read_nanoseconds = |name: &str| parse_keyed_value(&text, name).saturating_mul(1000);
+            stats.cpu_usage_ns = read_nanoseconds("usage_usec");
+            stats.cpu_user_ns = read_nanoseconds("user_usec");
+            stats.cpu_system_ns = read_nanoseconds("system_usec");
             stats.cpu_periods = parse_keyed_value(&text, "nr_periods");
             stats.cpu_throttled_periods = parse_keyed_value(&text, "nr_throttled");
-            stats.cpu_throttled_ns = nanoseconds("throttled_usec");
+            stats.cpu_throttled_ns = read_nanoseconds("throttled_usec");
         }
         if let Some(directory) = self.controller_directory("memory") {
             stats.memory_usage = read_number(&directory.join("memory.current"));
@@ -254,7 +259,7 @@ fn parse_device_number(text: &str) -> Option<(u32, u32)> {
 
 /// Parses lines like `8:0 Read 4096`, skipping totals and other operations.
 fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
-    let traffic = |line: &str| {
+    let parse_line = |line: &str| {
         let mut fields = line.split(' ');
         let (major, minor) = parse_device_number(fields.next()?)?;
         let is_written = match fields.next()? {
@@ -264,12 +269,12 @@ fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
         };
         Some(BlockTraffic { major, minor, is_written, bytes: fields.next()?.parse().ok()? })
     };
-    text.lines().filter_map(traffic).collect()
+    text.lines().filter_map(parse_line).collect()
 }
 
 /// Lines of `8:0 rbytes=4096 wbytes=0 rios=1 …`.
 fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
-    let traffic = |line: &str| {
+    let parse_line = |line: &str| {
         let (number, counters) = line.split_once(' ')?;
         let (major, minor) = parse_device_number(number)?;
         let bytes =
@@ -281,7 +286,7 @@ fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
             bytes: bytes(key),
         }))
     };
-    text.lines().filter_map(traffic).flatten().collect()
+    text.lines().filter_map(parse_line).flatten().collect()
 }
 
 #[cfg(test)]

@@ -84,16 +84,16 @@ impl Scope {
 
     /// The scope's path in each hierarchy: `a-b.slice` is in `a.slice`.
     pub(crate) fn cgroup_path(&self) -> Result<CgroupPath> {
-        let bad = || KernelError::Config(format!("invalid slice name: {}", self.slice));
-        let stem = self.slice.strip_suffix(".slice").ok_or_else(bad)?;
+        let invalid_slice_error = || KernelError::Config(format!("invalid slice name: {}", self.slice));
+        let stem = self.slice.strip_suffix(".slice").ok_or_else(invalid_slice_error)?;
         let mut parent = String::new();
         // `-.slice` is the root slice.
         if stem != "-" {
             if stem.contains('/') || stem.split('-').any(str::is_empty) {
-                return Err(bad());
+                return Err(invalid_slice_error());
             }
-            let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
-            ends.for_each(|end| parent.push_str(&format!("/{}.slice", &stem[..end])));
+            let prefix_ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
+            prefix_ends.for_each(|end| parent.push_str(&format!("/{}.slice", &stem[..end])));
         }
         Ok(CgroupPath { parent, name: self.name.clone() })
     }
@@ -101,15 +101,15 @@ impl Scope {
     /// Asks systemd to create the scope. The caller must be single-threaded.
     ///
     /// # Errors
-    /// [`KernelError::NoSystemd`], or it refuses.
+    /// [`KernelError::NoSystemd`], or systemd rejects the request.
     pub(crate) fn start(&self, container: &str, properties: Vec<Property>) -> Result<ScopePlaceholder> {
         let mut bus = connect_to_systemd().map_err(|failure| self.to_kernel_error("start", failure))?;
-        let holder =
+        let placeholder =
             ScopePlaceholder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
         let base_properties = [
             ("Description", Value::Text(format!("container {container}"))),
             ("Slice", Value::Text(self.slice.clone())),
-            ("PIDs", Value::Processes(vec![holder.pid.as_raw().unsigned_abs()])),
+            ("PIDs", Value::Processes(vec![placeholder.pid.as_raw().unsigned_abs()])),
             ("Delegate", Value::Flag(true)),
             ("DefaultDependencies", Value::Flag(false)),
             ("CPUAccounting", Value::Flag(true)),
@@ -125,17 +125,17 @@ impl Scope {
             body.write_empty_struct_array();
             bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)
         };
-        let started = match start() {
+        let start_result = match start() {
             // systemd keeps a failed unit for inspection; reset it and retry.
             Err(Failure::Refused { head, .. }) if head.contains("UnitExists") => {
                 self.call_cleanup_method("ResetFailedUnit", None);
                 start()
             }
-            started => started,
+            start_result => start_result,
         };
-        let arrived = started.and_then(|()| wait_until_in_scope(&self.name, holder.pid, || Ok(())));
-        arrived.map_err(|failure| self.to_kernel_error("start", failure))?;
-        Ok(holder)
+        let join_result = start_result.and_then(|()| wait_until_in_scope(&self.name, placeholder.pid, || Ok(())));
+        join_result.map_err(|failure| self.to_kernel_error("start", failure))?;
+        Ok(placeholder)
     }
 
     /// Sends changed limits to systemd.
@@ -186,14 +186,14 @@ impl Scope {
 /// Waits until a process is in its scope, since systemd replies before moving it. `check` fails once the move can no
 /// longer happen.
 fn wait_until_in_scope(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Failure>) -> Result<(), Failure> {
-    let end = Instant::now() + SYSTEMD_TIMEOUT;
+    let deadline = Instant::now() + SYSTEMD_TIMEOUT;
     let suffix = format!("/{scope}");
     loop {
         let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         if cgroups.lines().any(|line| line.ends_with(&suffix)) {
             return Ok(());
         }
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
         check()?;
@@ -283,22 +283,24 @@ impl Drop for ScopePlaceholder {
 /// Converts the limits that systemd supports to unit properties for this cgroup version.
 pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
     // systemd represents "no limit" as `u64::MAX`.
-    let number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
+    let to_number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
     let is_legacy = version == 1;
     let by_version = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
     let shares = limits.cpu_shares.map(|shares| if is_legacy { shares } else { weight_of_shares(shares) });
-    let block = limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
+    let io_weight =
+        limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
     let swap = memory_plus_swap_limit(limits).filter(|_| !is_legacy).zip(limits.memory);
-    let swap = swap.map(|(both, memory)| if both < 0 { -1 } else { (both - memory).max(0) });
+    let swap =
+        swap.map(|(memory_and_swap, memory)| if memory_and_swap < 0 { -1 } else { (memory_and_swap - memory).max(0) });
     let quota = limits.cpu_quota.map(|quota| quota_per_second(quota, limits.cpu_period.unwrap_or(100_000)));
     let candidates = [
-        (by_version("MemoryLimit", "MemoryMax"), limits.memory.map(number)),
-        ("MemoryLow", limits.memory_reservation.filter(|_| !is_legacy).map(number)),
-        ("MemorySwapMax", swap.map(number)),
-        ("TasksMax", limits.pids.map(number)),
+        (by_version("MemoryLimit", "MemoryMax"), limits.memory.map(to_number)),
+        ("MemoryLow", limits.memory_reservation.filter(|_| !is_legacy).map(to_number)),
+        ("MemorySwapMax", swap.map(to_number)),
+        ("TasksMax", limits.pids.map(to_number)),
         (by_version("CPUShares", "CPUWeight"), shares.map(Value::Number)),
         ("CPUQuotaPerSecUSec", quota.map(Value::Number)),
-        (by_version("BlockIOWeight", "IOWeight"), block.map(Value::Number)),
+        (by_version("BlockIOWeight", "IOWeight"), io_weight.map(Value::Number)),
     ];
     candidates.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
@@ -314,17 +316,18 @@ fn quota_per_second(quota: i64, period: u64) -> u64 {
     }
 }
 
-/// Device rules as unit properties: in v1, systemd manages devices and would otherwise allow them again. In v2 a BPF
-/// program does, which lives as long as the cgroup.
+/// Converts device rules to unit properties. In cgroup v1, systemd manages devices and would otherwise allow denied ones again. In v2 a BPF
+/// program enforces the rules, and it lives as long as the cgroup.
 pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
     let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
-    if version != 1 || last_of_all.is_some_and(|at| rules[at].allow) {
+    if version != 1 || last_of_all.is_some_and(|index| rules[index].allow) {
         return Vec::new();
     }
-    let table = fs::read_to_string("/proc/devices").unwrap_or_default();
-    let later = &rules[last_of_all.map_or(0, |at| at + 1)..];
-    let allowed = later.iter().filter(|rule| rule.allow);
-    let devices = allowed.filter_map(|rule| Some((device_specifier(rule, &table)?, rule.access.clone()))).collect();
+    let proc_devices = fs::read_to_string("/proc/devices").unwrap_or_default();
+    let effective_rules = &rules[last_of_all.map_or(0, |index| index + 1)..];
+    let allowed = effective_rules.iter().filter(|rule| rule.allow);
+    let devices =
+        allowed.filter_map(|rule| Some((device_specifier(rule, &proc_devices)?, rule.access.clone()))).collect();
     vec![("DevicePolicy", Value::Text("strict".to_owned())), ("DeviceAllow", Value::Devices(devices))]
 }
 

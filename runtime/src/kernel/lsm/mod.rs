@@ -43,7 +43,7 @@ impl Confinement {
     /// The confinement of a container's processes; `None` if unconfined. Called outside the container.
     ///
     /// # Errors
-    /// The container asks for what this host does not have.
+    /// The container requests a profile or label that this host does not support.
     pub(crate) fn for_container(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
         let security_label = match apparmor::resolve_profile(&config.apparmor, warnings)? {
             Some(profile) => SecurityLabel::AppArmor(profile),
@@ -63,7 +63,7 @@ impl Confinement {
         Ok(Self { processes: Rc::new(processes), label })
     }
 
-    /// The descriptor that [`apply_on_next_exec`](Self::enter) needs.
+    /// The descriptor that [`apply_on_next_exec`](Self::apply_on_next_exec) needs.
     pub(crate) fn proc_fd(&self) -> BorrowedFd<'_> {
         self.processes.as_fd()
     }

@@ -83,7 +83,7 @@ fn is_present() -> bool {
     Path::new(SELINUXFS).join("status").exists()
 }
 
-/// Containers stay confined if the file is unreadable, which `info` reports.
+/// Reads `selinux-enabled` from `daemon.json`. If the file is unreadable, containers stay confined and `info` reports the problem.
 fn read_switch() -> Option<Value> {
     daemon_json::read().ok()?.remove(SWITCH)
 }
@@ -152,12 +152,12 @@ pub(crate) fn drop_categories() -> io::Result<bool> {
         return Ok(false);
     };
     match fs::write(CURRENT, &context) {
-        // Without the policy module `unconfined`, a runtime has `setexec` but not `setcurrent`. That way is the second choice,
+        // Without the policy module `unconfined`, a runtime has `setexec` but not `setcurrent`. Using `setexec` is only the fallback,
         // because on a nosuid mount the kernel audits a denial before it allows the exec.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             fs::write("/proc/self/attr/exec", context).map(|()| true)
         }
-        written => written.map(|()| false),
+        write_result => write_result.map(|()| false),
     }
 }
 
@@ -220,11 +220,11 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
 
 /// Two MCS categories derived from a container's random ID.
 fn mcs_categories_for_id(id: &str) -> String {
-    let number = |from: usize| id.get(from..from + 4).and_then(|digits| u16::from_str_radix(digits, 16).ok());
-    let one = number(0).unwrap_or(0) % CATEGORIES;
-    let other = number(4).unwrap_or(1) % CATEGORIES;
-    let other = if other == one { (one + 1) % CATEGORIES } else { other };
-    format!("c{},c{}", one.min(other), one.max(other))
+    let hex_at = |offset: usize| id.get(offset..offset + 4).and_then(|digits| u16::from_str_radix(digits, 16).ok());
+    let first_category = hex_at(0).unwrap_or(0) % CATEGORIES;
+    let other = hex_at(4).unwrap_or(1) % CATEGORIES;
+    let other = if other == first_category { (first_category + 1) % CATEGORIES } else { other };
+    format!("c{},c{}", first_category.min(other), first_category.max(other))
 }
 
 /// Labels a file, or a directory with all that is below it except for mounts. Links are labelled, not followed.
@@ -268,7 +268,7 @@ fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
             continue;
         }
         match relabel_entry(&parent, OsStr::from_bytes(name.to_bytes()), label) {
-            // A running container has deleted it.
+            // A running container has deleted the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
         }

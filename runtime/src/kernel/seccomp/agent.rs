@@ -33,7 +33,7 @@ impl Agent {
         read_messages(channel, report, |report| report.failure.is_some() || has_loaded(report))
             .map_err(|source| KernelError::System { call: "recvmsg", source })?;
         let (Some(Step::Filtered(number)), Some(pid)) = (report.step, report.pid) else { return Ok(()) };
-        let hand_over = || -> io::Result<()> {
+        let send_to_agent = || -> io::Result<()> {
             let notify_fd = sys::duplicate_process_fd(pid, number)?;
             let agent = UnixStream::connect(&self.socket)?;
             status::send_with_fd(
@@ -43,7 +43,7 @@ impl Agent {
             )?;
             status::resume_child(channel)
         };
-        hand_over().map_err(|source| KernelError::File {
+        send_to_agent().map_err(|source| KernelError::File {
             action: "send the seccomp notification descriptor to the agent at",
             path: self.socket.clone(),
             source,

@@ -12,11 +12,11 @@ use sha2::{Digest, Sha256};
 
 use crate::kernel::sys::FilterInstruction;
 
-/// Changes when the compiler does.
+/// The cache format version. Change it whenever the filter compiler changes.
 const FORMAT: &str = concat!("skep filter 3 ", env!("CARGO_PKG_VERSION"));
 const HASH_LEN: usize = 32;
 const INSTRUCTION_LEN: usize = 8;
-/// Longest file worth reading: the kernel's limit of instructions.
+/// The maximum size of a cache file, derived from the kernel's limit on BPF instructions.
 const FILE_LEN_MAX: u64 = (HASH_LEN + 4096 * INSTRUCTION_LEN) as u64;
 
 /// Name of the file for a profile and a set of capabilities on the running kernel.

@@ -13,7 +13,7 @@ use super::profile::{
 };
 use crate::kernel::sys::FilterInstruction;
 
-/// Name, and numbers on x86_64, i386, aarch64 and arm.
+/// Each line has a system call's name, and its numbers on x86_64, i386, aarch64 and arm.
 const SYSCALL_TABLE: &str = include_str!("syscalls.txt");
 
 /// The kernel's own limit (BPF_MAXINSNS).
@@ -96,32 +96,32 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, archite
         SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture)).collect();
     syscalls.sort_by_key(|(_, number)| *number);
     let names: std::collections::HashSet<&str> = profile.syscall_names().collect();
-    let private = syscalls.split_off(syscalls.partition_point(|(_, number)| *number < ARM_PRIVATE));
-    let newest = syscalls.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
+    let arm_private_calls = syscalls.split_off(syscalls.partition_point(|(_, number)| *number < ARM_PRIVATE));
+    let highest_listed = syscalls.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
 
     // The first system call number of each range, and its outcome.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
-    let mut add = |start: u32, outcome: Outcome| {
-        ranges.pop_if(|(last, _)| *last == start);
-        if ranges.last().is_none_or(|(_, of_last)| *of_last != outcome) {
+    let mut add_range = |start: u32, outcome: Outcome| {
+        ranges.pop_if(|(last_start, _)| *last_start == start);
+        if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != outcome) {
             ranges.push((start, outcome));
         }
     };
-    let plain = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
-    add(0, plain(default));
-    for (name, number) in syscalls.iter().filter(|(_, number)| *number <= newest) {
-        add(*number, syscall_outcome(rules, name, default));
-        add(number + 1, plain(default));
+    let unconditional = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
+    add_range(0, unconditional(default));
+    for (name, number) in syscalls.iter().filter(|(_, number)| *number <= highest_listed) {
+        add_range(*number, syscall_outcome(rules, name, default));
+        add_range(number + 1, unconditional(default));
     }
     let is_permissive = matches!(default, ACTION_ALLOW | ACTION_LOG);
-    let unknown = if is_permissive { default } else { errno_action(libc::ENOSYS) };
-    add(newest + 1, plain(unknown));
-    for (name, number) in private {
-        add(number, syscall_outcome(rules, name, default));
-        add(number + 1, plain(unknown));
+    let unknown_syscall_action = if is_permissive { default } else { errno_action(libc::ENOSYS) };
+    add_range(highest_listed + 1, unconditional(unknown_syscall_action));
+    for (name, number) in arm_private_calls {
+        add_range(number, syscall_outcome(rules, name, default));
+        add_range(number + 1, unconditional(unknown_syscall_action));
     }
     if architecture == Architecture::X86_64 {
-        add(X32, plain(errno_action(libc::ENOSYS)));
+        add_range(X32, unconditional(errno_action(libc::ENOSYS)));
     }
     let mut program = vec![bpf_instruction(LOAD, 0, 0, NUMBER_OFFSET)];
     program.extend(compile_binary_search(&ranges));
@@ -183,9 +183,9 @@ fn compile_rule(conditions: &[Argument], action: u32) -> Program {
     let mut program = vec![bpf_instruction(RETURN, 0, 0, action)];
     for condition in conditions.iter().rev() {
         // The instructions after this condition are skipped when it does not hold.
-        let mut front = compile_condition(condition, program.len());
-        front.append(&mut program);
-        program = front;
+        let mut condition_code = compile_condition(condition, program.len());
+        condition_code.append(&mut program);
+        program = condition_code;
     }
     program
 }
@@ -194,52 +194,53 @@ fn compile_rule(conditions: &[Argument], action: u32) -> Program {
 fn compile_condition(condition: &Argument, skip_len: usize) -> Program {
     let offset = ARGUMENTS_OFFSET + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.
-    let (low, high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
+    let (load_low, load_high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
     let (value, skip_len) = (condition.value, skip_len as u8);
     let (value_low, value_high) = (value as u32, (value >> 32) as u32);
-    let greater = |code: u16, expected: bool| {
-        // Higher half greater: true; lower: false; equal: the lower half decides.
+    let compare_greater = |code: u16, expected: bool| {
+        // Compare the high 32 bits first. The comparison is true if they are greater and false if they are less. If they are equal, the low
+        // 32 bits decide.
         let (when_true, when_false) = if expected { (0, skip_len) } else { (skip_len, 0) };
         let to_true = |distance: u8| distance + when_true;
         let to_false = |distance: u8| distance + when_false;
         vec![
-            high,
+            load_high,
             bpf_instruction(JUMP_GREATER, to_true(3), 0, value_high),
             bpf_instruction(JUMP_EQUAL, 0, to_false(2), value_high),
-            low,
+            load_low,
             bpf_instruction(code, to_true(0), to_false(0), value_low),
         ]
     };
     match condition.op {
         Comparison::Equal => {
             vec![
-                high,
+                load_high,
                 bpf_instruction(JUMP_EQUAL, 0, 2 + skip_len, value_high),
-                low,
+                load_low,
                 bpf_instruction(JUMP_EQUAL, 0, skip_len, value_low),
             ]
         }
         Comparison::Unequal => vec![
-            high,
+            load_high,
             bpf_instruction(JUMP_EQUAL, 0, 2, value_high),
-            low,
+            load_low,
             bpf_instruction(JUMP_EQUAL, skip_len, 0, value_low),
         ],
         Comparison::MaskedEqual => {
             let expected = condition.value_two;
             vec![
-                high,
+                load_high,
                 bpf_instruction(AND, 0, 0, value_high),
                 bpf_instruction(JUMP_EQUAL, 0, 3 + skip_len, (expected >> 32) as u32),
-                low,
+                load_low,
                 bpf_instruction(AND, 0, 0, value_low),
                 bpf_instruction(JUMP_EQUAL, 0, skip_len, expected as u32),
             ]
         }
-        Comparison::Greater => greater(JUMP_GREATER, true),
-        Comparison::GreaterOrEqual => greater(JUMP_GREATER_OR_EQUAL, true),
-        Comparison::LessOrEqual => greater(JUMP_GREATER, false),
-        Comparison::Less => greater(JUMP_GREATER_OR_EQUAL, false),
+        Comparison::Greater => compare_greater(JUMP_GREATER, true),
+        Comparison::GreaterOrEqual => compare_greater(JUMP_GREATER_OR_EQUAL, true),
+        Comparison::LessOrEqual => compare_greater(JUMP_GREATER, false),
+        Comparison::Less => compare_greater(JUMP_GREATER_OR_EQUAL, false),
     }
 }
 

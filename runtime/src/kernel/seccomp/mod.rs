@@ -36,10 +36,10 @@ pub(crate) fn container_filter(
     if container.privileged && container.seccomp == Seccomp::Default {
         return Ok(None);
     }
-    let all = ["ALL".to_owned()];
+    let all_capabilities = ["ALL".to_owned()];
     load_or_compile_filter(
         &container.seccomp,
-        if privileged { &all } else { &process.capabilities },
+        if privileged { &all_capabilities } else { &process.capabilities },
         &container.filter_dir,
     )
 }
@@ -70,20 +70,20 @@ pub(crate) fn build_filter_allowing_notify(
         Seccomp::Default => DEFAULT_PROFILE.to_owned(),
         Seccomp::Profile(profile) => profile.to_string(),
     };
-    let mut set = 0u64;
+    let mut capability_mask = 0u64;
     for name in capability_names {
         if name.eq_ignore_ascii_case("ALL") {
-            set = u64::MAX;
+            capability_mask = u64::MAX;
         } else {
-            set |= 1 << capabilities::parse_capability_name(name)?;
+            capability_mask |= 1 << capabilities::parse_capability_name(name)?;
         }
     }
-    let key = cache::filter_cache_key(&text, set);
+    let key = cache::filter_cache_key(&text, capability_mask);
     if let Some(program) = cache::load_cached_filter(directory, &key) {
         return Ok(Some(program));
     }
     let profile = profile::parse(&text)?;
-    let program = compile::compile_profile(&profile, set)?;
+    let program = compile::compile_profile(&profile, capability_mask)?;
     cache::store_cached_filter(directory, &key, &program);
     Ok(Some(program))
 }

@@ -85,7 +85,7 @@ pub(super) enum Comparison {
     GreaterOrEqual,
     #[serde(rename = "SCMP_CMP_GT")]
     Greater,
-    /// The bits in `value`, compared with `value_two`.
+    /// The argument, masked with `value`, must equal `value_two`.
     #[serde(rename = "SCMP_CMP_MASKED_EQ")]
     MaskedEqual,
 }
@@ -184,20 +184,20 @@ impl Profile {
         let native = Architecture::native();
         let names = self.architectures.iter().flatten().map(String::as_str);
         let map = self.arch_map.iter().flatten();
-        let subs = map
+        let sub_architecture_names = map
             .filter(|map| Architecture::from_name(&map.architecture) == Some(native))
             .flat_map(|map| map.sub_architectures.iter().flatten().map(String::as_str));
-        let mut all = vec![native];
-        for architecture in names.chain(subs).filter_map(Architecture::from_name) {
-            let possible = matches!(
+        let mut selected = vec![native];
+        for architecture in names.chain(sub_architecture_names).filter_map(Architecture::from_name) {
+            let is_compatible = matches!(
                 (native, architecture),
                 (Architecture::X86_64, Architecture::X86) | (Architecture::Aarch64, Architecture::Arm)
             );
-            if possible && !all.contains(&architecture) {
-                all.push(architecture);
+            if is_compatible && !selected.contains(&architecture) {
+                selected.push(architecture);
             }
         }
-        all
+        selected
     }
 
     /// Every system call that the profile names. Calls newer than all of them are treated as nonexistent.
@@ -231,21 +231,31 @@ impl SyscallRule {
     /// All conditions have to hold; but several on the same argument are alternatives.
     fn alternative_condition_sets(&self) -> Result<Vec<Vec<Argument>>> {
         let arguments = self.args.clone().unwrap_or_default();
-        if let Some(wrong) = arguments.iter().find(|argument| argument.index > 5) {
-            return Err(invalid_profile_error(format!("system call argument index {} is out of range", wrong.index)));
+        if let Some(out_of_range) = arguments.iter().find(|argument| argument.index > 5) {
+            return Err(invalid_profile_error(format!(
+                "system call argument index {} is out of range",
+                out_of_range.index
+            )));
         }
-        let repeated =
-            arguments.iter().enumerate().any(|(at, one)| arguments[..at].iter().any(|other| other.index == one.index));
-        Ok(if repeated { arguments.into_iter().map(|argument| vec![argument]).collect() } else { vec![arguments] })
+        let has_repeated_index = arguments
+            .iter()
+            .enumerate()
+            .any(|(position, current)| arguments[..position].iter().any(|other| other.index == current.index));
+        Ok(if has_repeated_index {
+            arguments.into_iter().map(|argument| vec![argument]).collect()
+        } else {
+            vec![arguments]
+        })
     }
 
-    fn applies_to_container(&self, set: u64) -> Result<bool> {
-        let has_all = |names: &Option<Vec<String>>| has_capabilities(names, set, true);
-        let has_any = |names: &Option<Vec<String>>| has_capabilities(names, set, false);
+    fn applies_to_container(&self, capability_set: u64) -> Result<bool> {
+        let has_all = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, true);
+        let has_any = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, false);
         let native = Architecture::native().go_name();
-        let lists =
+        let lists_native =
             |arches: &Option<Vec<String>>| arches.as_ref().is_some_and(|list| list.iter().any(|name| name == native));
-        let arch_included = self.includes.arches.as_ref().is_none_or(Vec::is_empty) || lists(&self.includes.arches);
+        let arch_included =
+            self.includes.arches.as_ref().is_none_or(Vec::is_empty) || lists_native(&self.includes.arches);
         let kernel_included = match &self.includes.min_kernel {
             Some(version) => kernel_at_least(version)?,
             None => true,
@@ -254,23 +264,23 @@ impl SyscallRule {
             Some(version) => kernel_at_least(version)?,
             None => false,
         };
-        let excluded = has_any(&self.excludes.caps)? || lists(&self.excludes.arches) || kernel_excluded;
+        let excluded = has_any(&self.excludes.caps)? || lists_native(&self.excludes.arches) || kernel_excluded;
         Ok(has_all(&self.includes.caps)? && arch_included && kernel_included && !excluded)
     }
 }
 
 /// Whether all (or any) of the named capabilities are in the set.
-fn has_capabilities(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<bool> {
-    let mut any = false;
+fn has_capabilities(names: &Option<Vec<String>>, capability_set: u64, require_all: bool) -> Result<bool> {
+    let mut has_any = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.
-        let in_set = capabilities::parse_capability_name(name).is_ok_and(|number| set & (1 << number) != 0);
-        if all && !in_set {
+        let in_set = capabilities::parse_capability_name(name).is_ok_and(|number| capability_set & (1 << number) != 0);
+        if require_all && !in_set {
             return Ok(false);
         }
-        any |= in_set;
+        has_any |= in_set;
     }
-    Ok(all || any)
+    Ok(require_all || has_any)
 }
 
 fn kernel_at_least(version: &str) -> Result<bool> {

@@ -49,23 +49,24 @@ struct Shared {
 /// Executes a program in a new session, with these standard streams, whose descriptors must be above 2. Returns after
 /// the exec; the caller does not have to reap the process.
 pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
-    let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
+    let to_pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
     let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK_WORDS);
     let bottom = stacks.as_mut_ptr();
     // Block all signals: the caller's handlers must not run in a child that shares its memory.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     let shared = Box::new(Shared {
-        arguments: pointers(&program.arguments),
-        environment: pointers(&program.environment),
+        arguments: to_pointers(&program.arguments),
+        environment: to_pointers(&program.environment),
         program,
         streams: streams.map(|stream| stream.as_raw_fd()),
         mask,
         stack: bottom.wrapping_add(STACK_WORDS).cast(),
         errno: AtomicI32::new(0),
     });
-    let ended = vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(wait_for_child);
+    let wait_result =
+        vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(wait_for_child);
     mask.thread_set_mask()?;
-    if matches!(ended?, Ok(WaitStatus::Signaled(..))) {
+    if matches!(wait_result?, Ok(WaitStatus::Signaled(..))) {
         // Leak the stacks and the shared data: the new process may still be using them.
         std::mem::forget((stacks, shared));
         return Err(io::ErrorKind::Interrupted.into());
@@ -90,7 +91,7 @@ fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
             Err(Errno::EINTR) => {}
-            ended => return ended,
+            result => return result,
         }
     }
 }
@@ -120,9 +121,9 @@ impl Shared {
         let path = &self.program.path;
         // SAFETY: setsid(2) takes nothing.
         check_syscall_result(unsafe { libc::setsid() }.into())?;
-        for (standard, stream) in (0..).zip(self.streams) {
+        for (target_fd, stream) in (0..).zip(self.streams) {
             // SAFETY: dup2(2) takes two integers, and this process has a table of descriptors of its own.
-            check_syscall_result(unsafe { libc::dup2(stream, standard) }.into())?;
+            check_syscall_result(unsafe { libc::dup2(stream, target_fd) }.into())?;
         }
         if let Some(flags) = self.program.read_only_bind_flags {
             // SAFETY: unshare(2) takes an integer.

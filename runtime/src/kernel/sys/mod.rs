@@ -97,7 +97,7 @@ fn is_clean_file_mapping(mapping: &Mapping<'_>) -> bool {
     path.starts_with('/') && (*permissions == "r-xp" || (*permissions == "r--p" && *offset == 0))
 }
 
-/// Ends this process at once: no destructor, no buffer is flushed twice after a fork.
+/// Ends this process at once. No destructors run, and no buffer is flushed twice after a fork.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit(2) does not return and touches no memory of this process.
     unsafe { libc::_exit(code) }
@@ -150,26 +150,26 @@ pub(crate) fn set_close_on_exec_from(first: RawFd) -> io::Result<()> {
 pub(crate) fn close_all_but(keep_fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut keep_fds: Vec<RawFd> = keep_fds.iter().map(AsRawFd::as_raw_fd).filter(|fd| *fd > 2).collect();
     keep_fds.sort_unstable();
-    let mut first = 3;
-    for next in keep_fds.iter().copied().chain([RawFd::MAX]) {
-        if first < next {
+    let mut range_start = 3;
+    for keep_fd in keep_fds.iter().copied().chain([RawFd::MAX]) {
+        if range_start < keep_fd {
             // SAFETY: close_range(2) takes three integers; every caller guarantees that nothing uses these descriptors any more.
-            let closed = unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) };
-            if closed < 0 {
+            let result = unsafe { libc::syscall(libc::SYS_close_range, range_start, keep_fd - 1, 0) };
+            if result < 0 {
                 // Kernels before 5.9 do not know the call.
                 return close_fds_via_proc(&keep_fds);
             }
         }
-        first = next.saturating_add(1);
+        range_start = keep_fd.saturating_add(1);
     }
     Ok(())
 }
 
 fn close_fds_via_proc(keep_fds: &[RawFd]) -> io::Result<()> {
-    let numbers = std::fs::read_dir("/proc/self/fd")?
+    let open_fds = std::fs::read_dir("/proc/self/fd")?
         .map(|entry| Ok(entry?.file_name().to_str().and_then(|name| name.parse().ok())))
         .collect::<io::Result<Vec<Option<RawFd>>>>()?;
-    for fd in numbers.into_iter().flatten().filter(|fd| *fd > 2 && !keep_fds.contains(fd)) {
+    for fd in open_fds.into_iter().flatten().filter(|fd| *fd > 2 && !keep_fds.contains(fd)) {
         // SAFETY: close(2) takes an integer, and nothing uses these descriptors any more. The directory listing's descriptor is already
         // closed, which gives `EBADF`.
         unsafe { libc::close(fd) };
@@ -180,9 +180,9 @@ fn close_fds_via_proc(keep_fds: &[RawFd]) -> io::Result<()> {
 /// Whether close_range(2) can mark descriptors close-on-exec (Linux 5.11).
 pub(crate) fn has_close_range() -> bool {
     const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
-    let none = libc::c_uint::MAX;
+    let invalid_fd = libc::c_uint::MAX;
     // SAFETY: the range holds no descriptor that can exist; no memory is passed.
-    unsafe { libc::syscall(libc::SYS_close_range, none, none, CLOSE_RANGE_CLOEXEC) == 0 }
+    unsafe { libc::syscall(libc::SYS_close_range, invalid_fd, invalid_fd, CLOSE_RANGE_CLOEXEC) == 0 }
 }
 
 /// Makes descriptor `to` a copy of `from`, open across exec, whatever it was before.
@@ -218,22 +218,22 @@ pub(crate) fn take_fd_ownership(fd: RawFd) -> OwnedFd {
 pub(crate) fn reset_signals() {
     // The kernel's struct sigaction, zeroed: `SIG_DFL`, no flags, an empty mask. Raw system calls are needed because the C library reserves
     // two signals. The call fails for SIGKILL and SIGSTOP.
-    let default = [0u64; 4];
+    let default_action = [0u64; 4];
     let set_len: usize = 8;
     for signal in 1..=64 {
         // SAFETY: the kernel reads a struct sigaction, which is no longer than this array, and
         // writes nothing.
         unsafe {
-            libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), std::ptr::null_mut::<u64>(), set_len)
+            libc::syscall(libc::SYS_rt_sigaction, signal, default_action.as_ptr(), std::ptr::null_mut::<u64>(), set_len)
         };
     }
-    let empty = 0u64;
+    let empty_mask = 0u64;
     // SAFETY: the kernel reads a set of 64 signals and writes nothing.
     unsafe {
         libc::syscall(
             libc::SYS_rt_sigprocmask,
             libc::SIG_SETMASK,
-            &raw const empty,
+            &raw const empty_mask,
             std::ptr::null_mut::<u64>(),
             set_len,
         )
@@ -324,8 +324,8 @@ pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result
 /// The user namespace that owns `namespace`, see ioctl_ns(2).
 pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     // SAFETY: this ioctl takes no argument besides the descriptor, and returns a new descriptor.
-    let users = check_syscall_result(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
-    Ok(take_fd_ownership(users as i32))
+    let userns_fd = check_syscall_result(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
+    Ok(take_fd_ownership(userns_fd as i32))
 }
 
 /// Marks the subdirectories of this directory as unrelated, for block allocation: `FS_TOPDIR_FL` of ioctl_iflags(2).
@@ -411,21 +411,20 @@ pub(crate) fn install_seccomp_filter(
 }
 
 /// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
-pub(crate) fn duplicate_process_fd(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
+pub(crate) fn duplicate_process_fd(pid: i32, target_fd: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
-    let process =
-        take_fd_ownership(check_syscall_result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
-    // SAFETY: pidfd_getfd(2) takes integers and returns a new descriptor; `process` stays open during the call.
-    let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) };
+    let pidfd = take_fd_ownership(check_syscall_result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
+    // SAFETY: pidfd_getfd(2) takes integers and returns a new descriptor; `pidfd` stays open during the call.
+    let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), target_fd, 0) };
     Ok(take_fd_ownership(check_syscall_result(copy)? as i32))
 }
 
 /// execve(2). Returns only on failure.
 pub(crate) fn execve(program: &CString, arguments: &[CString], environment: &[CString]) -> io::Error {
-    let pointers = |strings: &[CString]| -> Vec<*const libc::c_char> {
+    let to_pointers = |strings: &[CString]| -> Vec<*const libc::c_char> {
         strings.iter().map(|string| string.as_ptr()).chain([std::ptr::null()]).collect()
     };
-    let (arguments, environment) = (pointers(arguments), pointers(environment));
+    let (arguments, environment) = (to_pointers(arguments), to_pointers(environment));
     // SAFETY: all strings are NUL-terminated, both lists end with a null pointer, and everything
     // outlives the call.
     unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };

@@ -19,7 +19,7 @@ pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> 
     Ok(take_fd_ownership(tree as i32))
 }
 
-/// Mounts what [`clone_tree`] has made.
+/// Attaches a detached mount from [`clone_tree`] at `target`.
 pub(crate) fn attach_detached_mount(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
     move_mount(tree.as_raw_fd(), (libc::AT_FDCWD, target.as_c_str()), libc::MOVE_MOUNT_F_EMPTY_PATH)
 }
@@ -39,10 +39,11 @@ pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> i
     move_mount(other.as_raw_fd(), (mount.as_raw_fd(), c""), SET_GROUP)
 }
 
-fn move_mount(from: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uint) -> io::Result<()> {
+fn move_mount(source_fd: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: move_mount(2) reads two NUL-terminated paths.
-    let moved = unsafe { libc::syscall(libc::SYS_move_mount, from, c"".as_ptr(), directory, path.as_ptr(), flags) };
-    check_syscall_result(moved)?;
+    let result =
+        unsafe { libc::syscall(libc::SYS_move_mount, source_fd, c"".as_ptr(), directory, path.as_ptr(), flags) };
+    check_syscall_result(result)?;
     Ok(())
 }
 
@@ -65,7 +66,7 @@ pub(crate) fn set_attributes(
         flags |= libc::AT_RECURSIVE;
     }
     // SAFETY: mount_setattr(2) reads an empty path and a structure of the size passed.
-    let changed = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
@@ -75,6 +76,6 @@ pub(crate) fn set_attributes(
             size_of::<libc::mount_attr>(),
         )
     };
-    check_syscall_result(changed)?;
+    check_syscall_result(result)?;
     Ok(())
 }

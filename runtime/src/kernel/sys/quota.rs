@@ -65,7 +65,7 @@ fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::
 /// Whether the file system on a block device enforces project quotas.
 pub(crate) fn is_project_quota_enforced(device: &CStr) -> bool {
     const COUNTED_AND_ENFORCED: u16 = 1 << 4 | 1 << 5;
-    // `struct fs_quota_stat` is smaller; its second half-word has the flags.
+    // This buffer is larger than `struct fs_quota_stat`. The struct's flags are in the second `u16`.
     let mut state = [0u16; 64];
     quotactl(QuotaCommand::GetState, device, 0, &mut state).is_ok()
         && state[1] & COUNTED_AND_ENFORCED == COUNTED_AND_ENFORCED

@@ -59,7 +59,7 @@ pub(crate) fn set_personality(personality: u64) -> io::Result<()> {
 pub(crate) struct MemoryPolicy {
     /// `MPOL_…`, with its flags.
     pub(crate) mode: i32,
-    /// A bit for each node.
+    /// A bit mask with one bit for each NUMA node.
     pub(crate) nodes: Vec<u64>,
 }
 

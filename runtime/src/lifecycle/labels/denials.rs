@@ -20,23 +20,23 @@ impl Runtime {
     }
 
     fn explain_denied_mounts(&self, record: &ContainerRecord, includes: fn(&MountType) -> bool) -> Vec<String> {
-        let points: Vec<&MountPoint> = record.mounts.iter().filter(|point| includes(&point.kind)).collect();
-        if points.is_empty() {
+        let mount_points: Vec<&MountPoint> = record.mounts.iter().filter(|point| includes(&point.kind)).collect();
+        if mount_points.is_empty() {
             return Vec::new();
         }
         let Ok(Some((process, _))) = self.effective_selinux_labels(record) else { return Vec::new() };
-        points.into_iter().filter_map(|point| self.explain_denial(record, &process, point)).collect()
+        mount_points.into_iter().filter_map(|point| self.explain_denial(record, &process, point)).collect()
     }
 
     fn explain_denial(&self, record: &ContainerRecord, process: &str, point: &MountPoint) -> Option<String> {
-        let (name, path, takes_z) = match &point.kind {
+        let (name, path, supports_relabel) = match &point.kind {
             MountType::Bind { source, relabel, .. } => {
-                let (path, takes_z) = match self.roots().resolve_bind_source(source, point.read_only) {
+                let (path, supports_relabel) = match self.roots().resolve_bind_source(source, point.read_only) {
                     Source::Host => (source.clone(), relabel != "z"),
                     Source::Data(path) => (path, false),
                     Source::ApiSocket => (self.container_paths(&record.id).api_socket(), false),
                 };
-                (source.display().to_string(), path, takes_z)
+                (source.display().to_string(), path, supports_relabel)
             }
             MountType::Volume { name, .. } => (format!("volume {name}"), self.volume_directory(name)?, false),
             MountType::Image { .. } | MountType::Tmpfs { .. } => return None,
@@ -46,7 +46,7 @@ impl Runtime {
             return None;
         }
         let mut remedies = Vec::from_iter(access.can_read.then_some("mount it read-only"));
-        remedies.extend(self.label_remedy(record, &path, &access.label, takes_z));
+        remedies.extend(self.label_remedy(record, &path, &access.label, supports_relabel));
         remedies.push("use --security-opt label=disable (security_opt in a Compose file)");
         let action = if access.can_read { "writing" } else { "access" };
         Some(format!(

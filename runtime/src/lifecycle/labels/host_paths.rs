@@ -9,7 +9,7 @@ use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use crate::kernel::selinux;
 use crate::records::roots::Roots;
 
-/// With another label on one of these, the host might not boot or accept logins.
+/// Paths that must not be relabelled, because the host might then not boot or accept logins.
 const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/gshadow /etc/passwd /etc/pki /etc/pki/tls /etc/pki/tls/private \
                             /etc/shadow /etc/ssh /etc/sudoers /home /lib /lib64 /media /mnt /opt /root /run /sbin /srv /tmp /usr \
                             /var /var/lib /var/log";
@@ -21,13 +21,14 @@ const GENERIC_TYPES: &str = "admin_home_t container_file_t container_runtime_tmp
 
 /// Whether `path` belongs to the system or contains skep's state, under any name.
 pub(super) fn is_protected(roots: &Roots, path: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).ok().map(|status| (status.dev(), status.ino()));
+    let file_id = |path: &Path| fs::metadata(path).ok().map(|status| (status.dev(), status.ino()));
     let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (path, root, run_root) = (resolve(path), resolve(&roots.root), resolve(&roots.run_root));
-    let mut protected = SYSTEM_PATHS.split(' ').map(Path::new).chain(root.ancestors()).chain(run_root.ancestors());
+    let mut protected_paths =
+        SYSTEM_PATHS.split(' ').map(Path::new).chain(root.ancestors()).chain(run_root.ancestors());
     SYSTEM_TREES.split(' ').any(|tree| path.starts_with(tree))
         || has_login_keys(&path)
-        || identity(&path).is_some_and(|file| protected.any(|other| identity(other) == Some(file)))
+        || file_id(&path).is_some_and(|file| protected_paths.any(|other| file_id(other) == Some(file)))
 }
 
 /// Whether `path` is or contains an account's `authorized_keys`, which sshd cannot read with a container's label.
@@ -40,7 +41,7 @@ fn has_login_keys(path: &Path) -> bool {
     })
 }
 
-/// Whether a new label on `path` takes it from neither the system, a confined service, nor other NFS clients.
+/// Whether `path` can be relabelled without locking out the system, a confined service or other NFS clients.
 pub(super) fn is_safe_to_relabel(roots: &Roots, path: &Path) -> bool {
     let is_generic = |label: String| GENERIC_TYPES.split(' ').any(|name| name == selinux::type_of(&label));
     (path.is_dir() || path.is_file())

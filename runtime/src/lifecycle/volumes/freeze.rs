@@ -50,7 +50,7 @@ impl Runtime {
     /// As [`Runtime::freeze_volume`].
     pub fn freeze_volumes(&self, names: &[&str], limit: Duration) -> Result<Option<FrozenVolume>> {
         let (volumes, names) = (self.volumes(), BTreeSet::from_iter(names));
-        // A repair may start a container, which a closed gate would block.
+        // Repair before blocking starts on the volumes, because a repair may itself start a container.
         for name in &names {
             volumes.get(name)?;
             volumes.repair_users(name)?;
@@ -84,7 +84,7 @@ impl Runtime {
 
     /// When the state of a container that is paused or waiting to restart last changed; `None` if it may be executing.
     fn suspended_since(&self, id: &str) -> Option<SystemTime> {
-        // The shim records a thaw or a start after the fact. It has done that once it answers a request.
+        // The shim records a thaw or a start only afterwards. Once it has responded to a request, its state file is up to date.
         self.query_shim(id, &Request::Reload).ok()?;
         let status = self.load_container_state(id).ok()??.status;
         let modified = fs::metadata(self.container_paths(id).state_file()).ok()?.modified().ok()?;

@@ -28,8 +28,8 @@ impl Reading {
     }
 
     fn advanced_to(&self, boot_id: String, uptime: u64) -> Self {
-        let passed = if boot_id == self.boot_id { uptime.saturating_sub(self.uptime) } else { uptime };
-        Self { boot_id, uptime, seconds: self.seconds.saturating_add(passed) }
+        let elapsed = if boot_id == self.boot_id { uptime.saturating_sub(self.uptime) } else { uptime };
+        Self { boot_id, uptime, seconds: self.seconds.saturating_add(elapsed) }
     }
 
     fn advanced(&self) -> Result<Self> {
@@ -43,7 +43,7 @@ pub(super) fn now(directory: &Path) -> Result<u64> {
     Ok(Reading::load(directory)?.advanced()?.seconds)
 }
 
-/// Saves the clock if that is due. It catches up with `latest`, a time that it has shown before a reboot.
+/// Saves the clock if that is due. The clock first advances to at least `latest`, a value that it had reached before a reboot.
 pub(super) fn save(directory: &Path, latest: u64) -> Result<()> {
     let saved = Reading::load(directory)?;
     let now = saved.advanced()?;

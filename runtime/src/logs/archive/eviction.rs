@@ -1,6 +1,6 @@
 //! Chooses what leaves an archive that is too large. Pure.
 //!
-//! The service that has the most loses its oldest, so a noisy service does not evict a quiet one's crash.
+//! The service that uses the most of the archive loses its oldest logs first, so a noisy service does not evict a quiet one's crash log.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -20,7 +20,7 @@ type Service = VecDeque<Entry>;
 
 pub(super) fn choose_evictions(mut entries: Vec<Entry>, max_entries: u64, max_bytes: u64) -> Vec<Eviction> {
     entries.sort_by_key(|entry| (entry.manifest.archived, entry.manifest.owner.created));
-    // By name: a service that is created again and again gets no larger share.
+    // Group by service name, so that a service that is recreated repeatedly gets no larger share.
     let mut services: BTreeMap<String, Service> = BTreeMap::new();
     for entry in entries {
         services.entry(entry.manifest.owner.service_name.clone()).or_default().push_back(entry);

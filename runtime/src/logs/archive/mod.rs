@@ -48,9 +48,9 @@ pub struct LogOwner {
     pub service_id: String,
     /// The name of the task's service.
     pub service_name: String,
-    /// Empty outside a stack.
+    /// The name of the task's stack; empty if it is in none.
     pub stack: String,
-    /// 0 for a global service.
+    /// The task's slot; 0 for a global service.
     pub slot: u64,
     /// When the container was created.
     pub created: Timestamp,
@@ -81,7 +81,7 @@ impl LogOwner {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) owner: LogOwner,
-    /// In seconds of the archive's own [`clock`].
+    /// When the log was archived, in seconds of the archive's own [`clock`].
     archived: u64,
 }
 
@@ -159,7 +159,7 @@ impl LogArchive {
         Ok(files::load_json(&self.directory.join(LIMITS))?.unwrap_or_default())
     }
 
-    /// Changes the limits that are given, and applies them. Giving both replaces a damaged file.
+    /// Changes the limits that are given, and applies them. Giving both also replaces a damaged limits file.
     ///
     /// # Errors
     /// A file cannot be read, written or deleted.
@@ -194,16 +194,16 @@ impl LogArchive {
     }
 
     fn add(&self, id: &str, owner: LogOwner, log: &Path) -> Result<()> {
-        let is_off = self.limits().is_ok_and(|limits| limits.max_age_seconds == 0 || limits.max_bytes == 0);
-        let found = list_log_files(log)?;
-        if is_off || self.contains(id) || found.iter().all(|(_, bytes)| *bytes == 0) {
+        let is_disabled = self.limits().is_ok_and(|limits| limits.max_age_seconds == 0 || limits.max_bytes == 0);
+        let log_files = list_log_files(log)?;
+        if is_disabled || self.contains(id) || log_files.iter().all(|(_, bytes)| *bytes == 0) {
             return Ok(());
         }
         let directory = self.directory.join(id);
         files::remove_tree(&directory)?;
         files::make_directory(&directory)?;
-        for (index, _) in found {
-            // A compressor may replace the plain file at any moment.
+        for (index, _) in log_files {
+            // Try both the plain and the compressed path, because a compressor may replace the plain file at any moment.
             for (from, to) in file_paths(log, index).into_iter().zip(file_paths(&self.log_path(id), index)) {
                 match fs::hard_link(&from, to) {
                     Ok(()) => break,
@@ -226,7 +226,7 @@ impl LogArchive {
         self.directory.join(id).join(LOG)
     }
 
-    /// Includes incomplete entries.
+    /// The IDs of all entries, including incomplete ones.
     pub(super) fn ids(&self) -> Result<Vec<String>> {
         Ok(list_names(&self.directory)?.into_iter().filter(|name| skep_common::names::is_id(name)).collect())
     }
@@ -241,7 +241,7 @@ impl LogArchive {
         let (mut entries, mut incomplete) = (Vec::new(), Vec::new());
         for id in self.ids()? {
             let manifest = match self.load_manifest(&id) {
-                // It still takes space, so it counts as the oldest task, and can be removed by its directory's name.
+                // A damaged entry still takes space, so it counts as the oldest task, and can be removed by its directory's name.
                 Err(Error::Damaged { .. }) => {
                     let owner =
                         LogOwner { service_id: id.clone(), service_name: DAMAGED.to_owned(), ..LogOwner::default() };
@@ -259,7 +259,7 @@ impl LogArchive {
 
     /// Deletes the incomplete entries that no container's removal will complete.
     fn delete_abandoned(&self, incomplete: &[String]) -> Result<()> {
-        // In this order: the manifest is written before the container's directory goes.
+        // Check in this order, because the manifest is written before the container's directory is removed.
         let is_abandoned = |id: &&String| !self.directory.with_file_name(id).exists() && !self.contains(id);
         incomplete.iter().filter(is_abandoned).try_for_each(|id| self.delete_entry(id))
     }
@@ -297,11 +297,12 @@ fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
     };
     let size_of = |index| file_paths(log, index).iter().find_map(|path| path.metadata().ok()).map_or(0, |it| it.len());
     let names = list_names(&log.with_file_name(""))?;
-    let found: BTreeMap<_, _> = names.iter().filter_map(|name| index_of(name)).map(|it| (it, size_of(it))).collect();
-    Ok(found.into_iter().collect())
+    let sizes_by_index: BTreeMap<_, _> =
+        names.iter().filter_map(|name| index_of(name)).map(|it| (it, size_of(it))).collect();
+    Ok(sizes_by_index.into_iter().collect())
 }
 
-/// A missing directory is empty.
+/// Lists the names in a directory. A missing directory counts as empty.
 fn list_names(directory: &Path) -> Result<Vec<String>> {
     let read = |entries: fs::ReadDir| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect();
     match fs::read_dir(directory).and_then(read) {

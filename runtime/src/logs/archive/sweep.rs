@@ -10,15 +10,15 @@ use super::{Entry, LogArchive, LogArchiveLimits, clock, file_paths};
 use crate::error::{Error, Result};
 use crate::files;
 
-/// Every search reads each entry's manifest.
+/// The maximum number of archive entries. It is limited because every search reads each entry's manifest.
 const ENTRIES_MAX: u64 = 5000;
 /// The archive leaves a tenth of the disk free, or this much if that is less.
 const FREE_BYTES: u64 = 5 << 30;
 const FREE_INODES: u64 = 50_000;
 /// A directory, two manifests and at least one log file.
 const INODES_PER_ENTRY: u64 = 4;
-/// On a full disk the archive keeps a hundredth of the disk, or this much if that is less. Deleting that would not relieve
-/// the disk, and the logs may tell what has filled it.
+/// On a full disk the archive still keeps 1% of the disk's size, or this many bytes if that is less. Deleting so little would not help, and
+/// the logs may show what filled the disk.
 const FLOOR_BYTES: u64 = 64 << 20;
 const FLOOR_INODES: u64 = 2000;
 
@@ -70,13 +70,18 @@ impl LogSweeper {
             modified => Some(modified.map_err(Error::file_error("read", directory))?),
         };
         let disk = statvfs(directory).map_err(|errno| Error::file_error("measure", directory)(errno.into()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let space = Pressure::new(bytes(disk.blocks()), bytes(disk.blocks_available()), FREE_BYTES, FLOOR_BYTES);
-        let inodes = Pressure::new(disk.files(), disk.files_available(), FREE_INODES, FLOOR_INODES);
-        let must_shrink = space.excess(self.used_bytes) > 0 || inodes.excess(self.used_inodes) > 0;
+        let blocks_to_bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let space_pressure = Pressure::new(
+            blocks_to_bytes(disk.blocks()),
+            blocks_to_bytes(disk.blocks_available()),
+            FREE_BYTES,
+            FLOOR_BYTES,
+        );
+        let inode_pressure = Pressure::new(disk.files(), disk.files_available(), FREE_INODES, FLOOR_INODES);
+        let must_shrink = space_pressure.excess(self.used_bytes) > 0 || inode_pressure.excess(self.used_inodes) > 0;
         let now = clock::now(directory)?;
         if modified != self.modified || now >= self.due || must_shrink {
-            self.due = self.sweep(now, space, inodes)?;
+            self.due = self.sweep(now, space_pressure, inode_pressure)?;
             self.modified = modified;
         }
         Ok(())
@@ -85,14 +90,15 @@ impl LogSweeper {
     /// Returns when the next sweep is due.
     fn sweep(&mut self, now: u64, space: Pressure, inodes: Pressure) -> Result<u64> {
         let archive = &self.archive;
-        // Unreadable limits may have been higher than the defaults, so they delete nothing.
-        let stored = archive.limits();
-        let limits = *stored.as_ref().unwrap_or(&LogArchiveLimits { max_age_seconds: u64::MAX, max_bytes: u64::MAX });
+        // If the limits cannot be read, delete nothing because of them. They may have been higher than the defaults.
+        let stored_limits = archive.limits();
+        let limits =
+            *stored_limits.as_ref().unwrap_or(&LogArchiveLimits { max_age_seconds: u64::MAX, max_bytes: u64::MAX });
         let (mut entries, incomplete) = archive.load_entries()?;
         let expiry = |entry: &Entry| entry.manifest.archived.min(now).saturating_add(limits.max_age_seconds);
         let expired = entries.extract_if(.., |entry| expiry(entry) <= now);
         let mut evictions: Vec<_> = expired.map(|entry| Eviction::Entry(entry.id)).collect();
-        let due = entries.iter().map(expiry).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
+        let next_due = entries.iter().map(expiry).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
         let latest = entries.iter().map(|entry| entry.manifest.archived).max();
 
         self.used_bytes = entries.iter().map(Entry::bytes).sum();
@@ -104,7 +110,7 @@ impl LogSweeper {
             tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
         }
         evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), budget.min(limits.max_bytes)));
-        // One file that cannot be deleted does not keep the others.
+        // Continue after an error, so that one file that cannot be deleted does not prevent deleting the others.
         let mut outcome = archive.delete_abandoned(&incomplete);
         for eviction in evictions {
             outcome = outcome.and(match eviction {
@@ -117,8 +123,8 @@ impl LogSweeper {
         if let Some(latest) = latest {
             clock::save(&archive.directory, latest)?;
         }
-        outcome.and(stored)?;
+        outcome.and(stored_limits)?;
         // Completing an entry does not change the directory's modification time.
-        Ok(if incomplete.is_empty() { due } else { now })
+        Ok(if incomplete.is_empty() { next_due } else { now })
     }
 }

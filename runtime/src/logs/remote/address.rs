@@ -34,21 +34,21 @@ impl Address {
     /// # Errors
     /// The address is invalid.
     pub(super) fn parse(option: &str, text: &str, port: Option<u16>) -> Result<Self> {
-        let invalid = || {
+        let invalid_error = || {
             Error::InvalidConfig(match port {
                 Some(_) => format!("{option} should be in form proto://address, got {text}"),
                 None => format!("please provide {option} as proto://host:port"),
             })
         };
-        let (protocol, location) = text.split_once("://").ok_or_else(invalid)?;
-        let host = || Host::parse(location, port).ok_or_else(invalid);
+        let (protocol, location) = text.split_once("://").ok_or_else(invalid_error)?;
+        let parse_host = || Host::parse(location, port).ok_or_else(invalid_error);
         Ok(match protocol {
-            "udp" => Self::Udp(host()?),
-            "tcp" => Self::Tcp(host()?),
-            "tcp+tls" => Self::Tls(host()?),
+            "udp" => Self::Udp(parse_host()?),
+            "tcp" => Self::Tcp(parse_host()?),
+            "tcp+tls" => Self::Tls(parse_host()?),
             "unix" if location.starts_with('/') => Self::Unix(location.into()),
             "unixgram" if location.starts_with('/') => Self::Unixgram(location.into()),
-            _ => return Err(invalid()),
+            _ => return Err(invalid_error()),
         })
     }
 }

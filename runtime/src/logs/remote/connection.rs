@@ -43,15 +43,15 @@ fn dial_error(network: &str, target: &dyn std::fmt::Display) -> impl Fn(io::Erro
 
 impl Host {
     fn resolve_socket_addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let found = match self.name.parse::<IpAddr>() {
+        let addresses = match self.name.parse::<IpAddr>() {
             Ok(address) => vec![address],
             Err(_) => skep_http::resolve_blocking(&self.name).map_err(io::Error::other)?,
         };
-        Ok(found.into_iter().map(|address| SocketAddr::new(address, self.port)).collect())
+        Ok(addresses.into_iter().map(|address| SocketAddr::new(address, self.port)).collect())
     }
 
     fn connect_tcp(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
+        let mut last_error = io::Error::from(io::ErrorKind::NotFound);
         for address in self.resolve_socket_addresses()? {
             match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
                 Ok(stream) => {
@@ -60,10 +60,10 @@ impl Host {
                     stream.set_nodelay(true)?;
                     return Ok(stream);
                 }
-                Err(error) => last = dial_error("tcp", &address)(error),
+                Err(error) => last_error = dial_error("tcp", &address)(error),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
@@ -75,11 +75,11 @@ impl Connection {
     pub(super) fn open(address: &Address, tls: &Tls) -> io::Result<Self> {
         match address {
             Address::Udp(host) => {
-                let to = host.resolve_socket_addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
-                let any: IpAddr =
-                    if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+                let destination = host.resolve_socket_addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
+                let bind_ip: IpAddr =
+                    if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
                 // The socket stays unconnected, so that a collector that is briefly down causes no error.
-                Ok(Self::Udp(UdpSocket::bind((any, 0))?, to))
+                Ok(Self::Udp(UdpSocket::bind((bind_ip, 0))?, destination))
             }
             Address::Tcp(host) => host.connect_tcp().map(Self::Tcp),
             Address::Tls(host) => connect_tls(host, tls).map_err(dial_error("tcp+tls", &host.name)),
@@ -116,12 +116,13 @@ impl Connection {
     /// The system refuses it.
     pub(super) fn set_timeouts(&self, read: Option<Duration>, write: Option<Duration>) -> io::Result<()> {
         let [read, write] = [read, write].map(|time| time.or(Some(IO_TIMEOUT)));
-        let of_tcp = |stream: &TcpStream| stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write));
+        let set_on_tcp =
+            |stream: &TcpStream| stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write));
         match self {
             Self::Udp(..) | Self::Datagrams(_) => Ok(()),
-            Self::Tcp(stream) => of_tcp(stream),
+            Self::Tcp(stream) => set_on_tcp(stream),
             Self::Unix(stream) => stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write)),
-            Self::Tls(stream) => of_tcp(&stream.sock),
+            Self::Tls(stream) => set_on_tcp(&stream.sock),
         }
     }
 
@@ -131,7 +132,7 @@ impl Connection {
     /// The peer disconnected, or the write timed out.
     pub(super) fn send(&mut self, message: &[u8]) -> io::Result<()> {
         match self {
-            Self::Udp(socket, to) => socket.send_to(message, *to).map(|_| ()),
+            Self::Udp(socket, destination) => socket.send_to(message, *destination).map(|_| ()),
             Self::Datagrams(socket) => socket.send(message).map(|_| ()),
             Self::Tcp(stream) => stream.write_all(message),
             Self::Unix(stream) => stream.write_all(message),

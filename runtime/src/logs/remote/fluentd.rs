@@ -60,8 +60,9 @@ impl Fluentd {
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
-        let (new, old) = (options.take_bool("fluentd-async")?, options.take_bool("fluentd-async-connect")?);
-        if new.is_some() && old.is_some() {
+        let (async_option, legacy_async_option) =
+            (options.take_bool("fluentd-async")?, options.take_bool("fluentd-async-connect")?);
+        if async_option.is_some() && legacy_async_option.is_some() {
             let message = "conflicting options: cannot specify both 'fluentd-async' and 'fluentd-async-connect'";
             return Err(Error::InvalidConfig(message.to_owned()));
         }
@@ -70,13 +71,14 @@ impl Fluentd {
             let message = "invalid value for fluentd-async-reconnect-interval: it must be between 100ms and 10s";
             return Err(Error::InvalidConfig(message.to_owned()));
         }
-        let standard = [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
-        let standard = standard.map(|(name, value)| (name.to_owned(), value));
+        let standard_fields =
+            [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
+        let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value));
         Ok(Self {
             address: parse_address(options.take("fluentd-address"))?,
             tag,
-            record: standard.into_iter().chain(attributes).collect(),
-            is_async: new.or(old).unwrap_or(false),
+            record: standard_fields.into_iter().chain(attributes).collect(),
+            is_async: async_option.or(legacy_async_option).unwrap_or(false),
             buffer: options.take_byte_size("fluentd-buffer-limit")?.unwrap_or(1 << 20),
             retry_wait_ms: options.take_duration_ms("fluentd-retry-wait")?.unwrap_or(1000),
             max_retries: options.take_integer("fluentd-max-retries")?,
@@ -119,18 +121,18 @@ impl Fluentd {
 /// Parses `fluentd-address`, the only address that may omit the protocol.
 fn parse_address(text: Option<&str>) -> Result<Address> {
     let text = text.unwrap_or("127.0.0.1");
-    let invalid = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));
-    let host = |location: &str| {
+    let invalid_error = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));
+    let parse_host = |location: &str| {
         let default_host = if location.rfind(':') == Some(0) { "127.0.0.1" } else { "" };
-        Host::parse(&format!("{default_host}{location}"), Some(PORT)).ok_or_else(invalid)
+        Host::parse(&format!("{default_host}{location}"), Some(PORT)).ok_or_else(invalid_error)
     };
     match text.split_once("://") {
-        None => host(text).map(Address::Tcp),
-        Some(("tcp", location)) if location.starts_with(':') => host(location).map(Address::Tcp),
-        Some(("tls", location)) => host(location).map(Address::Tls),
+        None => parse_host(text).map(Address::Tcp),
+        Some(("tcp", location)) if location.starts_with(':') => parse_host(location).map(Address::Tcp),
+        Some(("tls", location)) => parse_host(location).map(Address::Tls),
         Some(_) => match Address::parse("fluentd-address", text, Some(PORT))? {
             address @ (Address::Tcp(_) | Address::Unix(_)) => Ok(address),
-            Address::Tls(_) | Address::Udp(_) | Address::Unixgram(_) => Err(invalid()),
+            Address::Tls(_) | Address::Udp(_) | Address::Unixgram(_) => Err(invalid_error()),
         },
     }
 }

@@ -48,7 +48,7 @@ impl Gelf {
     /// Parses the driver's options.
     ///
     /// # Errors
-    /// An option is invalid, or belongs to the other protocol.
+    /// An option is invalid, or does not apply to the chosen protocol (UDP or TCP).
     pub(super) fn from_options(
         options: &mut Options<'_>,
         subject: ContainerInfo<'_>,
@@ -60,7 +60,7 @@ impl Gelf {
             return reject("gelf-address is a required parameter");
         };
         let address = Address::parse("gelf-address", address, None)?;
-        let packing = options.take_parsed("gelf-compression-type", |value| match value {
+        let compression_type = options.take_parsed("gelf-compression-type", |value| match value {
             "gzip" => Some(CompressionType::Gzip),
             "zlib" => Some(CompressionType::Zlib),
             "none" => Some(CompressionType::None),
@@ -76,13 +76,13 @@ impl Gelf {
             Address::Udp(_) if attempts.or(delay).is_some() => {
                 return reject("\"gelf-tcp-max-reconnect\" and \"gelf-tcp-reconnect-delay\" are only valid for TCP");
             }
-            Address::Tcp(_) if packing.is_some() || level.is_some() => {
+            Address::Tcp(_) if compression_type.is_some() || level.is_some() => {
                 return reject("compression is only supported on UDP");
             }
             Address::Udp(_) | Address::Tcp(_) => {}
             _ => return reject("gelf: endpoint needs to be TCP or UDP"),
         }
-        let standard = [
+        let standard_fields = [
             ("_container_id", subject.id.to_owned()),
             ("_container_name", subject.name.to_owned()),
             ("_image_id", subject.image_id.to_owned()),
@@ -91,31 +91,32 @@ impl Gelf {
             ("_tag", tag),
             ("_created", subject.created.to_string()),
         ];
-        let standard = standard.map(|(name, value)| (name.to_owned(), value));
-        let chosen = attributes.into_iter().map(|(name, value)| (format!("_{}", name.trim_start_matches('_')), value));
+        let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value));
+        let extra_fields =
+            attributes.into_iter().map(|(name, value)| (format!("_{}", name.trim_start_matches('_')), value));
         Ok(Self {
             address,
-            packing: packing.unwrap_or(CompressionType::Gzip),
+            packing: compression_type.unwrap_or(CompressionType::Gzip),
             level: level.unwrap_or(1),
             attempts: attempts.unwrap_or(3),
             delay_s: delay.unwrap_or(1).into(),
             host: subject.host.to_owned(),
-            fields: standard.into_iter().chain(chosen).collect(),
+            fields: standard_fields.into_iter().chain(extra_fields).collect(),
         })
     }
 
     fn encode_json(&self, message: &Message<'_>) -> Vec<u8> {
         let level = if message.stream == LogStream::Stderr { 3 } else { 6 };
-        let standard: [(&str, Value); 5] = [
+        let standard_fields: [(&str, Value); 5] = [
             ("version", "1.1".into()),
             ("host", self.host.as_str().into()),
             ("short_message", message.text.into()),
             ("timestamp", (message.time.as_millisecond() as f64 / 1000.0).into()),
             ("level", level.into()),
         ];
-        let standard = standard.into_iter().map(|(name, value)| (name.to_owned(), value));
+        let standard_fields = standard_fields.into_iter().map(|(name, value)| (name.to_owned(), value));
         let fields = self.fields.iter().map(|(name, value)| (name.clone(), value.as_str().into()));
-        Value::Object(standard.chain(fields).collect::<Map<_, _>>()).to_string().into_bytes()
+        Value::Object(standard_fields.chain(fields).collect::<Map<_, _>>()).to_string().into_bytes()
     }
 
     fn compress(&self, json: Vec<u8>) -> io::Result<Vec<u8>> {
@@ -141,10 +142,10 @@ fn split_into_udp_chunks(message: &[u8], id: [u8; 8]) -> Vec<Vec<u8>> {
     if message.len() <= CHUNK {
         return vec![message.to_vec()];
     }
-    let parts: Vec<&[u8]> = message.chunks(CHUNK).take(CHUNKS_MAX).collect();
-    let count = parts.len() as u8;
-    let datagram = |(index, part): (usize, &&[u8])| [&[0x1e, 0x0f], &id[..], &[index as u8, count], part].concat();
-    parts.iter().enumerate().map(datagram).collect()
+    let chunks: Vec<&[u8]> = message.chunks(CHUNK).take(CHUNKS_MAX).collect();
+    let count = chunks.len() as u8;
+    let to_datagram = |(index, chunk): (usize, &&[u8])| [&[0x1e, 0x0f], &id[..], &[index as u8, count], chunk].concat();
+    chunks.iter().enumerate().map(to_datagram).collect()
 }
 
 impl Driver for Gelf {

@@ -46,7 +46,7 @@ fn append_field(datagram: &mut Vec<u8>, name: &str, value: &str) {
 
 impl Journald {
     pub(super) fn new(subject: ContainerInfo<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
-        let standard = [
+        let standard_fields = [
             ("CONTAINER_ID", short_id(subject.id)),
             ("CONTAINER_ID_FULL", subject.id),
             ("CONTAINER_NAME", subject.name),
@@ -54,9 +54,9 @@ impl Journald {
             ("IMAGE_NAME", subject.image),
             ("SYSLOG_IDENTIFIER", &tag),
         ];
-        let standard = standard.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let chosen = attributes.into_iter().map(|(name, value)| (sanitize_field_name(&name), value));
-        Self { fields: standard.into_iter().chain(chosen).filter(|(name, _)| !name.is_empty()).collect() }
+        let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let extra_fields = attributes.into_iter().map(|(name, value)| (sanitize_field_name(&name), value));
+        Self { fields: standard_fields.into_iter().chain(extra_fields).filter(|(name, _)| !name.is_empty()).collect() }
     }
 
     fn encode_datagram(&self, message: &Message<'_>) -> Vec<u8> {
@@ -67,11 +67,11 @@ impl Journald {
         append_field(&mut datagram, "SYSLOG_TIMESTAMP", &message.time.to_string());
         append_field(&mut datagram, "CONTAINER_LOG_EPOCH", message.epoch);
         append_field(&mut datagram, "CONTAINER_LOG_ORDINAL", &message.number.to_string());
-        if let Some(piece) = message.piece {
-            append_field(&mut datagram, "CONTAINER_PARTIAL_ID", piece.id);
-            append_field(&mut datagram, "CONTAINER_PARTIAL_ORDINAL", &piece.ordinal.to_string());
-            append_field(&mut datagram, "CONTAINER_PARTIAL_LAST", &piece.last.to_string());
-            if !piece.last {
+        if let Some(partial_line) = message.piece {
+            append_field(&mut datagram, "CONTAINER_PARTIAL_ID", partial_line.id);
+            append_field(&mut datagram, "CONTAINER_PARTIAL_ORDINAL", &partial_line.ordinal.to_string());
+            append_field(&mut datagram, "CONTAINER_PARTIAL_LAST", &partial_line.last.to_string());
+            if !partial_line.last {
                 append_field(&mut datagram, "CONTAINER_PARTIAL_MESSAGE", "true");
             }
         }
@@ -94,8 +94,8 @@ fn send_via_memfd(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
 
 impl Driver for Journald {
     fn connect(&self) -> io::Result<Connection> {
-        let absent = |_| io::Error::new(io::ErrorKind::NotFound, "journald is not enabled on this host");
-        Connection::connect_unix_datagram(SOCKET.as_ref()).map_err(absent)
+        let not_enabled_error = |_| io::Error::new(io::ErrorKind::NotFound, "journald is not enabled on this host");
+        Connection::connect_unix_datagram(SOCKET.as_ref()).map_err(not_enabled_error)
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
@@ -108,7 +108,7 @@ impl Driver for Journald {
             {
                 send_via_memfd(socket, &datagram)
             }
-            (sent, _) => sent,
+            (send_result, _) => send_result,
         }
     }
 }

@@ -9,10 +9,10 @@
 //! | main thread | writes each entry to its file, then into the queue | this one |
 //! | the sender | connects, sends, waits for the other side | `sender` |
 //!
-//! Invariants: while the collector responds, nothing is lost, and the container blocks if necessary. While it does not,
-//! the queue holds what fits, the rest is counted as dropped, and nothing blocks. A collector that accepts nothing for
-//! a second counts as unresponsive. Data that its host has accepted counts as sent, even if the collector never reads
-//! it, unless messages are acknowledged.
+//! Invariants: while the collector responds, no entry is lost, and the container blocks if necessary. While the collector is unresponsive,
+//! the queue holds the entries that fit, the rest are counted as dropped, and nothing blocks. A collector that accepts nothing for a second
+//! counts as unresponsive. Unless the driver uses acknowledgements, data that the collector's host has accepted counts as sent, even if the
+//! collector never reads it.
 
 mod address;
 mod connection;
@@ -43,7 +43,8 @@ use crate::error_chain::DisplayChain;
 use crate::launch::Launch;
 use crate::records::roots::Roots;
 
-/// How long the remaining entries may take to send after the container has exited: less than `kill` waits for the shim.
+/// How long the remaining entries may take to send after the container has exited. It is shorter than the time that `kill` waits for the
+/// shim.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A remote log driver and its settings.

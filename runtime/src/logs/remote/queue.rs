@@ -25,7 +25,7 @@ pub(super) struct Queue {
 struct State {
     entries: VecDeque<QueuedEntry>,
     bytes: usize,
-    /// The collector accepts nothing.
+    /// Whether the collector is unreachable or stalled.
     down: bool,
     /// The queue is closed.
     ended: bool,
@@ -76,7 +76,8 @@ impl Queue {
             state = self.wait_while_with_timeout(state, self.stall_timeout, |state| {
                 state.entries.len() == count && !state.down
             });
-            // A collector that is connected but stalled would block the container.
+            // If no entry was consumed during the wait, treat the collector as down. A collector that is connected but stalled would
+            // otherwise block the container.
             state.down |= state.entries.len() == count;
         }
         if is_full(&state) {
@@ -84,23 +85,23 @@ impl Queue {
             return;
         }
         state.bytes += size;
-        let lost = std::mem::take(&mut state.lost);
-        state.entries.push_back(QueuedEntry { lost, entry });
+        let dropped_count = std::mem::take(&mut state.lost);
+        state.entries.push_back(QueuedEntry { lost: dropped_count, entry });
         self.changed.notify_all();
     }
 
     /// Waits for the next entry; `None` once the queue is closed and empty.
     pub(super) fn pop_blocking(&self) -> Option<QueuedEntry> {
         let state = self.lock_state();
-        let idle = |state: &mut State| state.entries.is_empty() && !state.ended;
-        let mut state = self.changed.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner);
-        let next = state.entries.pop_front()?;
-        state.bytes -= entry_size(&next.entry);
+        let is_idle = |state: &mut State| state.entries.is_empty() && !state.ended;
+        let mut state = self.changed.wait_while(state, is_idle).unwrap_or_else(PoisonError::into_inner);
+        let next_entry = state.entries.pop_front()?;
+        state.bytes -= entry_size(&next_entry.entry);
         self.changed.notify_all();
-        Some(next)
+        Some(next_entry)
     }
 
-    /// The number of entries dropped after the last one.
+    /// The number of entries that were dropped after the last queued entry.
     pub(super) fn trailing_dropped_count(&self) -> u64 {
         self.lock_state().lost
     }
@@ -132,8 +133,8 @@ impl Queue {
     /// Drops all queued entries, and counts `extra` already dequeued ones as dropped.
     pub(super) fn drop_pending(&self, extra: u64) {
         let mut state = self.lock_state();
-        let waiting: u64 = state.entries.drain(..).map(|next| next.lost + 1).sum();
-        state.lost += extra + waiting;
+        let discarded_count: u64 = state.entries.drain(..).map(|queued| queued.lost + 1).sum();
+        state.lost += extra + discarded_count;
         state.bytes = 0;
         self.changed.notify_all();
     }

@@ -56,22 +56,28 @@ fn backoff_delay(policy: &RetryPolicy, attempts: u32) -> Duration {
 
 impl Sender {
     fn send_queued_entries(mut self) {
-        while let Some(QueuedEntry { lost, entry }) = self.queue.pop_blocking() {
-            if lost > 0 {
-                self.send_entry_with_retries(&LogEntry::dropped_lines_notice(entry.time, lost, DROP_REASON), lost);
+        while let Some(QueuedEntry { lost: dropped_count, entry }) = self.queue.pop_blocking() {
+            if dropped_count > 0 {
+                self.send_entry_with_retries(
+                    &LogEntry::dropped_lines_notice(entry.time, dropped_count, DROP_REASON),
+                    dropped_count,
+                );
             }
             self.send_entry_with_retries(&entry, 1);
         }
-        let lost = self.queue.trailing_dropped_count();
-        if lost > 0 {
-            self.send_entry_with_retries(&LogEntry::dropped_lines_notice(process::now(), lost, DROP_REASON), lost);
+        let dropped_count = self.queue.trailing_dropped_count();
+        if dropped_count > 0 {
+            self.send_entry_with_retries(
+                &LogEntry::dropped_lines_notice(process::now(), dropped_count, DROP_REASON),
+                dropped_count,
+            );
         }
         self.queue.mark_drained();
     }
 
     /// Sends an entry, retrying as long as the policy allows. If it is dropped, it counts as `missing` lines.
     fn send_entry_with_retries(&mut self, entry: &LogEntry, missing: u64) {
-        let piece = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
+        let partial_line = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
         let policy = self.remote.driver().patience();
@@ -80,7 +86,11 @@ impl Sender {
                 time: entry.time,
                 stream: entry.stream,
                 text: text.strip_suffix('\n').unwrap_or(&text),
-                piece: piece.as_ref().map(|(id, ordinal, last)| PartialLine { id, ordinal: *ordinal, last: *last }),
+                piece: partial_line.as_ref().map(|(id, ordinal, is_last)| PartialLine {
+                    id,
+                    ordinal: *ordinal,
+                    last: *is_last,
+                }),
                 epoch: &self.epoch,
                 number: self.number,
             };
@@ -89,28 +99,28 @@ impl Sender {
                 Err(error) => tracing::debug!(%error, "not sent"),
             }
             self.connection = None;
-            let is_over = self.queue.is_closed() || policy.attempts.is_some_and(|limit| attempt >= limit);
+            let should_give_up = self.queue.is_closed() || policy.attempts.is_some_and(|limit| attempt >= limit);
             match attempt {
-                // The collector may just have restarted.
+                // Retry the first failure at once, because the collector may just have restarted.
                 0 => {}
-                _ if is_over => return self.queue.drop_pending(missing),
+                _ if should_give_up => return self.queue.drop_pending(missing),
                 _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&policy, attempt - 1)),
             }
         }
     }
 
     /// An entry's position within a split line; `None` for a complete line.
-    fn track_partial_line(&mut self, stream: LogStream, ends: bool) -> Option<(String, u64, bool)> {
+    fn track_partial_line(&mut self, stream: LogStream, ends_line: bool) -> Option<(String, u64, bool)> {
         let line = &mut self.lines[stream as usize];
         let (id, ordinal) = match line.take() {
-            Some((id, parts)) => (id, parts + 1),
-            None if ends => return None,
+            Some((id, part_count)) => (id, part_count + 1),
+            None if ends_line => return None,
             None => (skep_common::names::random_id(), 1),
         };
-        if !ends {
+        if !ends_line {
             *line = Some((id.clone(), ordinal));
         }
-        Some((id, ordinal, ends))
+        Some((id, ordinal, ends_line))
     }
 }
 
@@ -120,17 +130,17 @@ fn connect_and_send_once(
     policy: &RetryPolicy,
     message: &Message<'_>,
 ) -> io::Result<()> {
-    let is_good = connection
-        .as_mut()
-        .is_some_and(|(open, since)| policy.renew.is_none_or(|renew| since.elapsed() < renew) && open.is_open());
-    if !is_good {
+    let is_reusable = connection.as_mut().is_some_and(|(open_connection, connected_at)| {
+        policy.renew.is_none_or(|max_age| connected_at.elapsed() < max_age) && open_connection.is_open()
+    });
+    if !is_reusable {
         *connection = None;
     }
-    let (open, _) = match connection {
-        Some(open) => open,
+    let (open_connection, _) = match connection {
+        Some(open_connection) => open_connection,
         None => connection.insert((driver.connect()?, Instant::now())),
     };
-    driver.send(open, message)
+    driver.send(open_connection, message)
 }
 
 #[cfg(test)]

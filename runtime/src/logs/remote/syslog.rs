@@ -86,15 +86,17 @@ impl Syslog {
         let (Self { tag, host, .. }, text) = (self, message.text);
         let time = message.time.to_zoned(zone);
         let offset = if time.offset().is_zero() { "Z".to_owned() } else { time.strftime("%:z").to_string() };
-        let old = time.strftime("%b %e %H:%M:%S");
-        let new = time.strftime("%Y-%m-%dT%H:%M:%S");
+        let rfc3164_time = time.strftime("%b %e %H:%M:%S");
+        let rfc5424_time = time.strftime("%Y-%m-%dT%H:%M:%S");
         let formatted = match self.form {
-            SyslogFormat::Local => format!("<{priority}>{old} {tag}[{pid}]: {text}\n"),
-            SyslogFormat::Rfc3164 => format!("<{priority}>{old} {host} {tag}[{pid}]: {text}\n"),
-            SyslogFormat::Rfc5424 => format!("<{priority}>1 {new}{offset} {host} {tag} {pid} {tag} - {text}\n"),
+            SyslogFormat::Local => format!("<{priority}>{rfc3164_time} {tag}[{pid}]: {text}\n"),
+            SyslogFormat::Rfc3164 => format!("<{priority}>{rfc3164_time} {host} {tag}[{pid}]: {text}\n"),
+            SyslogFormat::Rfc5424 => {
+                format!("<{priority}>1 {rfc5424_time}{offset} {host} {tag} {pid} {tag} - {text}\n")
+            }
             SyslogFormat::Rfc5424Micro => {
-                let micro = time.strftime("%6f");
-                format!("<{priority}>1 {new}.{micro}{offset} {host} {tag} {pid} {tag} - {text}\n")
+                let microseconds = time.strftime("%6f");
+                format!("<{priority}>1 {rfc5424_time}.{microseconds}{offset} {host} {tag} {pid} {tag} - {text}\n")
             }
         };
         match (&self.address, self.form) {
@@ -112,10 +114,11 @@ impl Driver for Syslog {
         if let Some(address) = &self.address {
             return Connection::open(address, &self.tls);
         }
-        let found = LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_datagram(path.as_ref()).ok());
-        let found =
-            found.or_else(|| LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_stream(path.as_ref()).ok()));
-        found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "Unix syslog delivery error"))
+        let local_connection =
+            LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_datagram(path.as_ref()).ok());
+        let local_connection = local_connection
+            .or_else(|| LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_stream(path.as_ref()).ok()));
+        local_connection.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "Unix syslog delivery error"))
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {

@@ -59,7 +59,7 @@ pub struct LogQuery {
     pub filter: LogFilter,
     /// Only the last matches of each log. The archived tasks of one slot count as one log.
     pub tail: Option<usize>,
-    /// By task ID: where to continue an earlier search, whatever `tail` is.
+    /// The time at which to resume an earlier search, by task ID. It takes precedence over `tail`.
     pub resume_at: BTreeMap<String, Timestamp>,
 }
 
@@ -73,11 +73,11 @@ pub trait LogSink {
     }
     /// A matching line.
     fn line(&mut self, owner: &LogOwner, line: LogEntry);
-    /// A container's log has been searched up to its line of this time.
+    /// Reports that a container's log has been searched up to the line with this timestamp.
     fn searched(&mut self, owner: &LogOwner, until: Timestamp);
     /// A log cannot be read. The search continues with the others.
     fn failed(&mut self, error: Error);
-    /// Called often while the search makes progress. False ends it.
+    /// Called often while the search makes progress. Returning false cancels the search.
     fn proceed(&mut self) -> bool;
 }
 
@@ -106,7 +106,7 @@ impl Runtime {
         if let Some(limit) = query.tail {
             limit_to_tails(&mut sources, &archive, query, limit, sink);
         }
-        // By the time of the next line.
+        // The logs being merged, ordered by the time of their next line.
         let mut queue = BTreeMap::new();
         for (index, source) in sources.into_iter().rev().enumerate() {
             queue.insert((source.owner.created, index), Box::new(source));
@@ -115,7 +115,7 @@ impl Runtime {
             && let Some(((_, index), mut source)) = queue.pop_first()
         {
             match source.advance(&archive, sink) {
-                Ok(next) => queue.extend(next.map(|time| ((time, index), source))),
+                Ok(next_time) => queue.extend(next_time.map(|time| ((time, index), source))),
                 Err(error) => sink.failed(Error::file_error("read", &source.path)(error)),
             }
         }
@@ -125,7 +125,7 @@ impl Runtime {
     /// Lists the containers before the archive, so that a log which moves meanwhile is not missed.
     fn select_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<Vec<Source>> {
         let mut sources = BTreeMap::new();
-        let mut add = |id: &String, owner: LogOwner, path, is_archived| {
+        let mut add_source = |id: &String, owner: LogOwner, path, is_archived| {
             let since = query.filter.since.max(query.resume_at.get(&owner.task_id).copied());
             let (container_id, filter) = (id.clone(), LogFilter { since, ..query.filter.clone() });
             let source =
@@ -140,7 +140,7 @@ impl Runtime {
                 Some(Ok(record)) => {
                     let Some(owner) = LogOwner::of(&record).filter(|owner| sink.select(owner)) else { continue };
                     match readable_log_path(&record.config.log, &paths) {
-                        Some(path) => add(id, owner, path, false),
+                        Some(path) => add_source(id, owner, path, false),
                         None => sink.failed(Error::LogNotReadable),
                     }
                 }
@@ -158,7 +158,7 @@ impl Runtime {
             match archive.load_manifest(&id) {
                 _ if !sink.proceed() => break,
                 Ok(Some(manifest)) if sink.select(&manifest.owner) => {
-                    add(&id, manifest.owner, archive.log_path(&id), true)
+                    add_source(&id, manifest.owner, archive.log_path(&id), true)
                 }
                 Ok(_) => {}
                 Err(error) => sink.failed(error),
@@ -180,23 +180,24 @@ fn limit_to_tails(
     sources.retain_mut(|source| {
         let mut left_in_source = limit;
         let slot = (source.owner.service_id.clone(), source.owner.slot);
-        let left = if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut left_in_source };
+        let remaining_lines =
+            if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut left_in_source };
         if query.resume_at.contains_key(&source.owner.task_id) {
-            *left = 0;
+            *remaining_lines = 0;
             return true;
         }
-        if source.is_archived && *left == 0 {
+        if source.is_archived && *remaining_lines == 0 {
             return false;
         }
-        let found = source.open(archive).and_then(|segments| {
-            let tail = find_tail(&segments, &source.filter, *left, &mut || sink.proceed())?;
-            *left -= tail.length;
+        let tail_result = source.open(archive).and_then(|segments| {
+            let tail = find_tail(&segments, &source.filter, *remaining_lines, &mut || sink.proceed())?;
+            *remaining_lines -= tail.length;
             source.tail = Some(tail);
-            // A container's files may rotate. Archived ones do not, and may be too many to keep open.
+            // Keep a container's log files open, because they may rotate. Archived files do not rotate, and may be too many to keep open.
             source.segments = (!source.is_archived).then_some(segments);
             Ok(())
         });
-        found.map_err(|error| sink.failed(Error::file_error("read", &source.path)(error))).is_ok()
+        tail_result.map_err(|error| sink.failed(Error::file_error("read", &source.path)(error))).is_ok()
     });
 }
 
@@ -211,7 +212,7 @@ impl Source {
         Ok(segments)
     }
 
-    /// Passes on the line that is due, if any, and returns the time of the next one.
+    /// Passes this log's pending line, if any, to `sink`, and returns the time of its next line.
     fn advance(&mut self, archive: &LogArchive, sink: &mut dyn LogSink) -> io::Result<Option<Timestamp>> {
         let scanner = match &mut self.scanner {
             Some(scanner) => scanner,

@@ -11,14 +11,15 @@ const PATTERN_BYTES_MAX: usize = 4096;
 const COMPILED_BYTES_MAX: usize = 4 << 20;
 /// The characters that the JSON format escapes.
 const ESCAPED: [(u8, u8); 3] = [(0, 0x1f), (b'"', b'"'), (b'\\', b'\\')];
-/// Matches any of them in its escaped form.
+/// A regex that matches the JSON escape sequence of any character in `ESCAPED`.
 const ESCAPE: &str = r#"\\(?:["\\bfrt]|u00[0-9a-f]{2})"#;
 
 /// A regular expression for log lines.
 #[derive(Debug, Clone)]
 pub struct LogPattern {
     exact: Regex,
-    /// Matches within every stored entry whose text `exact` matches, and never a newline. `None` if it is too large.
+    /// A looser prefilter regex for the raw log file. It matches within every stored entry whose text `exact` matches, and never matches a
+    /// newline. `None` if it is too large to compile.
     pub(super) stored: Option<Regex>,
 }
 
@@ -28,15 +29,16 @@ impl LogPattern {
     /// # Errors
     /// [`Error::InvalidConfig`] if it is malformed or too large.
     pub fn new(pattern: &str, ignore_case: bool) -> Result<Self> {
-        let invalid = |cause: String| Error::InvalidConfig(format!("invalid search pattern: {cause}"));
+        let pattern_error = |cause: String| Error::InvalidConfig(format!("invalid search pattern: {cause}"));
         if pattern.len() > PATTERN_BYTES_MAX || pattern.contains('\n') {
-            return Err(invalid(format!("it must be one line of at most {PATTERN_BYTES_MAX} bytes")));
+            return Err(pattern_error(format!("it must be one line of at most {PATTERN_BYTES_MAX} bytes")));
         }
         let compile = |text: &str, ignore_case| {
             RegexBuilder::new(text).case_insensitive(ignore_case).size_limit(COMPILED_BYTES_MAX).build()
         };
-        let exact = compile(pattern, ignore_case)
-            .map_err(|error| invalid(format!("{error}\nCorrect it, or search for plain text with --fixed-strings")))?;
+        let exact = compile(pattern, ignore_case).map_err(|error| {
+            pattern_error(format!("{error}\nCorrect it, or search for plain text with --fixed-strings"))
+        })?;
         let parsed = ParserBuilder::new().utf8(false).case_insensitive(ignore_case).build().parse(pattern);
         Ok(Self { exact, stored: parsed.ok().and_then(|parsed| compile(&stored_form(&parsed), false).ok()) })
     }

@@ -11,13 +11,14 @@ use crate::logs::lines::{LINE_MAX, LineJoiner};
 use crate::logs::part::{LogSegment, SegmentReader};
 
 const BLOCK: usize = 64 << 10;
-/// A longer entry is damage, such as the zeros that a power cut leaves.
+/// The size limit of an entry. A longer entry is treated as corruption, such as the zeros that a power cut leaves.
 const ENTRY_MAX: usize = 1 << 20;
 
 /// The start of an entry.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Position {
-    /// The number of files that are left to read, with this one. It counts from the newest because the oldest are evicted.
+    /// The number of files left to read, including the current one. It is counted from the newest file, because the oldest files are
+    /// evicted.
     pub(super) files: usize,
     pub(super) offset: u64,
 }
@@ -91,19 +92,20 @@ impl Scanner {
 
     /// Scans the first `length` bytes of the buffer, which end with a newline.
     fn scan_entries(&mut self, length: usize) {
-        let mut rest = &self.buffer[..length];
-        // A match may span the parts of a long line, so those are all parsed. Each part covers one of these chunks.
-        let has_parts = rest.chunks_exact(LINE_MAX / 2).any(|chunk| memchr(b'\n', chunk).is_none());
-        let candidates = self.filter.pattern.as_ref().and_then(|it| it.stored.as_ref()).filter(|_| !has_parts);
+        let mut unscanned = &self.buffer[..length];
+        // A match may span the parts of a long line, so the prefilter is skipped if there are such parts. Each part is long enough to cover
+        // a whole chunk without a newline.
+        let has_split_lines = unscanned.chunks_exact(LINE_MAX / 2).any(|chunk| memchr(b'\n', chunk).is_none());
+        let prefilter = self.filter.pattern.as_ref().and_then(|it| it.stored.as_ref()).filter(|_| !has_split_lines);
         loop {
-            if let Some(candidates) = candidates.filter(|_| self.joiner.is_empty()) {
-                let Some(end) = candidates.shortest_match(rest) else { return };
-                rest = &rest[memrchr(b'\n', &rest[..end]).map_or(0, |newline| newline + 1)..];
+            if let Some(prefilter) = prefilter.filter(|_| self.joiner.is_empty()) {
+                let Some(end) = prefilter.shortest_match(unscanned) else { return };
+                unscanned = &unscanned[memrchr(b'\n', &unscanned[..end]).map_or(0, |newline| newline + 1)..];
             }
-            let Some(newline) = memchr(b'\n', rest) else { return };
-            let line = parse_log_line(&rest[..=newline]).and_then(|entry| self.joiner.join(entry));
+            let Some(newline) = memchr(b'\n', unscanned) else { return };
+            let line = parse_log_line(&unscanned[..=newline]).and_then(|entry| self.joiner.join(entry));
             self.lines.extend(line.filter(|line| self.filter.accepts(line)));
-            rest = &rest[newline + 1..];
+            unscanned = &unscanned[newline + 1..];
         }
     }
 }

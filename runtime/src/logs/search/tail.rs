@@ -14,9 +14,9 @@ use crate::logs::part::{LogSegment, TailMatch};
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Tail {
     pub(super) start: Position,
-    /// The matches after `start` that precede the tail.
+    /// The number of matches after `start` that precede the tail.
     pub(super) skip: usize,
-    /// The matches in the tail.
+    /// The number of matches in the tail.
     pub(super) length: usize,
 }
 
@@ -32,30 +32,32 @@ pub(super) fn find_tail(
     }
     let start = match filter.pattern {
         Some(_) => Position::START,
-        // One more, because this finds only the last part of a long line.
+        // Seek back one extra line, because the backward search finds only the last part of a long line.
         None => seek_backwards(segments, filter, limit.saturating_add(1), proceed)?,
     };
     let mut scanner = Scanner::new(segments.to_vec(), start, filter.clone());
     // Positions, each with the number of matches before it.
-    let (mut best, mut later, mut count) = ((start, 0), VecDeque::new(), 0);
+    let (mut best_start, mut later_starts, mut count) = ((start, 0), VecDeque::new(), 0);
     while proceed() {
         let position = scanner.position();
         if !scanner.scan_block()? {
             break;
         }
         if let Some(position) = position {
-            if later.back().is_some_and(|(_, before)| *before == count) {
-                later.pop_back();
+            if later_starts.back().is_some_and(|(_, matches_before)| *matches_before == count) {
+                later_starts.pop_back();
             }
-            later.push_back((position, count));
+            later_starts.push_back((position, count));
         }
         count += scanner.lines.drain(..).count();
-        while let Some(&next) = later.front().filter(|(_, before)| *before <= count.saturating_sub(limit)) {
-            best = next;
-            later.pop_front();
+        while let Some(&next_start) =
+            later_starts.front().filter(|(_, matches_before)| *matches_before <= count.saturating_sub(limit))
+        {
+            best_start = next_start;
+            later_starts.pop_front();
         }
     }
-    Ok(Tail { start: best.0, skip: (count - best.1).saturating_sub(limit), length: count.min(limit) })
+    Ok(Tail { start: best_start.0, skip: (count - best_start.1).saturating_sub(limit), length: count.min(limit) })
 }
 
 fn seek_backwards(
@@ -79,14 +81,16 @@ fn seek_backwards(
 
 /// The time of the last complete line, or the epoch.
 pub(super) fn last_line_time(segments: &[LogSegment]) -> io::Result<Timestamp> {
-    let (mut time, mut left) = (Timestamp::UNIX_EPOCH, 1);
+    let (mut time, mut remaining_lines) = (Timestamp::UNIX_EPOCH, 1);
     for segment in segments {
-        segment.find_tail_start(&mut left, |line| match parse_log_line(line).filter(|entry| !is_continued(entry)) {
-            Some(entry) => {
-                time = entry.time;
-                TailMatch::Counts
+        segment.find_tail_start(&mut remaining_lines, |line| {
+            match parse_log_line(line).filter(|entry| !is_continued(entry)) {
+                Some(entry) => {
+                    time = entry.time;
+                    TailMatch::Counts
+                }
+                None => TailMatch::Passes,
             }
-            None => TailMatch::Passes,
         })?;
     }
     Ok(time)

@@ -6,7 +6,7 @@ use skep_image::ImageConfig;
 
 use crate::records::config::ContainerConfig;
 
-/// An entrypoint given by the user switches the image's arguments off, too.
+/// Returns the entrypoint and the arguments. If the user sets an entrypoint, the image's arguments are ignored too.
 pub(super) fn resolve_entrypoint_and_cmd(config: &ContainerConfig, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
     match &config.entrypoint {
         Some(entrypoint) => {

@@ -9,8 +9,8 @@ fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// The user's variables, then the others (such as the image's) that they do not override. A name without a value
-/// removes one of the others.
+/// Returns the `user` variables, followed by the `image` variables that they do not override. A user variable without a value removes the
+/// image variable of that name.
 pub(crate) fn merge_env_variables(user: &[String], image: &[String]) -> Vec<String> {
     let mut merged: Vec<String> = Vec::with_capacity(user.len() + image.len());
     for (index, variable) in user.iter().enumerate() {

@@ -16,14 +16,14 @@ pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConf
     let mut check = match (user, from_image) {
         (Some(user), from_image) => {
             let base = from_image.unwrap_or_default();
-            let pick = |preferred: i64, other: i64| if preferred == 0 { other } else { preferred };
+            let first_nonzero = |preferred: i64, other: i64| if preferred == 0 { other } else { preferred };
             HealthCheck {
                 test: if user.test.is_empty() { base.test } else { user.test.clone() },
-                interval_ns: pick(user.interval_ns, base.interval_ns),
-                timeout_ns: pick(user.timeout_ns, base.timeout_ns),
-                start_period_ns: pick(user.start_period_ns, base.start_period_ns),
-                start_interval_ns: pick(user.start_interval_ns, base.start_interval_ns),
-                retries: pick(user.retries, base.retries),
+                interval_ns: first_nonzero(user.interval_ns, base.interval_ns),
+                timeout_ns: first_nonzero(user.timeout_ns, base.timeout_ns),
+                start_period_ns: first_nonzero(user.start_period_ns, base.start_period_ns),
+                start_interval_ns: first_nonzero(user.start_interval_ns, base.start_interval_ns),
+                retries: first_nonzero(user.retries, base.retries),
             }
         }
         (None, Some(from_image)) => from_image,
@@ -38,16 +38,16 @@ pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConf
             )));
         }
     }
-    let (second, minimum) = (1_000_000_000, 1_000_000);
+    let (second_nanos, minimum_nanos) = (1_000_000_000, 1_000_000);
     let names =
         [("Interval", check.interval_ns), ("Timeout", check.timeout_ns), ("StartPeriod", check.start_period_ns)];
-    if let Some((name, _)) = names.iter().find(|(_, value)| *value != 0 && *value < minimum) {
+    if let Some((name, _)) = names.iter().find(|(_, value)| *value != 0 && *value < minimum_nanos) {
         return Err(Error::InvalidConfig(format!("{name} in Healthcheck cannot be less than 1ms")));
     }
     let or_default = |value: i64, default: i64| if value == 0 { default } else { value };
-    check.interval_ns = or_default(check.interval_ns, 30 * second);
-    check.timeout_ns = or_default(check.timeout_ns, 30 * second);
-    check.start_interval_ns = or_default(check.start_interval_ns, 5 * second);
+    check.interval_ns = or_default(check.interval_ns, 30 * second_nanos);
+    check.timeout_ns = or_default(check.timeout_ns, 30 * second_nanos);
+    check.start_interval_ns = or_default(check.start_interval_ns, 5 * second_nanos);
     check.retries = or_default(check.retries, 3);
     Ok(Some(check))
 }

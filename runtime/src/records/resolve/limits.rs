@@ -1,6 +1,6 @@
 //! Validates and resolves memory, CPU, process and storage limits.
 //!
-//! Called by `create` (to check), at each start, and by `update`.
+//! Called by `create` (for validation), at each container start, and by `update`.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +13,28 @@ use crate::records::config::Limits;
 /// The period used to convert a CPU count to a quota, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
-/// Limits as the kernel takes them.
+/// Validates the requested limits and converts them to kernel settings.
 ///
 /// # Errors
 /// A value is out of its range, or two contradict each other.
 pub(crate) fn resolve_resource_limits(requested: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
-    let invalid = |message: String| Err(Error::InvalidConfig(message));
-    let refused = |error: limits::LimitError| Error::InvalidConfig(error.to_string());
+    let invalid_config = |message: String| Err(Error::InvalidConfig(message));
+    let to_config_error = |error: limits::LimitError| Error::InvalidConfig(error.to_string());
     let cgroup_limits = &requested.cgroup;
     let memory = cgroup_limits.memory.filter(|bytes| *bytes != 0);
     let memory_swap = cgroup_limits.memory_swap.filter(|bytes| *bytes != 0);
-    limits::check_memory(memory).map_err(refused)?;
-    limits::check_reservation(memory, cgroup_limits.memory_reservation).map_err(refused)?;
-    limits::check_swap(memory, memory_swap).map_err(refused)?;
+    limits::check_memory(memory).map_err(to_config_error)?;
+    limits::check_reservation(memory, cgroup_limits.memory_reservation).map_err(to_config_error)?;
+    limits::check_swap(memory, memory_swap).map_err(to_config_error)?;
     let memory_swap = memory_swap.or(memory.map(|memory| memory.saturating_mul(2)));
     let (mut cpu_quota, mut cpu_period) = (cgroup_limits.cpu_quota, cgroup_limits.cpu_period);
     if let Some(nano) = requested.nano_cpus.filter(|nano| *nano != 0) {
         if cpu_quota.is_some() || cpu_period.is_some() {
-            return invalid("Conflicting options: Nano CPUs and CPU Period or Quota cannot both be set".to_owned());
+            return invalid_config(
+                "Conflicting options: Nano CPUs and CPU Period or Quota cannot both be set".to_owned(),
+            );
         }
-        limits::check_cpus(Some(nano), cpus).map_err(refused)?;
+        limits::check_cpus(Some(nano), cpus).map_err(to_config_error)?;
         cpu_period = Some(CPU_PERIOD);
         cpu_quota = Some(nano * CPU_PERIOD as i64 / limits::NANO_CPUS_PER_CPU);
     }

@@ -12,14 +12,14 @@ use crate::records::config::{MountPoint, MountType};
 /// image ID.
 ///
 /// # Errors
-/// A propagation is unknown, or an image is gone.
+/// A mount propagation mode is unknown, or a mounted image no longer exists.
 pub(crate) fn to_kernel_mounts(
     points: &[MountPoint],
     volume_data: impl Fn(&str) -> PathBuf,
     layers_of: impl Fn(&str) -> Result<Layers>,
 ) -> Result<Vec<Mount>> {
-    let kind = |point: &MountPoint| -> Result<MountKind> {
-        Ok(match &point.kind {
+    let to_mount_kind = |mount_point: &MountPoint| -> Result<MountKind> {
+        Ok(match &mount_point.kind {
             MountType::Bind { source, propagation, non_recursive, writable_below, .. } => MountKind::Bind {
                 source: source.clone(),
                 subpath: String::new(),
@@ -53,7 +53,13 @@ pub(crate) fn to_kernel_mounts(
     };
     points
         .iter()
-        .map(|point| Ok(Mount { target: point.target.clone(), read_only: point.read_only, kind: kind(point)? }))
+        .map(|mount_point| {
+            Ok(Mount {
+                target: mount_point.target.clone(),
+                read_only: mount_point.read_only,
+                kind: to_mount_kind(mount_point)?,
+            })
+        })
         .collect()
 }
 

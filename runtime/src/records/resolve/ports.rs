@@ -31,8 +31,9 @@ fn publish_exposed(ports: &mut Vec<PortMapping>, exposed: &[String]) {
     for text in exposed {
         let Some((first, last, protocol)) = parse_exposed(text) else { continue };
         for container_port in first..=last {
-            let published = |other: &PortMapping| other.container_port == container_port && other.protocol == protocol;
-            if !ports.iter().any(published) {
+            let is_same_port =
+                |other: &PortMapping| other.container_port == container_port && other.protocol == protocol;
+            if !ports.iter().any(is_same_port) {
                 ports.push(PortMapping { host_ip: None, host_port: None, container_port, protocol });
             }
         }

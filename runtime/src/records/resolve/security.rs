@@ -10,33 +10,33 @@ use crate::records::config::ContainerConfig;
 /// Docker's default set, plus `add` and minus `drop`; `ALL` in either means every capability.
 ///
 /// # Errors
-/// A name is unknown.
+/// A capability name is unknown.
 pub(super) fn resolve_capabilities(add: &[String], drop: &[String]) -> Result<Vec<String>> {
-    let mut every: Vec<String> = caps::all().iter().map(ToString::to_string).collect();
-    every.sort();
-    let normal = |field: &str, name: &String| {
-        let full = skep_common::names::capability(name);
-        if full == "ALL" || every.contains(&full) {
-            Ok(full)
+    let mut known_capabilities: Vec<String> = caps::all().iter().map(ToString::to_string).collect();
+    known_capabilities.sort();
+    let normalize = |field: &str, name: &String| {
+        let full_name = skep_common::names::capability(name);
+        if full_name == "ALL" || known_capabilities.contains(&full_name) {
+            Ok(full_name)
         } else {
-            Err(Error::InvalidConfig(format!("invalid {field}: unknown capability: {full:?}")))
+            Err(Error::InvalidConfig(format!("invalid {field}: unknown capability: {full_name:?}")))
         }
     };
-    let add = add.iter().map(|name| normal("CapAdd", name)).collect::<Result<Vec<_>>>()?;
-    let drop = drop.iter().map(|name| normal("CapDrop", name)).collect::<Result<Vec<_>>>()?;
-    let all = "ALL".to_owned();
-    let mut chosen = match (add.contains(&all), drop.contains(&all)) {
-        (true, _) => every.clone(),
+    let add = add.iter().map(|name| normalize("CapAdd", name)).collect::<Result<Vec<_>>>()?;
+    let drop = drop.iter().map(|name| normalize("CapDrop", name)).collect::<Result<Vec<_>>>()?;
+    let all_keyword = "ALL".to_owned();
+    let mut capabilities = match (add.contains(&all_keyword), drop.contains(&all_keyword)) {
+        (true, _) => known_capabilities.clone(),
         (false, true) => Vec::new(),
         (false, false) => kernel::default_capabilities(),
     };
-    chosen.retain(|name| !drop.contains(name));
-    for name in add.into_iter().filter(|name| *name != all) {
-        if !chosen.contains(&name) {
-            chosen.push(name);
+    capabilities.retain(|name| !drop.contains(name));
+    for name in add.into_iter().filter(|name| *name != all_keyword) {
+        if !capabilities.contains(&name) {
+            capabilities.push(name);
         }
     }
-    Ok(chosen)
+    Ok(capabilities)
 }
 
 /// The parsed `--security-opt` options.
@@ -53,10 +53,10 @@ pub(crate) struct Security {
 impl Security {
     /// A container's masked and read-only paths.
     pub(crate) fn system_paths(&self, config: &ContainerConfig) -> [Vec<String>; 2] {
-        let open = config.privileged || self.system_paths_unconfined;
+        let is_unconfined = config.privileged || self.system_paths_unconfined;
         let configured_or = |configured: &Option<Vec<String>>, defaults: fn() -> Vec<String>| match configured {
             Some(paths) => paths.clone(),
-            None if open => Vec::new(),
+            None if is_unconfined => Vec::new(),
             None => defaults(),
         };
         [
@@ -81,7 +81,7 @@ impl ContainerConfig {
 pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Security> {
     let mut security = Security::default();
     for option in &config.security_opt {
-        let invalid = || Error::InvalidConfig(format!("invalid --security-opt 2: {option:?}"));
+        let invalid_option_error = || Error::InvalidConfig(format!("invalid --security-opt 2: {option:?}"));
         let (name, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
         match (name, value) {
             ("no-new-privileges", "" | "true") => security.no_new_privileges = true,
@@ -108,9 +108,9 @@ pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Securit
                 {
                     security.selinux.parts.push((key.to_owned(), value.to_owned()));
                 }
-                _ => return Err(invalid()),
+                _ => return Err(invalid_option_error()),
             },
-            _ => return Err(invalid()),
+            _ => return Err(invalid_option_error()),
         }
     }
     Ok(security)
@@ -121,7 +121,7 @@ fn is_valid_selinux_label_part(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-.,:".contains(letter))
 }
 
-/// The kernel reads names up to the end of a line, and `//&` as two profiles at once.
+/// Validates an AppArmor profile name. The kernel ends a name at a newline, and treats `//&` as stacking two profiles.
 fn is_valid_apparmor_profile_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('&') && !name.contains("//&") && !name.contains(char::is_control)
 }

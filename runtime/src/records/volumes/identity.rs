@@ -22,11 +22,11 @@ const HOST_ID: &str = ".host-id";
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoredIdentity<T> {
-    /// The ID that the data got with the volume.
+    /// The data ID that was assigned when the volume was created.
     pub first_id: String,
     /// The volume was created before data had IDs, so `first_id` is derived from its creation time.
     pub predates_ids: bool,
-    /// What was last written, if anything.
+    /// The identity that was last written to identity.json, if any.
     pub value: Option<T>,
 }
 

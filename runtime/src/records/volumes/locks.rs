@@ -6,8 +6,8 @@
 //! | start gate | flock(2) on the volume's directory | with its process | starts, which wait |
 //! | pin | a shared flock(2) on volume.json | with its process | removal and replacement |
 //!
-//! A start creates the container's run directory and then passes the gate. An operation closes the gate and then looks for run
-//! directories. So at least one of them sees the other.
+//! A container start creates the container's run directory and then passes the start gate. A volume operation closes the gate and then
+//! checks for run directories. So at least one of the two detects the other.
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::records::config::{ContainerRecord, MountType};
 use crate::records::volume_options::VolumeMountSource;
 
-/// Marks the source of a move, and the members of a set until all are installed.
+/// Marks the source volume of a move. Also marks volumes that are installed together, until all of them are installed.
 pub(super) const LOCKED: &str = "locked";
 /// Marks a volume that an operation has created. Until its task exists, nothing else protects it from a prune.
 pub(super) const INSTALLED: &str = "installed";
@@ -34,9 +34,10 @@ pub(super) const MARKERS: [&str; 3] = [LOCKED, INSTALLED, USED];
 /// In a container's directory: a link to the name of a volume that was moved away.
 pub(super) const VOLUME_MOVED: &str = "volume-moved";
 
-/// How long a start waits at a closed gate. Shorter than the timeout for the container's lock, which it holds.
+/// How long a container start waits at a closed start gate. It holds the container's lock meanwhile, so this is shorter than that lock's
+/// timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an operation waits for a gate or a pin.
+/// How long a volume operation waits for the flock(2) of a start gate or a pin.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -54,12 +55,12 @@ impl VolumeGuard {
         timeout: Duration,
     ) -> Result<Option<Self>> {
         let deadline = Instant::now() + timeout;
-        let inode =
+        let inode_of =
             |status: std::io::Result<fs::Metadata>| status.map(|it| it.ino()).map_err(Error::file_error("lock", path));
         loop {
             let guard = Self(File::open(path).map_err(Error::file_error("open", path))?);
             match try_lock(&guard.0) {
-                Ok(()) if inode(guard.0.metadata())? == inode(fs::metadata(path))? => return Ok(Some(guard)),
+                Ok(()) if inode_of(guard.0.metadata())? == inode_of(fs::metadata(path))? => return Ok(Some(guard)),
                 Err(TryLockError::Error(error)) => return Err(Error::file_error("lock", path)(error)),
                 _ if Instant::now() >= deadline => return Ok(None),
                 _ => std::thread::sleep(POLL_INTERVAL),
@@ -90,7 +91,7 @@ fn locked_reason(name: &str, operation: &str) -> String {
 pub(super) fn read_marker(path: &Path) -> Result<Option<String>> {
     match fs::read_link(path) {
         Ok(value) => Ok(Some(value.to_string_lossy().into_owned())),
-        // `InvalidInput`: a file of the user's that is not a link.
+        // `InvalidInput` means that the path is a user's file, not a symbolic link.
         Err(error)
             if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput) =>
         {
@@ -130,17 +131,17 @@ impl Volumes {
 
     /// Lets a container use its volumes, unless one is locked or was moved away.
     pub(crate) fn admit_container(&self, record: &ContainerRecord) -> Result<()> {
-        let moved = self.runtime.container_paths(&record.id).directory.join(VOLUME_MOVED);
-        for point in &record.mounts {
-            let MountType::Volume { name, .. } = &point.kind else { continue };
-            let admitted = self.pass_start_gate(name);
-            // Read after the lock, because a move writes it before the lock goes.
-            if let Some(volume) = read_marker(&moved)? {
+        let moved_marker = self.runtime.container_paths(&record.id).directory.join(VOLUME_MOVED);
+        for mount_point in &record.mounts {
+            let MountType::Volume { name, .. } = &mount_point.kind else { continue };
+            let gate_result = self.pass_start_gate(name);
+            // Read the moved marker after checking the volume's lock, because a move writes the marker before it removes the lock.
+            if let Some(volume) = read_marker(&moved_marker)? {
                 return Err(Error::VolumeConflict(format!(
                     "volume {volume} was moved to another node after this container was created: remove the container"
                 )));
             }
-            admitted?;
+            gate_result?;
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ impl VolumeOperation {
         self.check_not_ended()?;
         self.check_movable(name)?;
         let _gate = self.volumes.close_start_gate(name)?;
-        // On a locked volume, an active container is a start that is being refused.
+        // If the volume is already locked, a container can only appear active while its start is being rejected.
         if !self.has_locked(name)? {
             self.volumes.check_stopped(name, |_| true)?;
         }
@@ -54,7 +54,8 @@ impl VolumeOperation {
         self.move_to_trash(name)
     }
 
-    /// Renames a locked volume. It is unlocked only afterwards, so a repeated call may get its new name.
+    /// Renames a locked source volume. It is unlocked only afterwards, so a repeated call may be passed the new name, and then does
+    /// nothing.
     pub(super) fn keep_source(&self, name: &str) -> Result<()> {
         if name.ends_with(&self.moved_name("")) {
             return Ok(());
@@ -70,10 +71,10 @@ impl VolumeOperation {
     fn disable_unstarted_containers(&self, name: &str) -> Result<()> {
         for user in self.volumes.read_users(name)?.iter().filter(|user| user.state.started_at.is_none()) {
             let paths = self.volumes.runtime.container_paths(&user.record.id);
-            let written = self.volumes.write_marker(&paths.directory, VOLUME_MOVED, name);
+            let write_result = self.volumes.write_marker(&paths.directory, VOLUME_MOVED, name);
             // The container may have been removed meanwhile.
             if paths.config_file().exists() {
-                written?;
+                write_result?;
             }
         }
         Ok(())

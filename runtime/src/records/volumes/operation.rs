@@ -41,14 +41,14 @@ pub enum OperationEnd {
     DeleteSource,
     /// The volumes that the operation has locked are renamed to `NAME.moved-ID`.
     KeepSource,
-    /// Those that it has installed and no container has used are deleted, and the volumes that they replaced come back.
+    /// Deletes the volumes that the operation installed and no container has used, and restores the volumes that they replaced.
     Discard,
 }
 
 impl OperationEnd {
     const ALL: [Self; 4] = [Self::Release, Self::DeleteSource, Self::KeepSource, Self::Discard];
 
-    /// The value of the tombstone.
+    /// The value stored in the tombstone, the marker that records how the operation ended.
     fn as_str(self) -> &'static str {
         match self {
             Self::Release => "release",
@@ -64,7 +64,7 @@ impl OperationEnd {
 pub struct VolumeOperation {
     pub(super) volumes: Volumes,
     pub(super) id: String,
-    /// Held by a local operation, which is released when it is dropped.
+    /// The lock on a local operation's directory. A local operation is released when it is dropped.
     owner: Option<VolumeGuard>,
 }
 
@@ -78,13 +78,13 @@ pub(super) fn list_names(directory: &Path) -> Result<Vec<String>> {
 }
 
 fn list_all_names(directory: &Path) -> Result<Vec<String>> {
-    let listed = match fs::read_dir(directory) {
+    let result = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => {
-            listed.and_then(|entries| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect())
+        result => {
+            result.and_then(|entries| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect())
         }
     };
-    listed.map_err(Error::file_error("read", directory))
+    result.map_err(Error::file_error("read", directory))
 }
 
 impl Volumes {
@@ -99,7 +99,7 @@ impl Volumes {
         Ok(VolumeOperation { volumes: self.clone(), id: id.to_owned(), owner: None })
     }
 
-    /// Starts an operation that is released when it is dropped or, after a kill, by the next one or by a prune.
+    /// Starts a local operation, which is released when it is dropped. If the process is killed, the next operation or a prune releases it.
     ///
     /// # Errors
     /// The operation's run directory cannot be created.
@@ -163,7 +163,7 @@ impl Volumes {
         Ok(ids)
     }
 
-    /// Releases the operation that holds a volume, if any. It cannot go on, since its copy would miss later writes.
+    /// Releases the operation that holds a volume, if any. That operation cannot continue, since its copy would miss later writes.
     ///
     /// # Errors
     /// [`Error::NoSuchVolume`], or a file cannot be changed.
@@ -173,13 +173,13 @@ impl Volumes {
         let Some(id) = self.holder(name)? else { return Ok(()) };
         let operation = self.operation(&id)?;
         // Avoid calling `end`, which would resume an interrupted deletion.
-        let recorded = operation.write_tombstone(OperationEnd::Release);
-        operation.clean_up(OperationEnd::Release).and(recorded)
+        let tombstone_result = operation.write_tombstone(OperationEnd::Release);
+        operation.clean_up(OperationEnd::Release).and(tombstone_result)
     }
 
     fn operation_entries(&self) -> Result<BTreeSet<String>> {
-        let stored = list_names(&self.operations_directory())?;
-        Ok(stored.into_iter().chain(list_names(&self.operations_run_directory())?).collect())
+        let stored_names = list_names(&self.operations_directory())?;
+        Ok(stored_names.into_iter().chain(list_names(&self.operations_run_directory())?).collect())
     }
 
     pub(super) fn operations_directory(&self) -> PathBuf {
@@ -218,10 +218,10 @@ impl VolumeOperation {
     /// A file cannot be changed; the call can be repeated.
     pub fn end(&self, end: OperationEnd) -> Result<Vec<String>> {
         let end = self.read_tombstone()?.unwrap_or(end);
-        let recorded = self.write_tombstone(end);
+        let tombstone_result = self.write_tombstone(end);
         self.clean_up(end)?;
-        // On a full disk, the cleanup may have made room.
-        recorded.or_else(|_| self.write_tombstone(end))?;
+        // Retry a failed tombstone write: if the disk was full, the cleanup may have freed space.
+        tombstone_result.or_else(|_| self.write_tombstone(end))?;
         self.volumes.reserve_space();
         let suffix = self.moved_name("");
         Ok(list_names(&self.volumes.directory())?.into_iter().filter(|name| name.ends_with(&suffix)).collect())
@@ -241,7 +241,7 @@ impl VolumeOperation {
     }
 
     fn clean_up(&self, end: OperationEnd) -> Result<()> {
-        // First, because it may hold a key.
+        // Empty the run directory first, because it may contain a key.
         for name in list_names(&self.run_directory())? {
             let path = self.run_directory().join(name);
             if path.is_dir() { files::remove_tree(&path)? } else { files::remove_file(&path)? }
@@ -251,11 +251,11 @@ impl VolumeOperation {
         let lock = self.volumes.with_reserve(|| self.volumes.lock())?;
         let end = if self.is_half_installed()? { OperationEnd::Discard } else { end };
         for name in list_names(&volumes)? {
-            let has = |marker| self.has_marker(&volumes.join(&name), marker);
+            let has_marker = |marker| self.has_marker(&volumes.join(&name), marker);
             match end {
-                OperationEnd::DeleteSource if has(LOCKED)? => self.delete_source(&name)?,
-                OperationEnd::KeepSource if has(LOCKED)? => self.keep_source(&name)?,
-                OperationEnd::Discard if has(INSTALLED)? => self.staging(&name)?.uninstall()?,
+                OperationEnd::DeleteSource if has_marker(LOCKED)? => self.delete_source(&name)?,
+                OperationEnd::KeepSource if has_marker(LOCKED)? => self.keep_source(&name)?,
+                OperationEnd::Discard if has_marker(INSTALLED)? => self.staging(&name)?.uninstall()?,
                 _ => {}
             }
         }

@@ -15,7 +15,7 @@ use crate::files;
 
 /// XFS wants several hundred KiB free to create an inode.
 const RESERVE_BYTES: u64 = 2 << 20;
-/// The reserve is freed in steps, because whatever filled the disk takes the excess.
+/// The reserve is freed in steps of this size, because the process that filled the disk would consume any excess.
 const STEP_BYTES: u64 = 128 << 10;
 
 impl Volumes {
@@ -60,7 +60,7 @@ impl Volumes {
     fn shrink_reserve(&self) -> io::Result<()> {
         let file = File::options().write(true).open(self.reserve_file())?;
         match file.metadata()?.len() {
-            // The disk may be out of inodes.
+            // Delete the empty reserve file too, since the disk may be out of inodes.
             0 => fs::remove_file(self.reserve_file()),
             length => file.set_len(length.saturating_sub(STEP_BYTES)).and_then(|()| file.sync_all()),
         }

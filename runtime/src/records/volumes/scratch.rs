@@ -35,7 +35,7 @@ impl VolumeOperation {
         self.volumes.runtime.remove_scratch_container(&id)?;
         let lock = self.volumes.lock()?;
         for name in list_names(&self.volumes.directory())? {
-            // A user may have mounted one to look at it.
+            // Skip scratch volumes that are in use: a user may have mounted one to inspect it.
             if name.starts_with(&self.scratch_prefix()) && self.volumes.read_users(&name)?.is_empty() {
                 self.move_to_trash(&name)?;
             }

@@ -8,7 +8,8 @@
 //! ```
 //! An existing volume is exchanged with `volume/`, so its name never goes missing, and is then renamed to `NAME.replaced-ID`.
 //!
-//! Invariant: a `volume/` with a volume.json but without the marker is such a displaced volume. If it has files, it is never deleted.
+//! Invariant: a `volume/` with a volume.json but without the `installed` marker is an existing volume that this exchange displaced. If it
+//! has files, it is never deleted.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -55,13 +56,13 @@ impl VolumeOperation {
     /// As [`StagingVolume::install`].
     pub fn install_all(&self, names: &[String], replace: bool) -> Result<Vec<Option<String>>> {
         self.check_not_ended()?;
-        let set = names.iter().map(|name| self.staging(name)).collect::<Result<Vec<_>>>()?;
-        if let [only] = &set[..] {
-            return Ok(vec![only.install(replace)?]);
+        let staging_volumes = names.iter().map(|name| self.staging(name)).collect::<Result<Vec<_>>>()?;
+        if let [only_volume] = &staging_volumes[..] {
+            return Ok(vec![only_volume.install(replace)?]);
         }
-        set.iter().try_for_each(|staging| staging.lock_for_install(replace))?;
-        let previous_names = set.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
-        for directory in set.iter().map(StagingVolume::target) {
+        staging_volumes.iter().try_for_each(|staging| staging.lock_for_install(replace))?;
+        let previous_names = staging_volumes.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
+        for directory in staging_volumes.iter().map(StagingVolume::target) {
             if self.has_marker(&directory, LOCKED)? {
                 files::remove_file(&directory.join(LOCKED))?;
                 sync_directory(&directory)?;
@@ -82,7 +83,7 @@ impl StagingVolume<'_> {
         self.directory.join("state")
     }
 
-    /// Prepares it for writing, and marks it incomplete. Files from earlier calls stay.
+    /// Prepares the staging volume for writing, and marks it incomplete. Files from earlier calls are preserved.
     ///
     /// # Errors
     /// The operation has ended, the options are invalid or not supported here, or a file cannot be written.
@@ -96,14 +97,14 @@ impl StagingVolume<'_> {
             return Ok(sync_directory(&self.directory)?);
         }
         self.remove()?;
-        let staged = self.staged();
-        files::make_directory(&staged)?;
-        self.volumes.write_marker(&staged, INSTALLED, &self.operation.id)?;
+        let staged_dir = self.staged();
+        files::make_directory(&staged_dir)?;
+        self.volumes.write_marker(&staged_dir, INSTALLED, &self.operation.id)?;
         // Project IDs for quotas are allocated under this lock.
         let _lock = self.volumes.lock()?;
-        Volumes::create_data_directory(&staged)?;
-        Volumes::apply_size_limit(self.name, &staged, options)?;
-        store_record(&staged, &VolumeRecord::new(labels, options, false))
+        Volumes::create_data_directory(&staged_dir)?;
+        Volumes::apply_size_limit(self.name, &staged_dir, options)?;
+        store_record(&staged_dir, &VolumeRecord::new(labels, options, false))
     }
 
     /// Allows [`Self::install`]. The caller has synced the files.
@@ -132,7 +133,7 @@ impl StagingVolume<'_> {
         Ok(self.exists()? && self.operation.has_marker(&self.directory, COMPLETE)?)
     }
 
-    /// Whether it has become the volume.
+    /// Whether the staging volume has been installed as the real volume.
     ///
     /// # Errors
     /// A marker cannot be read.
@@ -143,8 +144,8 @@ impl StagingVolume<'_> {
     /// Fails if [`Self::install`] would refuse the existing volume even after its tasks have stopped.
     ///
     /// # Errors
-    /// [`Error::VolumeConflict`] if that has files and `replace` is false, is a mount, or has a running container that is not a task;
-    /// [`Error::VolumeBusy`] if another operation holds it.
+    /// [`Error::VolumeConflict`] if the existing volume has files and `replace` is false, is a mount, or has a running container that is
+    /// not a task; [`Error::VolumeBusy`] if another operation holds it.
     pub fn check_installable(&self, replace: bool) -> Result<()> {
         self.volumes.repair_users(self.name)?;
         self.check_target(replace)
@@ -170,7 +171,8 @@ impl StagingVolume<'_> {
         self.volumes.check_stopped(name, |user| !user.record.is_task())
     }
 
-    /// Makes it the volume, atomically and durably. Returns the name under which the previous volume's files were kept.
+    /// Installs the staging volume as the real volume, atomically and durably. Returns the name under which the previous volume's files
+    /// were preserved.
     ///
     /// # Errors
     /// As [`Self::check_installable`]; [`Error::VolumeBusy`] if it is not complete, or while a task is running on the volume.
@@ -185,11 +187,11 @@ impl StagingVolume<'_> {
             self.rename_into_place(replace)?;
         }
         self.keep_displaced_volume()?;
-        let replaced = self.replaced_name();
-        Ok(self.volumes.directory().join(&replaced).exists().then_some(replaced))
+        let replaced_name = self.replaced_name();
+        Ok(self.volumes.directory().join(&replaced_name).exists().then_some(replaced_name))
     }
 
-    /// Has it arrive locked, unless it is installed already.
+    /// Marks the staging volume as locked, so that it is locked from the moment it is installed. Does nothing if it is installed already.
     fn lock_for_install(&self, replace: bool) -> Result<()> {
         if self.is_installed()? {
             return Ok(());
@@ -226,13 +228,13 @@ impl StagingVolume<'_> {
     /// Gives a displaced volume with files its new name. An empty one stays for [`Self::uninstall`].
     fn keep_displaced_volume(&self) -> Result<()> {
         if self.has_displaced_volume()? && has_files(&self.staged())? {
-            let replaced = self.replaced_name();
+            let replaced_name = self.replaced_name();
             self.volumes.rename_directory(
                 &self.staged(),
-                &self.volumes.directory().join(&replaced),
+                &self.volumes.directory().join(&replaced_name),
                 RenameFlags::empty(),
             )?;
-            self.volumes.emit_create_event(&replaced)?;
+            self.volumes.emit_create_event(&replaced_name)?;
         }
         Ok(())
     }
@@ -247,14 +249,14 @@ impl StagingVolume<'_> {
         if self.has_displaced_volume()? {
             return self.volumes.rename_directory(&self.staged(), &self.target(), RenameFlags::EXCHANGE);
         }
-        let replaced = self.replaced_name();
-        let previous = self.volumes.directory().join(&replaced);
-        if !previous.exists() || !self.volumes.read_users(&replaced)?.is_empty() {
+        let replaced_name = self.replaced_name();
+        let previous_dir = self.volumes.directory().join(&replaced_name);
+        if !previous_dir.exists() || !self.volumes.read_users(&replaced_name)?.is_empty() {
             return self.operation.move_to_trash(self.name);
         }
-        // After a kill between these two, the marker leads the next call to the copy under its new name.
-        self.volumes.rename_directory(&previous, &self.target(), RenameFlags::EXCHANGE)?;
-        self.operation.move_to_trash(&replaced)
+        // If the process is killed between these two steps, the next call finds the copy under its new name by the `installed` marker.
+        self.volumes.rename_directory(&previous_dir, &self.target(), RenameFlags::EXCHANGE)?;
+        self.operation.move_to_trash(&replaced_name)
     }
 
     /// Deletes the staged files.
@@ -265,7 +267,7 @@ impl StagingVolume<'_> {
         if self.has_record()? {
             let _lock = self.volumes.lock()?;
             self.keep_displaced_volume()?;
-            // The record goes first: a half-deleted copy must look neither complete nor displaced.
+            // Remove volume.json first, so that a half-deleted copy is not mistaken for a complete or a displaced volume.
             if self.has_record()? {
                 files::remove_file(&self.staged().join("volume.json"))?;
                 sync_directory(&self.staged())?;

@@ -32,7 +32,8 @@ impl Volumes {
         self.read_users(name)
     }
 
-    /// Recovery may start containers and remove volumes, so the caller must hold neither a gate nor the lock of all volumes.
+    /// Runs crash recovery on the volume's containers. Recovery may start containers and remove volumes, so the caller must hold neither a
+    /// start gate nor the lock of all volumes.
     pub(crate) fn repair_users(&self, name: &str) -> Result<()> {
         for id in self.containers_using_volume(name)? {
             if let Err(error) = self.runtime.repair_container(&id) {
@@ -80,8 +81,8 @@ impl Volumes {
     /// # Errors
     /// [`Error::VolumeBusy`] if all of those are tasks, which the managers stop; otherwise [`Error::VolumeConflict`].
     pub fn check_stopped(&self, name: &str, selected: impl Fn(&VolumeUser) -> bool) -> Result<()> {
-        let active = self.read_users(name)?.into_iter().filter(|user| user.is_active && selected(user));
-        match active.map(|user| user.record).min_by_key(ContainerRecord::is_task) {
+        let active_users = self.read_users(name)?.into_iter().filter(|user| user.is_active && selected(user));
+        match active_users.map(|user| user.record).min_by_key(ContainerRecord::is_task) {
             None => Ok(()),
             Some(task) if task.is_task() => {
                 Err(busy_error(name, format!("in use by running task {}, which has to stop first", task.name)))

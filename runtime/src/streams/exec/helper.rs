@@ -5,8 +5,9 @@
 //! outlives a client that detaches: the program's output still has to be read, and closing the last descriptor of a
 //! terminal's master would hang up the programs on it.
 //!
-//! Invariants: one thread; nothing blocks while a client is connected; one bounded read per turn and stream, so that no stream keeps the
-//! others, the client's messages or the program's end waiting; what waits for either side is bounded.
+//! Invariants: the helper has one thread, and never blocks while a client is connected. Each loop iteration does one bounded read per
+//! stream, so that no stream delays other streams, the client's messages or handling the program's exit. The buffers in both directions are
+//! bounded.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -63,14 +64,14 @@ fn generic_start_error(error: &Error) -> ExecStartError {
 
 /// Executes the program and replies to the client. `None` if there is nothing to supervise.
 fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Helper>, ExecStartError> {
-    let failed = |error: KernelError| match error {
+    let to_start_error = |error: KernelError| match error {
         KernelError::Process(error) => ExecStartError::Process(error),
         KernelError::NotRunning(_) => ExecStartError::NotRunning,
         KernelError::Paused(_) => ExecStartError::Paused,
         error => ExecStartError::Other(DisplayChain(&error).to_string()),
     };
-    kernel::prepare_process().map_err(failed)?;
-    inherited::detach_from_caller(c"skep-exec", socket.as_fd()).map_err(failed)?;
+    kernel::prepare_process().map_err(to_start_error)?;
+    inherited::detach_from_caller(c"skep-exec", socket.as_fd()).map_err(to_start_error)?;
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     let exec_request: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
@@ -85,18 +86,18 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     };
     // Block signals before spawning the process, so that its exit cannot be missed.
     let signals = create_signalfd().map_err(|error| generic_start_error(&error))?;
-    let streams = |source| generic_start_error(&Error::syscall_error("pipe2")(source));
-    let (mut ends, stdio) = match exec_request.detached && !exec_request.options.tty {
+    let pipe_error = |source| generic_start_error(&Error::syscall_error("pipe2")(source));
+    let (mut host_stdio, stdio) = match exec_request.detached && !exec_request.options.tty {
         true => (HostStdio::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
-        false => HostStdio::new(exec_request.options.tty, exec_request.options.stdin).map_err(streams)?,
+        false => HostStdio::new(exec_request.options.tty, exec_request.options.stdin).map_err(pipe_error)?,
     };
-    let mut child = spawn(&config, stdio).map_err(failed)?;
+    let mut child = spawn(&config, stdio).map_err(to_start_error)?;
     if let Some(master) = child.pty_master.take() {
-        let opened = ends.set_terminal(master, exec_request.options.stdin);
-        opened.map_err(|source| generic_start_error(&Error::syscall_error("open the terminal")(source)))?;
+        let terminal_result = host_stdio.set_terminal(master, exec_request.options.stdin);
+        terminal_result.map_err(|source| generic_start_error(&Error::syscall_error("open the terminal")(source)))?;
     }
-    let exec = exec_request.options.id.clone().unwrap_or_else(skep_common::names::random_id);
-    let events = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec };
+    let exec_id = exec_request.options.id.clone().unwrap_or_else(skep_common::names::random_id);
+    let events = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec: exec_id };
     let command = exec_request.options.args.join(" ");
     events.emit(&format!("exec_create: {command}"), &[]);
     events.emit(&format!("exec_start: {command}"), &[]);
@@ -119,19 +120,19 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
         client,
         hangs_up,
         terminates: false,
-        ends,
+        ends: host_stdio,
         exit_code: None,
         drain_remaining: [DRAIN_MAX; 2],
     }))
 }
 
 fn build_exec_process(base: &Process, options: &ExecOptions) -> Process {
-    let name = |variable: &String| variable.split('=').next().map(str::to_owned);
+    let name_of = |variable: &String| variable.split('=').next().map(str::to_owned);
     let mut env = base.env.clone();
     if options.tty && !env.iter().any(|variable| variable.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
-    env.retain(|variable| !options.env.iter().any(|other| name(other) == name(variable)));
+    env.retain(|variable| !options.env.iter().any(|other| name_of(other) == name_of(variable)));
     env.extend(options.env.iter().filter(|variable| variable.contains('=')).cloned());
     let user = match &options.user {
         Some(spec) => User { spec: spec.clone(), ..base.user.clone() },
@@ -186,7 +187,7 @@ struct Helper {
     client: Option<FramedSocket>,
     /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
-    /// End the program and its children in that case.
+    /// Terminate the program and its children if the client disconnects without detaching.
     terminates: bool,
     ends: HostStdio,
     /// The program's exit code, once it has exited.
@@ -233,7 +234,8 @@ impl Helper {
                 && OUTPUTS.into_iter().all(|stream| self.drain_output_after_exit(stream, &mut buffer))
             {
                 self.send_exit_and_flush(exit_code);
-                // A signal that the client has forwarded, or a broken pipe, ends only the program itself.
+                // A signal forwarded by the client, or a broken pipe, kills only the program itself, so terminate the rest of its session
+                // too.
                 if self.client.take().is_some() && self.terminates && exit_code > 128 {
                     terminate_session(self.program);
                 }
@@ -253,8 +255,9 @@ impl Helper {
         }
         watched.extend(self.ends.pending_stdin_fd().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
         if !self.client_is_slow() {
-            let output = |stream| Some((EventSource::Output(stream), self.ends.output_fd(stream)?, PollFlags::POLLIN));
-            watched.extend(OUTPUTS.into_iter().filter_map(output));
+            let output_poll_entry =
+                |stream| Some((EventSource::Output(stream), self.ends.output_fd(stream)?, PollFlags::POLLIN));
+            watched.extend(OUTPUTS.into_iter().filter_map(output_poll_entry));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
         // After the process has exited, only check for remaining output, without blocking.
@@ -299,7 +302,7 @@ impl Helper {
         if !events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
             return;
         }
-        let mut leaves = false;
+        let mut is_detaching = false;
         for (frame, payload) in client.read_frames() {
             match frame {
                 kind::STDIN if payload.is_empty() => self.ends.close_stdin_after_flush(),
@@ -311,11 +314,11 @@ impl Helper {
                 }
                 kind::END_OF_OUTPUT => self.ends.close_outputs(),
                 kind::TERMINATE_ON_DISCONNECT => self.terminates = true,
-                kind::LEAVE => leaves = true,
+                kind::LEAVE => is_detaching = true,
                 _ => {}
             }
         }
-        if leaves {
+        if is_detaching {
             self.client = None;
             self.events.emit("exec_detach", &[]);
         }
@@ -342,9 +345,9 @@ impl Helper {
         if self.client_is_slow() {
             return false;
         }
-        let read = self.forward_one_output_read(stream, buffer);
+        let bytes_read = self.forward_one_output_read(stream, buffer);
         let remaining = &mut self.drain_remaining[stream as usize];
-        *remaining = read.map_or(0, |count| remaining.saturating_sub(count));
+        *remaining = bytes_read.map_or(0, |count| remaining.saturating_sub(count));
         *remaining == 0
     }
 

@@ -96,11 +96,11 @@ impl Runtime {
             }
         }
         let mut socket = self.spawn_exec_helper(&record.id)?;
-        let order = ExecRequest { init, options, detached };
+        let exec_request = ExecRequest { init, options, detached };
         let mut bytes = Vec::new();
-        control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &order);
-        let failed = Error::syscall_error("communicate with the exec helper");
-        let response = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
+        control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &exec_request);
+        let to_error = Error::syscall_error("communicate with the exec helper");
+        let response = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(to_error)?;
         let failure = match response {
             Some((kind::EXEC_STARTED, text)) => {
                 let started = serde_json::from_slice(&text).map_err(io::Error::from);
@@ -121,10 +121,12 @@ impl Runtime {
 
     /// Starts the `exec` helper and returns the socket to it.
     fn spawn_exec_helper(&self, id: &str) -> Result<UnixStream> {
-        let (ours, theirs) = UnixStream::pair().map_err(Error::syscall_error("socketpair"))?;
+        let (client_socket, helper_socket) = UnixStream::pair().map_err(Error::syscall_error("socketpair"))?;
         let helper = Helper::new_hardened("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
         let helper = helper.args(["__exec"]).args(self.roots().helper_arguments(id));
-        helper.spawn_detached(Some(theirs.as_fd()), None).map_err(Error::syscall_error("start the exec helper"))?;
-        Ok(ours)
+        helper
+            .spawn_detached(Some(helper_socket.as_fd()), None)
+            .map_err(Error::syscall_error("start the exec helper"))?;
+        Ok(client_socket)
     }
 }

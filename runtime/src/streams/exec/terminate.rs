@@ -16,24 +16,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) fn terminate_session(leader: i32) {
     let mut members = BTreeMap::new();
     for signal in [libc::SIGHUP, libc::SIGTERM, libc::SIGKILL] {
-        let (started, mut is_due) = (Instant::now(), true);
-        while is_due || started.elapsed() < GRACE {
+        let (started, mut must_send_signal) = (Instant::now(), true);
+        while must_send_signal || started.elapsed() < GRACE {
             refresh_members(leader, &mut members);
             if members.is_empty() {
                 return;
             }
-            for member in members.values().filter(|_| is_due || signal == libc::SIGKILL) {
+            for member in members.values().filter(|_| must_send_signal || signal == libc::SIGKILL) {
                 if let Err(error) = signal_if_alive(*member, signal) {
                     tracing::warn!(%error, pid = member.pid, "cannot signal a process of the exec");
                 }
             }
-            is_due = false;
+            must_send_signal = false;
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-/// A descendant in another session, as under `su`, stays a member after its parent has exited.
+/// Updates the set of processes to terminate. A descendant in another session, as under `su`, stays in the set after its parent has exited.
 fn refresh_members(leader: i32, members: &mut BTreeMap<i32, ProcessId>) {
     members.retain(|_, member| member.is_alive());
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();

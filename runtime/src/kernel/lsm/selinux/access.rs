@@ -53,9 +53,9 @@ pub(crate) struct FileAccess {
 }
 
 impl FileAccess {
-    /// Looks at `path` itself, not at the files below it. `None` if it is missing or the policy cannot be asked.
+    /// Checks access to `path` itself, not to the files below it. `None` if the path is missing or the policy cannot be queried.
     pub(crate) fn query(process: &str, path: &Path) -> Option<Self> {
-        let (class, read): (_, &[&str]) = match fs::metadata(path).ok()?.file_type() {
+        let (class, read_permissions): (_, &[&str]) = match fs::metadata(path).ok()?.file_type() {
             kind if kind.is_dir() => ("dir", &["read", "open", "search"]),
             // Connecting needs `write`, also on a read-only mount.
             kind if kind.is_socket() => ("sock_file", &["write"]),
@@ -65,14 +65,14 @@ impl FileAccess {
             _ => ("file", &["read", "open"]),
         };
         let label = file_label(path)?;
-        let mut decisions = vec![(Decision::query(process, &label, class)?, read)];
+        let mut decisions = vec![(Decision::query(process, &label, class)?, read_permissions)];
         if class == "dir" {
-            // Its files usually have its label, and Red Hat's policy lets containers list more than they can read.
+            // A directory's files usually have the directory's label, and Red Hat's policy lets containers list more than they can read.
             decisions.push((Decision::query(process, &label, "file")?, &["read", "open"]));
         }
         Some(Self {
             label,
-            can_read: decisions.iter().all(|(decision, read)| decision.allows(read)),
+            can_read: decisions.iter().all(|(decision, read_permissions)| decision.allows(read_permissions)),
             can_write: decisions.iter().all(|(decision, _)| decision.allows(&["write"])),
             is_enforced: read_number("enforce") == Some(1) && decisions[0].0.flags & PERMISSIVE_DOMAIN == 0,
         })
