@@ -35,18 +35,18 @@ impl Draft {
     /// If there is no such image, or the store cannot be written.
     pub fn new(store: &ImageStore, base: Option<&ImageId>) -> Result<Draft, LoadError> {
         store.remove_stale_work_dirs()?;
-        let work = store.create_work_dir()?;
+        let work_dir = store.create_work_dir()?;
         let mut gc_roots = GcRoots::default();
         gc_roots.images.extend(base.copied());
-        store.protect_from_gc(&work, &gc_roots)?;
+        store.protect_from_gc(&work_dir, &gc_roots)?;
         let mut diff_ids = Vec::new();
         if let Some(base) = base {
             // Look the base up only after protecting it, so that garbage collection cannot remove it afterwards.
             diff_ids.extend(store.image(base)?.layers.iter().map(|layer| layer.diff_id));
         }
         gc_roots.layers.extend(&diff_ids);
-        store.protect_from_gc(&work, &gc_roots)?;
-        Ok(Draft { store: store.clone(), work, gc_roots, diff_ids })
+        store.protect_from_gc(&work_dir, &gc_roots)?;
+        Ok(Draft { store: store.clone(), work: work_dir, gc_roots, diff_ids })
     }
 
     /// Adds a layer from a tar archive (plain, gzip or zstd) with OCI whiteouts (`.wh.NAME`, `.wh..wh..opq`). It is
@@ -56,9 +56,10 @@ impl Draft {
     /// The archive is unreadable or fails the checks applied to pulled layers, or the store cannot be written.
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
         let number = self.diff_ids.len();
-        let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let mut incoming = LayerStream::new(archive, Some(&copy), None, Arc::default())?.with_eager_writeback();
-        let staged = stage(&mut incoming, &directory)
+        let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
+        let mut layer_stream =
+            LayerStream::new(archive, Some(&blob_path), None, Arc::default())?.with_eager_writeback();
+        let staged = stage(&mut layer_stream, &directory)
             .map_err(|error| LoadError::from_stage_error(&format!("{}", number + 1), error))?;
         self.gc_roots.layers.insert(staged.diff_id);
         self.gc_roots.blobs.insert(staged.blob);

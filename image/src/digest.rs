@@ -88,7 +88,7 @@ impl Digest {
         Hasher::new().digest_bytes(bytes)
     }
 
-    /// The digest of other bytes, by the algorithm of this one.
+    /// Computes the digest of `bytes` with the same algorithm as `self`.
     #[must_use]
     pub(crate) fn digest_with_same_algorithm(&self, bytes: &[u8]) -> Digest {
         Hasher::with_algorithm_of(self).digest_bytes(bytes)
@@ -139,10 +139,10 @@ impl FromStr for Digest {
     type Err = DigestError;
 
     fn from_str(text: &str) -> Result<Digest, DigestError> {
-        let format = || DigestError::Format { text: text.into() };
-        let (algorithm, hex) = text.split_once(':').ok_or_else(format)?;
+        let format_error = || DigestError::Format { text: text.into() };
+        let (algorithm, hex) = text.split_once(':').ok_or_else(format_error)?;
         if algorithm.is_empty() || !algorithm.bytes().all(|b| b.is_ascii_alphanumeric() || b"+._-".contains(&b)) {
-            return Err(format());
+            return Err(format_error());
         }
         let Some(supported) = Algorithm::ALL.into_iter().find(|supported| supported.name() == algorithm) else {
             return Err(DigestError::Algorithm { algorithm: algorithm.into() });
@@ -152,7 +152,7 @@ impl FromStr for Digest {
             let (text, digits, algorithm) = (text.into(), hex.len(), supported.name());
             return Err(DigestError::Length { text, digits, algorithm, expected });
         }
-        Digest::from_hex(hex).ok_or_else(format)
+        Digest::from_hex(hex).ok_or_else(format_error)
     }
 }
 

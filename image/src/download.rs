@@ -13,27 +13,27 @@ use crate::registry::{RegistryError, RegistrySettings, Throughput, Transport};
 /// Maximum number of downloaded chunks queued for the reader.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// Calls `take` on a blocking thread with a reader of `url` (`http` or `https`), and returns its result.
+/// Calls `consume` on a blocking thread with a reader of `url` (`http` or `https`), and returns its result.
 ///
 /// # Errors
-/// The request failed, or the response was cut off; `take` then got an error, too.
+/// The request failed, or the response was cut off. In that case the reader passed to `consume` also returned an error.
 pub async fn download<T: Send + 'static>(
     url: &str,
     settings: &RegistrySettings,
-    take: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
+    consume: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
 ) -> Result<T, RegistryError> {
     let (transport, url) = transport_for_url(url, settings)?;
     let mut response = transport.get_url(&url).await?;
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    let taking =
-        run_blocking_or_unwind(move || take(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
-    let mut pace = Throughput::default();
-    let sending = async {
+    let consumer_task =
+        run_blocking_or_unwind(move || consume(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
+    let mut throughput = Throughput::default();
+    let producer = async {
         loop {
-            let piece = transport.next_body_chunk(&mut response, &mut pace).await;
-            let is_last = !matches!(piece, Ok(Some(_)));
-            let (item, failure) = match piece {
-                Ok(piece) => (Ok(piece.unwrap_or_default()), None),
+            let chunk = transport.next_body_chunk(&mut response, &mut throughput).await;
+            let is_last = !matches!(chunk, Ok(Some(_)));
+            let (item, failure) = match chunk {
+                Ok(chunk) => (Ok(chunk.unwrap_or_default()), None),
                 Err(error) => (Err(io::Error::other(error.to_string())), Some(error)),
             };
             // A reader that stops early reports its own error.
@@ -42,19 +42,19 @@ pub async fn download<T: Send + 'static>(
             }
         }
     };
-    let (failure, consumed) = futures::future::join(sending, taking).await;
+    let (failure, consumed) = futures::future::join(producer, consumer_task).await;
     failure.map_or(Ok(consumed), Err)
 }
 
 fn transport_for_url(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {
-    let invalid = |reason: &str| RegistryError::Client { host: text.to_owned(), reason: reason.to_owned() };
-    let url = Url::parse(text).map_err(|error| invalid(&format!("invalid URL: {error}")))?;
+    let invalid_url_error = |reason: &str| RegistryError::Client { host: text.to_owned(), reason: reason.to_owned() };
+    let url = Url::parse(text).map_err(|error| invalid_url_error(&format!("invalid URL: {error}")))?;
     let scheme = match url.scheme() {
         "https" => Scheme::Https,
         "http" => Scheme::Http,
-        _ => return Err(invalid("the URL scheme must be http or https")),
+        _ => return Err(invalid_url_error("the URL scheme must be http or https")),
     };
-    let host = url.host_str().ok_or_else(|| invalid("the URL has no host"))?;
+    let host = url.host_str().ok_or_else(|| invalid_url_error("the URL has no host"))?;
     let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
     let endpoint = Endpoint { registry: host.clone(), host, repository: String::new(), scheme, is_mirror: false };
     Ok((Transport::new(endpoint, None, settings)?, url))

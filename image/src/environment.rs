@@ -17,7 +17,7 @@ pub struct Environment {
     pub home: Option<PathBuf>,
     /// `DOCKER_CONFIG`: the directory of docker's `config.json`.
     pub docker_config: Option<PathBuf>,
-    /// `REGISTRY_AUTH_FILE`: a file with credentials, before all others.
+    /// `REGISTRY_AUTH_FILE`: a credentials file that is searched before all others.
     pub registry_auth_file: Option<PathBuf>,
     /// `XDG_RUNTIME_DIR`.
     pub runtime_directory: Option<PathBuf>,
@@ -38,16 +38,16 @@ pub struct Environment {
 impl Environment {
     /// Reads each environment variable through `variable`.
     pub fn new(variable: impl Fn(&str) -> Option<OsString>, user_id: u32) -> Environment {
-        let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let path_from_env = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         Environment {
-            home: path("HOME"),
-            docker_config: path("DOCKER_CONFIG"),
-            registry_auth_file: path("REGISTRY_AUTH_FILE"),
-            runtime_directory: path("XDG_RUNTIME_DIR"),
-            config_directory: path("XDG_CONFIG_HOME"),
-            registries_file: path("CONTAINERS_REGISTRIES_CONF"),
-            policy_file: path("CONTAINERS_POLICY_JSON"),
-            certificate_bundle: path("SSL_CERT_FILE"),
+            home: path_from_env("HOME"),
+            docker_config: path_from_env("DOCKER_CONFIG"),
+            registry_auth_file: path_from_env("REGISTRY_AUTH_FILE"),
+            runtime_directory: path_from_env("XDG_RUNTIME_DIR"),
+            config_directory: path_from_env("XDG_CONFIG_HOME"),
+            registries_file: path_from_env("CONTAINERS_REGISTRIES_CONF"),
+            policy_file: path_from_env("CONTAINERS_POLICY_JSON"),
+            certificate_bundle: path_from_env("SSL_CERT_FILE"),
             program_directories: variable("PATH").map(|value| absolute_path_entries(&value)).unwrap_or_default(),
             user_id,
         }
@@ -71,8 +71,8 @@ impl Environment {
     /// Whether the variables name a credentials file that does not exist, as before the first login.
     #[must_use]
     pub fn names_missing_credentials(&self) -> bool {
-        let of_docker = || self.docker_config.as_ref().and_then(|_| self.docker_config_file());
-        self.registry_auth_file.clone().or_else(of_docker).is_some_and(|path| !path.exists())
+        let explicit_docker_config = || self.docker_config.as_ref().and_then(|_| self.docker_config_file());
+        self.registry_auth_file.clone().or_else(explicit_docker_config).is_some_and(|path| !path.exists())
     }
 
     /// The user's own counterpart of `/etc/containers`, if the environment locates it.

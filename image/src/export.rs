@@ -40,8 +40,8 @@ pub fn export_manifest_summary(store: &ImageStore, id: &ImageId) -> Result<Manif
     let ExportManifest { digest, media_type, bytes, config, layers } =
         ExportManifest::for_image(store, &store.image(id)?)?;
     let size = bytes.len() as u64;
-    let content = size + layers.iter().chain([&config]).map(|blob| blob.size).sum::<u64>();
-    Ok(ManifestSummary { digest, media_type, size, content })
+    let total_size = size + layers.iter().chain([&config]).map(|blob| blob.size).sum::<u64>();
+    Ok(ManifestSummary { digest, media_type, size, content: total_size })
 }
 
 /// A manifest with its bytes, and what it lists.
@@ -59,9 +59,9 @@ impl ExportManifest {
     /// Loads the manifest of an image, or generates one.
     pub(crate) fn for_image(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         if let Some(digest) = image.manifest
-            && let Some(portable) = ExportManifest::load_original_manifest(store, &image.id, digest)?
+            && let Some(original) = ExportManifest::load_original_manifest(store, &image.id, digest)?
         {
-            return Ok(portable);
+            return Ok(original);
         }
         ExportManifest::from_stored_layers(store, image)
     }
@@ -71,12 +71,12 @@ impl ExportManifest {
         let id = &image.id;
         let mut layers = Vec::with_capacity(image.layers.len());
         for layer in &image.layers {
-            let found = store
+            let descriptor = store
                 .layer_blob_digest(&layer.diff_id)
                 .map(|blob| layer_descriptor(store, blob))
                 .transpose()?
                 .flatten();
-            layers.push(found.ok_or_else(|| StoreError::Damaged {
+            layers.push(descriptor.ok_or_else(|| StoreError::Damaged {
                 id: *id,
                 reason: format!("the archive of layer {} is missing (remove the image first)", layer.diff_id),
             })?);
@@ -105,8 +105,8 @@ impl ExportManifest {
         // A corrupt manifest is regenerated too.
         let Ok(Some(bytes)) = store.read_blob(&digest, MANIFEST_BYTES_MAX) else { return Ok(None) };
         let Ok(Manifest::Image(image)) = Manifest::parse(&digest, &bytes) else { return Ok(None) };
-        let is_here = |blob: &Descriptor| store.has_blob(&blob.digest, blob.size);
-        if image.config.digest != id.0 || !image.layers.iter().all(is_here) {
+        let is_stored = |blob: &Descriptor| store.has_blob(&blob.digest, blob.size);
+        if image.config.digest != id.0 || !image.layers.iter().all(is_stored) {
             return Ok(None);
         }
         let media_type = detect_manifest_media_type(&bytes, Some(&image.config));
@@ -116,9 +116,9 @@ impl ExportManifest {
 
 /// Detects a manifest's media type. If it declares none, its config's type decides; an index has no config.
 pub(crate) fn detect_manifest_media_type(manifest: &[u8], config: Option<&Descriptor>) -> String {
-    let stated = serde_json::from_slice::<Value>(manifest).ok();
-    match (stated.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
-        (Some(stated), _) => stated.to_owned(),
+    let declared = serde_json::from_slice::<Value>(manifest).ok();
+    match (declared.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
+        (Some(declared), _) => declared.to_owned(),
         (None, Some(config)) if config.media_type.contains("docker") => IMAGE_MANIFEST_MEDIA_TYPE.to_owned(),
         (None, Some(_)) => OCI_IMAGE_MEDIA_TYPE.to_owned(),
         (None, None) => OCI_IMAGE_INDEX_MEDIA_TYPE.to_owned(),
@@ -144,9 +144,9 @@ fn layer_descriptor(store: &ImageStore, blob: Digest) -> Result<Option<Descripto
 }
 
 fn detect_layer_media_type(file: &mut File) -> std::io::Result<&'static str> {
-    let mut start = Vec::new();
-    file.take(4).read_to_end(&mut start)?;
-    Ok(match start.as_slice() {
+    let mut magic_bytes = Vec::new();
+    file.take(4).read_to_end(&mut magic_bytes)?;
+    Ok(match magic_bytes.as_slice() {
         [0x1f, 0x8b, ..] => IMAGE_LAYER_GZIP_MEDIA_TYPE,
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => LAYER_ZSTD_MEDIA_TYPE,
         _ => IMAGE_LAYER_MEDIA_TYPE,

@@ -147,24 +147,26 @@ struct ManifestProbe {
 impl Manifest {
     pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let digest = *digest;
-        let outline: ManifestProbe = parse_json(digest, bytes)?;
-        if outline.fs_layers.is_some() || outline.schema_version == Some(1) {
+        let probe: ManifestProbe = parse_json(digest, bytes)?;
+        if probe.fs_layers.is_some() || probe.schema_version == Some(1) {
             return Err(ManifestError::Schema1 { digest });
         }
-        let ambiguous = |reason: &str| ManifestError::Ambiguous { digest, reason: reason.into() };
-        let media_type = outline.media_type.unwrap_or_default();
+        let ambiguous_error = |reason: &str| ManifestError::Ambiguous { digest, reason: reason.into() };
+        let media_type = probe.media_type.unwrap_or_default();
         let declares_index = media_type.contains("image.index") || media_type.contains("manifest.list");
         let declares_image = media_type.contains("image.manifest") || media_type.contains("distribution.manifest.v2");
-        match (outline.manifests, outline.config, outline.layers) {
-            (Some(_), _, Some(_)) => Err(ambiguous("it has both layers and manifests")),
-            (Some(_), Some(_), None) => Err(ambiguous("it has both a configuration and manifests")),
-            (Some(_), None, None) if declares_image => Err(ambiguous("it says it is an image but lists manifests")),
+        match (probe.manifests, probe.config, probe.layers) {
+            (Some(_), _, Some(_)) => Err(ambiguous_error("it has both layers and manifests")),
+            (Some(_), Some(_), None) => Err(ambiguous_error("it has both a configuration and manifests")),
+            (Some(_), None, None) if declares_image => {
+                Err(ambiguous_error("it says it is an image but lists manifests"))
+            }
             (Some(_), None, None) => {
                 let index: OciImageIndex = parse_json(digest, bytes)?;
                 let entries = index.manifests.into_iter().map(|entry| Descriptor::from_index_entry(digest, entry));
                 Ok(Manifest::Index(entries.collect::<Result<_, _>>()?))
             }
-            (None, Some(_), _) if declares_index => Err(ambiguous("it says it is an index but lists layers")),
+            (None, Some(_), _) if declares_index => Err(ambiguous_error("it says it is an index but lists layers")),
             (None, Some(_), None) => {
                 ImageManifest::from_oci_manifest(digest, parse_layerless_manifest(digest, bytes)?).map(Manifest::Image)
             }
@@ -205,43 +207,48 @@ impl Descriptor {
         Descriptor { media_type: media_type.to_owned(), digest, size, platform, annotations }
     }
 
-    /// `document` is the digest of the manifest that lists this descriptor.
-    fn new(document: Digest, wire: OciDescriptor) -> Result<Descriptor, ManifestError> {
-        let malformed = |reason: String| {
+    /// `manifest_digest` is the digest of the manifest that lists this descriptor.
+    fn new(manifest_digest: Digest, oci_descriptor: OciDescriptor) -> Result<Descriptor, ManifestError> {
+        let malformed_error = |reason: String| {
             let source = serde_json::Error::custom(reason);
-            ManifestError::Malformed { digest: document, source }
+            ManifestError::Malformed { digest: manifest_digest, source }
         };
-        let digest = wire.digest.parse().map_err(|error| malformed(format!("{error}")))?;
-        let size = u64::try_from(wire.size).map_err(|_| malformed(format!("invalid size {}", wire.size)))?;
+        let digest = oci_descriptor.digest.parse().map_err(|error| malformed_error(format!("{error}")))?;
+        let size = u64::try_from(oci_descriptor.size)
+            .map_err(|_| malformed_error(format!("invalid size {}", oci_descriptor.size)))?;
         // Like Docker on Linux, fetch every layer from the registry and ignore the manifest's `urls`.
-        let annotations = wire.annotations.unwrap_or_default();
-        Ok(Descriptor { annotations, ..Descriptor::for_local_blob(&wire.media_type, digest, size) })
+        let annotations = oci_descriptor.annotations.unwrap_or_default();
+        Ok(Descriptor { annotations, ..Descriptor::for_local_blob(&oci_descriptor.media_type, digest, size) })
     }
 
-    fn from_index_entry(document: Digest, entry: ImageIndexEntry) -> Result<Descriptor, ManifestError> {
+    fn from_index_entry(index_digest: Digest, entry: ImageIndexEntry) -> Result<Descriptor, ManifestError> {
         let platform = entry.platform.map(|platform| Platform {
             os: platform.os.to_string(),
             architecture: platform.architecture.to_string(),
             variant: platform.variant,
         });
         let (media_type, digest, size, annotations) = (entry.media_type, entry.digest, entry.size, entry.annotations);
-        let wire = OciDescriptor { media_type, digest, size, annotations, ..OciDescriptor::default() };
-        Ok(Descriptor { platform, ..Descriptor::new(document, wire)? })
+        let oci_descriptor = OciDescriptor { media_type, digest, size, annotations, ..OciDescriptor::default() };
+        Ok(Descriptor { platform, ..Descriptor::new(index_digest, oci_descriptor)? })
     }
 }
 
 impl ImageManifest {
-    fn from_oci_manifest(digest: Digest, wire: OciImageManifest) -> Result<ImageManifest, ManifestError> {
-        if wire.artifact_type.is_some() || wire.config.media_type == "application/vnd.oci.empty.v1+json" {
+    fn from_oci_manifest(digest: Digest, oci_manifest: OciImageManifest) -> Result<ImageManifest, ManifestError> {
+        if oci_manifest.artifact_type.is_some() || oci_manifest.config.media_type == "application/vnd.oci.empty.v1+json"
+        {
             let reason = "it is an artifact that cannot be run".into();
             return Err(ManifestError::Unsupported { digest, reason });
         }
-        if wire.layers.len() > LAYERS_MAX {
-            return Err(ManifestError::TooManyLayers { digest, count: wire.layers.len() });
+        if oci_manifest.layers.len() > LAYERS_MAX {
+            return Err(ManifestError::TooManyLayers { digest, count: oci_manifest.layers.len() });
         }
-        let config = Descriptor::new(digest, wire.config)?;
-        let layers =
-            wire.layers.into_iter().map(|layer| Descriptor::new(digest, layer)).collect::<Result<Vec<_>, _>>()?;
+        let config = Descriptor::new(digest, oci_manifest.config)?;
+        let layers = oci_manifest
+            .layers
+            .into_iter()
+            .map(|layer| Descriptor::new(digest, layer))
+            .collect::<Result<Vec<_>, _>>()?;
         let mut sizes = BTreeMap::from([(config.digest, config.size)]);
         for layer in &layers {
             let first = *sizes.entry(layer.digest).or_insert(layer.size);
@@ -253,10 +260,10 @@ impl ImageManifest {
         Ok(ImageManifest { config, layers })
     }
 
-    /// The media type of its content, if it only has the form of an image manifest, as signatures and charts do.
+    /// The content's media type, if this manifest describes an artifact that is not an image, such as a signature or a Helm chart.
     pub(crate) fn non_image_media_type(&self) -> Option<&str> {
-        let is_images = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
-        let config = Some(self.config.media_type.as_str()).filter(|kind| !is_images(kind));
+        let is_image_config = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
+        let config = Some(self.config.media_type.as_str()).filter(|kind| !is_image_config(kind));
         // An image layer never has a JSON media type.
         config
             .into_iter()

@@ -55,9 +55,9 @@ fn manifest_references_blob(
 pub fn image_platforms(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
     let bytes = store.read_blob(digest, MANIFEST_BYTES_MAX)?;
     if let Some(Ok(Manifest::Index(entries))) = bytes.map(|bytes| Manifest::parse(digest, &bytes)) {
-        let listed = index_entry_platforms(entries);
-        if !listed.is_empty() {
-            return Ok(listed);
+        let index_platforms = index_entry_platforms(entries);
+        if !index_platforms.is_empty() {
+            return Ok(index_platforms);
         }
     }
     let Image { os, architecture, variant, .. } = image;
@@ -83,14 +83,14 @@ pub struct OwnImage {
 /// # Errors
 /// If the list of images cannot be read.
 pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
-    let described = |(tag, image): (Reference, Image)| {
+    let to_own_image = |(tag, image): (Reference, Image)| {
         // Without all layer archives the image cannot be served to peers.
         let computed_digest = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
         let digest = repo_digest_for(&image, &tag).or_else(computed_digest)?;
         let platforms = image_platforms(store, &image, &digest).ok()?;
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
-    Ok(store.local_only_tags()?.into_iter().filter_map(described).collect())
+    Ok(store.local_only_tags()?.into_iter().filter_map(to_own_image).collect())
 }
 
 /// The image's repo digest in the tag's repository.
@@ -117,22 +117,22 @@ pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -
     if let Some(digest) = repo_digest_for(&image, &tag) {
         return Ok(tag.with_digest(digest));
     }
-    let work = store.create_work_dir()?;
+    let work_dir = store.create_work_dir()?;
     let mut gc_roots = GcRoots { images: [id].into(), blobs: store.layer_archives(&image), ..GcRoots::default() };
-    store.protect_from_gc(&work, &gc_roots)?;
-    let portable = ExportManifest::for_image(store, &image)?;
-    gc_roots.blobs.insert(portable.digest);
-    store.protect_from_gc(&work, &gc_roots)?;
-    store.put_blob_if_missing(&work, &portable.digest, &portable.bytes, true)?;
-    let layers = portable.layers.iter().map(|layer| layer.digest);
-    let pinned = tag.with_digest_only(portable.digest);
+    store.protect_from_gc(&work_dir, &gc_roots)?;
+    let export_manifest = ExportManifest::for_image(store, &image)?;
+    gc_roots.blobs.insert(export_manifest.digest);
+    store.protect_from_gc(&work_dir, &gc_roots)?;
+    store.put_blob_if_missing(&work_dir, &export_manifest.digest, &export_manifest.bytes, true)?;
+    let layers = export_manifest.layers.iter().map(|layer| layer.digest);
+    let pinned = tag.with_digest_only(export_manifest.digest);
     let record = ImageRecord {
-        manifest: Some(portable.digest),
-        blobs: layers.chain([portable.digest, id.0]).collect(),
+        manifest: Some(export_manifest.digest),
+        blobs: layers.chain([export_manifest.digest, id.0]).collect(),
         layers: image.layers.iter().map(|layer| layer.diff_id).collect(),
         pinned: [pinned.clone()].into(),
         ..ImageRecord::default()
     };
     store.commit_image(&id, record, &[pinned])?;
-    Ok(tag.with_digest(portable.digest))
+    Ok(tag.with_digest(export_manifest.digest))
 }

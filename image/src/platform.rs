@@ -66,9 +66,9 @@ impl Platform {
             "arm" => 7,
             _ => 0,
         };
-        let supported = variant_number(self.variant.as_deref()).unwrap_or(baseline);
-        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(supported));
-        (offered <= supported).then_some(offered)
+        let supported_level = variant_number(self.variant.as_deref()).unwrap_or(baseline);
+        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(supported_level));
+        (offered <= supported_level).then_some(offered)
     }
 
     /// Whether an image built for `offered` runs here. An image that declares no architecture is accepted.
@@ -80,12 +80,12 @@ impl Platform {
     /// The index of the best offered platform; the first wins a tie.
     pub(crate) fn choose_best_match<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
         let mut best: Option<(usize, u32)> = None;
-        let mut unlabelled = Vec::new();
+        let mut without_platform = Vec::new();
         let mut count = 0;
         for (position, platform) in offered.enumerate() {
             count += 1;
             let Some(platform) = platform else {
-                unlabelled.push(position);
+                without_platform.push(position);
                 continue;
             };
             if let Some(score) = self.compatibility_score(platform)
@@ -95,7 +95,7 @@ impl Platform {
             }
         }
         // If an index has a single entry without a platform, choose that entry.
-        best.map(|(position, _)| position).or((count == 1).then(|| unlabelled.first().copied()).flatten())
+        best.map(|(position, _)| position).or((count == 1).then(|| without_platform.first().copied()).flatten())
     }
 }
 

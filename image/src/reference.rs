@@ -151,8 +151,8 @@ impl Reference {
     /// Parses a bare repository name, with neither tag nor digest.
     #[must_use]
     pub fn repository(text: &str) -> Option<Reference> {
-        let last = text.rsplit('/').next()?;
-        text.parse().ok().filter(|_| !last.contains([':', '@']))
+        let last_component = text.rsplit('/').next()?;
+        text.parse().ok().filter(|_| !last_component.contains([':', '@']))
     }
 
     /// The same repository with another tag; `None` if the tag is invalid.
@@ -189,9 +189,9 @@ impl FromStr for Reference {
         if looks_like_id(text) {
             return Err(ReferenceError::LooksLikeId { name: text.into() });
         }
-        let format = |reason| ReferenceError::Format { text: text.into(), reason };
+        let format_error = |reason| ReferenceError::Format { text: text.into(), reason };
         if text.is_empty() {
-            return Err(format("it is empty"));
+            return Err(format_error("it is empty"));
         }
         let (name, digest) = match text.split_once('@') {
             Some((name, digest)) => {
@@ -208,8 +208,8 @@ impl FromStr for Reference {
         if path.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ReferenceError::Uppercase { name: path.into() });
         }
-        check_domain(&domain).map_err(format)?;
-        validate_repository_path(path).map_err(format)?;
+        check_domain(&domain).map_err(format_error)?;
+        validate_repository_path(path).map_err(format_error)?;
         if path.len() > NAME_BYTES_MAX {
             return Err(ReferenceError::TooLong { length: path.len() });
         }
@@ -267,8 +267,8 @@ fn check_domain(domain: &str) -> Result<(), &'static str> {
     let Some(host) = host else { return Ok(()) };
     for component in host.split('.') {
         let bytes = component.as_bytes();
-        let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-        if !ends(bytes.first()) || !ends(bytes.last()) {
+        let is_valid_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+        if !is_valid_end(bytes.first()) || !is_valid_end(bytes.last()) {
             return Err("each part of the registry's name must begin and end with a letter or digit");
         }
         if !bytes.iter().all(|b| b.is_ascii_alphanumeric() || *b == b'-') {
@@ -290,15 +290,16 @@ fn validate_repository_path(path: &str) -> Result<(), &'static str> {
 
 /// Runs of lower-case letters and digits, joined by one dot, one or two underscores, or any dashes.
 fn check_path_component(component: &[u8]) -> Result<(), &'static str> {
-    let is_word = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    if !component.iter().all(|byte| is_word(byte) || b"._-".contains(byte)) {
+    let is_lower_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    if !component.iter().all(|byte| is_lower_alphanumeric(byte) || b"._-".contains(byte)) {
         return Err("repository names are lower-case letters, digits, and . _ - between them");
     }
-    let outer = component.first().is_some_and(is_word) && component.last().is_some_and(is_word);
-    let joined = component
-        .split(is_word)
-        .all(|joint| matches!(joint, b"" | b"." | b"_" | b"__") || joint.iter().all(|b| *b == b'-'));
-    if outer && joined {
+    let has_valid_ends =
+        component.first().is_some_and(is_lower_alphanumeric) && component.last().is_some_and(is_lower_alphanumeric);
+    let has_valid_separators = component
+        .split(is_lower_alphanumeric)
+        .all(|separator| matches!(separator, b"" | b"." | b"_" | b"__") || separator.iter().all(|b| *b == b'-'));
+    if has_valid_ends && has_valid_separators {
         Ok(())
     } else {
         Err("the separators . _ - in a repository name must be between letters or \
@@ -307,13 +308,14 @@ fn check_path_component(component: &[u8]) -> Result<(), &'static str> {
 }
 
 fn check_tag(text: &str, tag: &str) -> Result<(), ReferenceError> {
-    let format = |reason| ReferenceError::Format { text: text.into(), reason };
-    let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    let format_error = |reason| ReferenceError::Format { text: text.into(), reason };
+    let is_word_char = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     if tag.is_empty() || tag.len() > TAG_BYTES_MAX {
-        return Err(format("a tag has 1 to 128 characters"));
+        return Err(format_error("a tag has 1 to 128 characters"));
     }
-    if !tag.bytes().next().is_some_and(is_word) || !tag.bytes().all(|b| is_word(b) || b == b'.' || b == b'-') {
-        return Err(format("a tag is letters, digits, _ . and -, and does not begin with . or -"));
+    if !tag.bytes().next().is_some_and(is_word_char) || !tag.bytes().all(|b| is_word_char(b) || b == b'.' || b == b'-')
+    {
+        return Err(format_error("a tag is letters, digits, _ . and -, and does not begin with . or -"));
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ pub enum RegistriesError {
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// No longer returned: version 1 is read too.
+    /// No longer returned, because version 1 of the `registries.conf` format is now supported.
     #[error(
         "the registries configuration {path} is in the old version 1 format ([registries.…]): \
          write [[registry]] entries instead, see containers-registries.conf(5)"
@@ -223,7 +223,7 @@ impl Registries {
 
     fn load_conf_file(&mut self, path: &Path) -> Result<(), RegistriesError> {
         let bytes = fs::read(path).map_err(|source| RegistriesError::Read { path: path.into(), source })?;
-        // Names are ASCII, so another encoding can only be in comments.
+        // Lossy decoding is safe: registry names are ASCII, so text in another encoding can only be in comments.
         self.add_entries_from_text(path, &String::from_utf8_lossy(&bytes))
     }
 
@@ -247,16 +247,16 @@ impl Registries {
     /// # Errors
     /// If it cannot be understood.
     pub fn add_entries_from_text(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
-        let malformed = |source| RegistriesError::Malformed { path: path.into(), source: Box::new(source) };
-        let wire: WireFile = toml::from_str(text).map_err(malformed)?;
-        let WireVersion1 { insecure, block } = wire.registries;
-        let old = insecure.registries.iter().chain(&block.registries).map(|name| WireEntry {
+        let malformed_error = |source| RegistriesError::Malformed { path: path.into(), source: Box::new(source) };
+        let parsed_file: WireFile = toml::from_str(text).map_err(malformed_error)?;
+        let WireVersion1 { insecure, block } = parsed_file.registries;
+        let version1_entries = insecure.registries.iter().chain(&block.registries).map(|name| WireEntry {
             location: Some(name.clone()),
             insecure: insecure.registries.contains(name),
             blocked: block.registries.contains(name),
             ..WireEntry::default()
         });
-        for entry in old.chain(wire.registry) {
+        for entry in version1_entries.chain(parsed_file.registry) {
             let (prefix, entry) = Entry::from_wire(path, entry)?;
             self.entries.insert(prefix, entry);
         }
@@ -284,10 +284,10 @@ impl Registries {
     pub fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>, RegistriesError> {
         let name = reference.name();
         let matching = self.entries.iter().filter_map(|(prefix, entry)| {
-            let matched = matched_prefix_length(prefix, reference)?;
-            Some((prefix.trim_start_matches('*').len(), matched, prefix, entry))
+            let prefix_length = matched_prefix_length(prefix, reference)?;
+            Some((prefix.trim_start_matches('*').len(), prefix_length, prefix, entry))
         });
-        let Some((_, matched, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
+        let Some((_, prefix_length, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
             let mut endpoints = self.docker.mirror_endpoints_for(reference);
             endpoints.extend(endpoints_for_location(&name, self.docker.is_insecure(reference.domain()), false));
             return Ok(endpoints);
@@ -297,15 +297,19 @@ impl Registries {
             return Err(RegistriesError::Blocked { prefix, path, reference: reference.familiar_reference() });
         }
         // A prefix that includes a tag matches beyond the end of the name.
-        let rest = name.get(matched..).unwrap_or_default();
+        let name_suffix = name.get(prefix_length..).unwrap_or_default();
         let by_digest = reference.digest().is_some();
         let mut endpoints = Vec::new();
         for mirror in &entry.mirrors {
             if if by_digest { mirror.by_digest } else { mirror.by_tag } {
-                endpoints.extend(endpoints_for_location(&(mirror.location.clone() + rest), mirror.insecure, true));
+                endpoints.extend(endpoints_for_location(
+                    &(mirror.location.clone() + name_suffix),
+                    mirror.insecure,
+                    true,
+                ));
             }
         }
-        let location = if entry.location.is_empty() { name } else { entry.location.clone() + rest };
+        let location = if entry.location.is_empty() { name } else { entry.location.clone() + name_suffix };
         endpoints.extend(endpoints_for_location(&location, entry.insecure, false));
         Ok(endpoints)
     }
@@ -313,41 +317,43 @@ impl Registries {
 
 impl Entry {
     fn from_wire(path: &Path, wire: WireEntry) -> Result<(String, Entry), RegistriesError> {
-        let bad = |reason: String| RegistriesError::BadEntry { path: path.into(), reason };
-        let clean = |text: &str, field: &str| {
+        let entry_error = |reason: String| RegistriesError::BadEntry { path: path.into(), reason };
+        let normalize = |text: &str, field: &str| {
             let text = text.trim_end_matches('/');
             if text.contains("://") {
-                return Err(bad(format!(
+                return Err(entry_error(format!(
                     "{field} {text:?} has a scheme; write the host only, and insecure = true for http"
                 )));
             }
             if text.is_empty() || text.contains(|c: char| c.is_whitespace() || c.is_control() || "?#\\".contains(c)) {
-                return Err(bad(format!("{field} {text:?} is not a registry or repository")));
+                return Err(entry_error(format!("{field} {text:?} is not a registry or repository")));
             }
             Ok(text.to_owned())
         };
         let location = wire.location.as_deref().filter(|text| !text.is_empty());
-        let location = location.map(|text| clean(text, "location")).transpose()?;
+        let location = location.map(|text| normalize(text, "location")).transpose()?;
         let prefix = match (wire.prefix.filter(|prefix| !prefix.is_empty()), &location) {
-            (Some(prefix), _) => clean(&prefix, "prefix")?,
+            (Some(prefix), _) => normalize(&prefix, "prefix")?,
             (None, Some(location)) => location.clone(),
-            (None, None) => return Err(bad("it has neither a prefix nor a location".into())),
+            (None, None) => return Err(entry_error("it has neither a prefix nor a location".into())),
         };
-        let wildcard = prefix.starts_with("*.");
+        let is_wildcard = prefix.starts_with("*.");
         if prefix.trim_start_matches("*.").contains('*') {
-            return Err(bad(format!("prefix {prefix:?} may have * only at its beginning, as *.example.com")));
+            return Err(entry_error(format!("prefix {prefix:?} may have * only at its beginning, as *.example.com")));
         }
-        let location = location.unwrap_or_else(|| if wildcard { String::new() } else { prefix.clone() });
+        let location = location.unwrap_or_else(|| if is_wildcard { String::new() } else { prefix.clone() });
         let mut mirrors = Vec::new();
         for mirror in wire.mirror {
-            let from = mirror.pull_from_mirror.as_deref().unwrap_or("all");
-            let (by_digest, by_tag) = match from {
+            let pull_mode = mirror.pull_from_mirror.as_deref().unwrap_or("all");
+            let (by_digest, by_tag) = match pull_mode {
                 "all" | "" => (true, !wire.mirror_by_digest_only),
                 "digest-only" => (true, false),
                 "tag-only" => (false, true),
-                other => return Err(bad(format!("pull-from-mirror {other:?} is not all, digest-only or tag-only"))),
+                other => {
+                    return Err(entry_error(format!("pull-from-mirror {other:?} is not all, digest-only or tag-only")));
+                }
             };
-            let location = clean(&mirror.location, "mirror location")?;
+            let location = normalize(&mirror.location, "mirror location")?;
             mirrors.push(Mirror { location, insecure: mirror.insecure, by_digest, by_tag });
         }
         let (insecure, blocked) = (wire.insecure, wire.blocked);
@@ -363,9 +369,10 @@ fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
     }
     let canonical = reference.canonical();
     let rest = canonical.strip_prefix(prefix)?;
-    let in_path = prefix.len() > reference.domain().len();
-    let complete = rest.is_empty() || rest.starts_with('/') || (in_path && rest.starts_with([':', '@']));
-    complete.then_some(prefix.len())
+    let prefix_has_path = prefix.len() > reference.domain().len();
+    let ends_at_boundary =
+        rest.is_empty() || rest.starts_with('/') || (prefix_has_path && rest.starts_with([':', '@']));
+    ends_at_boundary.then_some(prefix.len())
 }
 
 /// The endpoints of one location. An insecure one is tried with unverified TLS first, so that passwords are encrypted

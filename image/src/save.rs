@@ -69,11 +69,11 @@ impl SavedImage {
             let by_name = name_or_id.parse::<Reference>().ok().filter(|name| image.references.contains(name));
             return Ok(vec![SavedImage { image, names: by_name.into_iter().collect(), _lease: lease }]);
         }
-        let pinned = |(name, id): (Reference, crate::ImageId)| {
+        let pin_image = |(name, id): (Reference, crate::ImageId)| {
             let (image, lease) = store.resolve_pinned(&id.to_string())?;
             Ok(SavedImage { image, names: vec![name], _lease: lease })
         };
-        tags.into_iter().map(pinned).collect()
+        tags.into_iter().map(pin_image).collect()
     }
 }
 
@@ -95,24 +95,24 @@ pub fn save_without_layers(
     omitted: &[Digest],
     output: impl Write,
 ) -> Result<(), SaveError> {
-    let work = store.create_work_dir()?;
+    let work_dir = store.create_work_dir()?;
     let blobs = images.iter().flat_map(|saved| store.layer_archives(&saved.image)).collect();
-    store.protect_from_gc(&work, &GcRoots { blobs, ..GcRoots::default() })?;
+    store.protect_from_gc(&work_dir, &GcRoots { blobs, ..GcRoots::default() })?;
     let mut contents: BTreeMap<crate::ImageId, (ExportManifest, Vec<Reference>)> = BTreeMap::new();
     let mut omitted_blobs = BTreeSet::new();
     for SavedImage { image, names, .. } in images {
-        let portable = ExportManifest::for_image(store, image)?;
-        let layers = image.layers.iter().zip(&portable.layers);
+        let export_manifest = ExportManifest::for_image(store, image)?;
+        let layers = image.layers.iter().zip(&export_manifest.layers);
         omitted_blobs.extend(layers.filter(|(layer, _)| omitted.contains(&layer.diff_id)).map(|(_, blob)| blob.digest));
-        let (_, references) = contents.entry(image.id).or_insert((portable, Vec::new()));
+        let (_, references) = contents.entry(image.id).or_insert((export_manifest, Vec::new()));
         references.extend(names.iter().cloned());
         references.sort();
         references.dedup();
     }
     let mut blobs: BTreeMap<Digest, Option<&[u8]>> = BTreeMap::new();
-    for (portable, _) in contents.values() {
-        blobs.insert(portable.digest, Some(&portable.bytes));
-        blobs.extend(portable.layers.iter().chain([&portable.config]).map(|blob| (blob.digest, None)));
+    for (export_manifest, _) in contents.values() {
+        blobs.insert(export_manifest.digest, Some(&export_manifest.bytes));
+        blobs.extend(export_manifest.layers.iter().chain([&export_manifest.config]).map(|blob| (blob.digest, None)));
     }
     blobs.retain(|digest, _| !omitted_blobs.contains(digest));
     let mut archive = TarWriter { output };
@@ -127,22 +127,23 @@ pub fn save_without_layers(
         }
     }
     let manifests: Vec<Value> =
-        contents.values().flat_map(|(portable, names)| oci_index_entries(portable, names)).collect();
+        contents.values().flat_map(|(export_manifest, names)| oci_index_entries(export_manifest, names)).collect();
     let index = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": manifests,
     });
     archive.write_document("index.json", index.to_string().as_bytes())?;
-    let entries: Value = contents.values().map(|(portable, names)| docker_manifest_entry(portable, names)).collect();
+    let entries: Value =
+        contents.values().map(|(export_manifest, names)| docker_manifest_entry(export_manifest, names)).collect();
     archive.write_document("manifest.json", entries.to_string().as_bytes())?;
     archive.write_document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     archive.finish()
 }
 
 /// One index entry per name, or a single unnamed entry.
-fn oci_index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
-    let entry = json!({"mediaType": portable.media_type, "digest": portable.digest, "size": portable.bytes.len()});
+fn oci_index_entries(export_manifest: &ExportManifest, names: &[Reference]) -> Vec<Value> {
+    let entry = json!({"mediaType": export_manifest.media_type, "digest": export_manifest.digest, "size": export_manifest.bytes.len()});
     if names.is_empty() {
         return vec![entry];
     }
@@ -154,11 +155,11 @@ fn oci_index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Valu
     names.iter().map(entry_for_name).collect()
 }
 
-fn docker_manifest_entry(portable: &ExportManifest, names: &[Reference]) -> Value {
-    let layers: Vec<String> = portable.layers.iter().map(|layer| blob_name(&layer.digest)).collect();
+fn docker_manifest_entry(export_manifest: &ExportManifest, names: &[Reference]) -> Value {
+    let layers: Vec<String> = export_manifest.layers.iter().map(|layer| blob_name(&layer.digest)).collect();
     let names: Option<Vec<String>> =
         (!names.is_empty()).then(|| names.iter().map(Reference::familiar_reference).collect());
-    json!({"Config": blob_name(&portable.config.digest), "RepoTags": names, "Layers": layers})
+    json!({"Config": blob_name(&export_manifest.config.digest), "RepoTags": names, "Layers": layers})
 }
 
 /// A tar header with zero owner and mtime, so that archives are reproducible. It is preceded by a long-name entry if

@@ -15,8 +15,8 @@ const DOCKER_HUB_SEARCH: &str = "index.docker.io";
 pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<SearchResult>, PullError> {
     let (registry, query) = split_search_term(term);
     // The repository is a placeholder: only the registry's endpoints are needed.
-    let any = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
-    let mut endpoints = options.registries.endpoints(&any).map_err(PullError::Registries)?;
+    let placeholder = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
+    let mut endpoints = options.registries.endpoints(&placeholder).map_err(PullError::Registries)?;
     endpoints.retain(|endpoint| !endpoint.is_mirror);
     for Endpoint { host, repository, .. } in &mut endpoints {
         repository.clear();
@@ -24,7 +24,7 @@ pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec
             *host = DOCKER_HUB_SEARCH.to_owned();
         }
     }
-    options.repository_client_at(&any, endpoints).await?.search(query, limit).await.map_err(PullError::Registry)
+    options.repository_client_at(&placeholder, endpoints).await?.search(query, limit).await.map_err(PullError::Registry)
 }
 
 /// Splits a search term into registry and query, by Docker's rule for registry prefixes.

@@ -93,11 +93,11 @@ impl<R: Read> LayerStream<R> {
 
     fn write_to_blob_copy(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some((file, path)) = &mut self.copy else { return Ok(()) };
-        if let Some(from) = self.written_back.filter(|from| self.received >= from + WRITEBACK_BYTES) {
+        if let Some(offset) = self.written_back.filter(|offset| self.received >= offset + WRITEBACK_BYTES) {
             // Linux starts writeback of the dirty range without waiting (posix_fadvise(2)). The later sync reports any
             // failure.
-            fadvise(&*file, from, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed).ok();
-            self.written_back = Some(from + WRITEBACK_BYTES);
+            fadvise(&*file, offset, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed).ok();
+            self.written_back = Some(offset + WRITEBACK_BYTES);
         }
         file.write_all(bytes).during("write", path)
     }
@@ -138,7 +138,7 @@ pub(crate) struct StagedLayer {
 
 /// Unpacks a stream into a freshly created directory. If several things fail, the root cause is returned, in this
 /// order: disk, digest, compression, archive.
-pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> Result<StagedLayer, StageError> {
+pub(crate) fn stage(layer_stream: &mut LayerStream<impl Read>, directory: &Path) -> Result<StagedLayer, StageError> {
     let root = directory.join("diff");
     // An earlier attempt with a damaged blob may have left a partial tree.
     skep_common::files::remove_tree(directory).map_err(|error| error.source).during("remove", directory)?;
@@ -146,33 +146,33 @@ pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> 
     let (decoded, unpacked) = std::thread::scope(|scope| {
         let (sender, reader) = chunk_channel();
         let root = &root;
-        let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_chunks(reader, root));
-        let unpacking = unpacking.during("start a thread for", root)?;
+        let unpack_thread = std::thread::Builder::new().spawn_scoped(scope, move || unpack_chunks(reader, root));
+        let unpack_thread = unpack_thread.during("start a thread for", root)?;
         // An uncompressed archive's diff id is the stream's digest, if that is sha256.
-        let by_another = incoming.expected.is_some_and(|expected| !expected.is_sha256());
-        let decoded = decompress_into_channel(&mut *incoming, &sender, by_another);
+        let uses_other_algorithm = layer_stream.expected.is_some_and(|expected| !expected.is_sha256());
+        let decoded = decompress_into_channel(&mut *layer_stream, &sender, uses_other_algorithm);
         drop(sender);
-        Ok::<_, StoreError>((decoded, unpacking.join()))
+        Ok::<_, StoreError>((decoded, unpack_thread.join()))
     })?;
     // Trailing bytes after the compressed data still count towards the digest.
-    let drained = io::copy(incoming, &mut io::sink());
-    if let Some(failure) = incoming.failure.take() {
+    let drain_result = io::copy(layer_stream, &mut io::sink());
+    if let Some(failure) = layer_stream.failure.take() {
         return Err(failure);
     }
-    drained.map_err(StageError::Read)?;
-    let blob = incoming.hasher.clone().finish();
-    if let Some(expected) = incoming.expected.filter(|expected| *expected != blob) {
-        return Err(StageError::WrongDigest { expected, actual: blob });
+    drain_result.map_err(StageError::Read)?;
+    let blob_digest = layer_stream.hasher.clone().finish();
+    if let Some(expected) = layer_stream.expected.filter(|expected| *expected != blob_digest) {
+        return Err(StageError::WrongDigest { expected, actual: blob_digest });
     }
     let decoded = decoded.map_err(StageError::Unpack)?;
     let size = unpacked.map_err(|_| StageError::Interrupted)?.map_err(StageError::Unpack)?;
     let diff_id = match decoded {
         Decoded::Complete(diff_id) => diff_id,
-        Decoded::Plain => blob,
+        Decoded::Plain => blob_digest,
         Decoded::Abandoned => return Err(StageError::Interrupted),
     };
-    let copy = incoming.copy.as_ref().map(|(_, path)| path.clone());
-    Ok(StagedLayer { blob, diff_id, size, directory: directory.to_owned(), copy })
+    let copy = layer_stream.copy.as_ref().map(|(_, path)| path.clone());
+    Ok(StagedLayer { blob: blob_digest, diff_id, size, directory: directory.to_owned(), copy })
 }
 
 /// The reader is dropped when unpacking ends, so that the sender notices.

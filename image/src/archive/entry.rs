@@ -59,7 +59,7 @@ impl Entry {
     /// The user and group ID.
     ///
     /// # Errors
-    /// One of them is out of range, or is `u32::MAX`, which means "no change" to chown(2).
+    /// The user or group ID is out of range, or is `u32::MAX`, which means "no change" to chown(2).
     pub fn owner(&self) -> Result<(u32, u32), ArchiveError> {
         let validate = |id: i128| match u32::try_from(id) {
             Ok(valid) if valid != u32::MAX => Ok(valid),
@@ -71,7 +71,7 @@ impl Entry {
     /// The device number for mknod(2).
     ///
     /// # Errors
-    /// The header has no valid one.
+    /// The header has no valid device number.
     pub fn device_number(&self) -> Result<u64, ArchiveError> {
         match self.device {
             (Some(major), Some(minor)) => Ok(rustix::fs::makedev(major, minor)),

@@ -23,7 +23,7 @@ pub enum ArchiveError {
         /// Why the entry is invalid.
         reason: String,
     },
-    /// The input failed.
+    /// Reading the input failed.
     #[error(transparent)]
     Read(io::Error),
 }

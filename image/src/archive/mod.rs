@@ -32,7 +32,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// For layers and `load`. Extension headers have Go's limit, and files that of ext4.
+    /// The options for layers and `load`. Extension headers have Go's size limit, and files have the maximum file size of ext4.
     pub const IMAGE: Self = Self {
         dialect: Dialect::Go,
         end_marker: EndMarker::Optional,
@@ -54,7 +54,7 @@ impl Options {
     pub const FILES: Self = Self { dialect: Dialect::Go, end_marker: EndMarker::FirstZeroBlock, ..Self::VOLUME };
 }
 
-/// Which reader to follow where the two differ.
+/// Whether to follow Go's `archive/tar` or GNU tar where they differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     /// Global PAX headers are skipped.

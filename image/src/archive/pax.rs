@@ -21,14 +21,20 @@ pub(super) struct Pax {
 /// Adds `LENGTH KEY=VALUE\n` records to `pax`, where LENGTH counts the whole record.
 pub(super) fn parse_pax(mut pax: Pax, mut bytes: &[u8]) -> Result<Pax, ArchiveError> {
     while !bytes.is_empty() {
-        let bad = || Malformed("a PAX record is malformed");
-        let space = bytes.iter().position(|byte| *byte == b' ').filter(|space| *space > 0 && *space < 10);
-        let space = space.ok_or_else(bad)?;
-        let length: usize = parse_ascii_number(&bytes[..space]).and_then(|n| n.try_into().ok()).ok_or_else(bad)?;
-        let record = bytes.get(space + 1..length).ok_or_else(bad)?;
-        let record = record.strip_suffix(b"\n").ok_or_else(bad)?;
-        let equals = record.iter().position(|byte| *byte == b'=').filter(|equals| *equals > 0).ok_or_else(bad)?;
-        apply_pax_record(&mut pax, &record[..equals], &record[equals + 1..])?;
+        let malformed_error = || Malformed("a PAX record is malformed");
+        let space_index =
+            bytes.iter().position(|byte| *byte == b' ').filter(|space_index| *space_index > 0 && *space_index < 10);
+        let space_index = space_index.ok_or_else(malformed_error)?;
+        let length: usize =
+            parse_ascii_number(&bytes[..space_index]).and_then(|n| n.try_into().ok()).ok_or_else(malformed_error)?;
+        let record = bytes.get(space_index + 1..length).ok_or_else(malformed_error)?;
+        let record = record.strip_suffix(b"\n").ok_or_else(malformed_error)?;
+        let equals_index = record
+            .iter()
+            .position(|byte| *byte == b'=')
+            .filter(|equals_index| *equals_index > 0)
+            .ok_or_else(malformed_error)?;
+        apply_pax_record(&mut pax, &record[..equals_index], &record[equals_index + 1..])?;
         bytes = &bytes[length..];
     }
     Ok(pax)
@@ -44,15 +50,15 @@ fn apply_pax_record(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), Archi
     if let (Some(key), Some(value)) = (key.strip_prefix(b"GNU.sparse."), value) {
         return pax.sparse.get_or_insert_default().apply_record(key, value);
     }
-    let number = |text| parse_ascii_number(text).ok_or(Malformed("a PAX number is malformed"));
-    let time = |text| parse_pax_time(text).ok_or(Malformed("a PAX time is malformed"));
+    let parse_number = |text| parse_ascii_number(text).ok_or(Malformed("a PAX number is malformed"));
+    let parse_time = |text| parse_pax_time(text).ok_or(Malformed("a PAX time is malformed"));
     match key {
         b"path" => pax.path = value.map(Vec::from),
         b"linkpath" => pax.link = value.map(Vec::from),
-        b"size" => pax.size = value.map(number).transpose()?,
-        b"uid" => pax.uid = value.map(number).transpose()?,
-        b"gid" => pax.gid = value.map(number).transpose()?,
-        b"mtime" => pax.mtime = value.map(time).transpose()?,
+        b"size" => pax.size = value.map(parse_number).transpose()?,
+        b"uid" => pax.uid = value.map(parse_number).transpose()?,
+        b"gid" => pax.gid = value.map(parse_number).transpose()?,
+        b"mtime" => pax.mtime = value.map(parse_time).transpose()?,
         b"SCHILY.acl.access" => pax.access_acl = value.map(Vec::from),
         b"SCHILY.acl.default" => pax.default_acl = value.map(Vec::from),
         _ => {}
@@ -61,8 +67,8 @@ fn apply_pax_record(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), Archi
 }
 
 pub(super) fn parse_ascii_number(digits: &[u8]) -> Option<u64> {
-    let plain = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-    plain.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
+    let is_all_digits = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
+    is_all_digits.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
 }
 
 /// Parses `[-]SECONDS[.FRACTION]`, rounding towards the past.

@@ -97,11 +97,11 @@ impl<R: BufRead> Archive<R> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result.map_err(ArchiveError::Read)?,
             };
-            let piece = available.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            sink(&available[..piece])?;
-            self.reader.consume(piece);
-            remaining -= piece as u64;
-            self.data_left -= piece as u64;
+            let chunk_len = available.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            sink(&available[..chunk_len])?;
+            self.reader.consume(chunk_len);
+            remaining -= chunk_len as u64;
+            self.data_left -= chunk_len as u64;
         }
         Ok(())
     }
@@ -121,15 +121,15 @@ impl<R: BufRead> Archive<R> {
 
     /// Reads the padding after the end of the archive, because the digest covers it.
     pub(crate) fn read_trailing_padding(mut self, bytes_max: u64) -> Result<(), ArchiveError> {
-        let mut read = 0;
+        let mut bytes_read = 0;
         loop {
             let available = self.reader.fill_buf().map_err(ArchiveError::Read)?.len();
             if available == 0 {
                 return Ok(());
             }
             self.reader.consume(available);
-            read += available as u64;
-            if read > bytes_max {
+            bytes_read += available as u64;
+            if bytes_read > bytes_max {
                 return Err(Malformed("too much data follows the end-of-archive marker"));
             }
         }
@@ -208,7 +208,9 @@ impl<R: BufRead> Archive<R> {
         };
         // Some old writers summed signed bytes.
         match header.cksum().map(i64::from) {
-            Ok(stated) if stated == sum(false) || stated == sum(true) => Ok(Some(header)),
+            Ok(declared_checksum) if declared_checksum == sum(false) || declared_checksum == sum(true) => {
+                Ok(Some(header))
+            }
             _ => Err(Malformed("a header's checksum is wrong, so it is damaged or not a tar archive")),
         }
     }
@@ -229,8 +231,8 @@ impl<R: BufRead> Archive<R> {
         let long_name = merge_long_names(extensions.path, pax.path)?;
         let path = pax.sparse.as_ref().and_then(|sparse| sparse.name.clone()).or(long_name);
         let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let in_header = || header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
-        let link = merge_long_names(extensions.link, pax.link)?.unwrap_or_else(in_header);
+        let header_link_name = || header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
+        let link = merge_long_names(extensions.link, pax.link)?.unwrap_or_else(header_link_name);
         let (kind, has_data) = entry_kind(header, &path, self.options.dialect);
         let fields = header.as_old();
         let size = pax.size.unwrap_or(size);
@@ -275,7 +277,11 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// The map of a GNU sparse file, and its size with holes.
-    fn read_gnu_sparse_runs(&mut self, header: &Header, stored: u64) -> Result<(u64, Vec<(u64, u64)>), ArchiveError> {
+    fn read_gnu_sparse_runs(
+        &mut self,
+        header: &Header,
+        stored_size: u64,
+    ) -> Result<(u64, Vec<(u64, u64)>), ArchiveError> {
         let gnu = header.as_gnu().ok_or(Malformed("a sparse file has no GNU header"))?;
         let size = parse_number(&gnu.realsize)?;
         let mut runs = Vec::new();
@@ -291,20 +297,20 @@ impl<R: BufRead> Archive<R> {
                 return Err(sparse::too_many_runs_error());
             }
         }
-        sparse::validate_runs(&runs, size, stored)?;
-        self.set_entry_data_size(stored)?;
+        sparse::validate_runs(&runs, size, stored_size)?;
+        self.set_entry_data_size(stored_size)?;
         Ok((size, runs))
     }
 
     /// Reads the map of a PAX sparse file; the entry's remaining data is the content of its runs.
-    fn read_pax_sparse_runs(&mut self, sparse: &Sparse, stored: u64) -> Result<Runs, ArchiveError> {
-        self.set_entry_data_size(stored)?;
+    fn read_pax_sparse_runs(&mut self, sparse: &Sparse, stored_size: u64) -> Result<Runs, ArchiveError> {
+        self.set_entry_data_size(stored_size)?;
         let runs = if sparse.has_map_in_data()? {
             self.read_sparse_map()?
         } else {
             sparse.runs_from_pax_records(self.options.sparse_runs_max)?
         };
-        sparse::validate_runs(&runs, sparse.size_with_holes(stored), self.data_left)?;
+        sparse::validate_runs(&runs, sparse.size_with_holes(stored_size), self.data_left)?;
         Ok(runs)
     }
 

@@ -13,7 +13,7 @@ pub(super) type Runs = Vec<(u64, u64)>;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sparse {
     version: [Option<u64>; 2],
-    /// The name of the file; the entry may have another one.
+    /// The file's real name, which may differ from the name in the entry's header.
     pub(super) name: Option<Vec<u8>>,
     /// The file's size including holes, in bytes.
     size: Option<u64>,
@@ -25,23 +25,24 @@ pub(super) struct Sparse {
 impl Sparse {
     /// Applies one PAX record; `key` is the part after `GNU.sparse.`.
     pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), ArchiveError> {
-        let number = |value: &[u8]| parse_ascii_number(value).ok_or(Malformed("a sparse file's map is not numeric"));
+        let parse_number =
+            |value: &[u8]| parse_ascii_number(value).ok_or(Malformed("a sparse file's map is not numeric"));
         match key {
-            b"major" => self.version[0] = Some(number(value)?),
-            b"minor" => self.version[1] = Some(number(value)?),
+            b"major" => self.version[0] = Some(parse_number(value)?),
+            b"minor" => self.version[1] = Some(parse_number(value)?),
             b"name" => self.name = Some(value.to_vec()),
             b"size" | b"realsize" => {
-                let size = number(value)?;
-                if self.size.replace(size).is_some_and(|before| before != size) {
+                let size = parse_number(value)?;
+                if self.size.replace(size).is_some_and(|previous| previous != size) {
                     return Err(Malformed("a sparse file is given two sizes"));
                 }
             }
-            b"numblocks" => self.parts = Some(number(value)?),
+            b"numblocks" => self.parts = Some(parse_number(value)?),
             b"map" if self.map.is_empty() => {
-                self.map = value.split(|byte| *byte == b',').map(number).collect::<Result<_, _>>()?;
+                self.map = value.split(|byte| *byte == b',').map(parse_number).collect::<Result<_, _>>()?;
             }
-            b"offset" if self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
-            b"numbytes" if !self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
+            b"offset" if self.map.len().is_multiple_of(2) => self.map.push(parse_number(value)?),
+            b"numbytes" if !self.map.len().is_multiple_of(2) => self.map.push(parse_number(value)?),
             _ => return Err(Malformed("the records of a sparse file are out of order")),
         }
         Ok(())
@@ -65,7 +66,7 @@ impl Sparse {
     pub(super) fn runs_from_pax_records(&self, runs_max: usize) -> Result<Runs, ArchiveError> {
         let runs = runs_from_numbers(&self.map, runs_max)?;
         match self.parts {
-            Some(parts) if parts != runs.len() as u64 => {
+            Some(declared_count) if declared_count != runs.len() as u64 => {
                 Err(Malformed("a sparse file's map does not have its declared length"))
             }
             _ => Ok(runs),
@@ -91,11 +92,11 @@ impl MapReader {
             }
             let number = parse_ascii_number(&std::mem::take(&mut self.digits));
             self.numbers.push(number.ok_or(Malformed("a sparse file's map is not numeric"))?);
-            let parts = usize::try_from(self.numbers[0])
+            let run_count = usize::try_from(self.numbers[0])
                 .ok()
-                .filter(|parts| *parts <= runs_max)
+                .filter(|run_count| *run_count <= runs_max)
                 .ok_or_else(too_many_runs_error)?;
-            if self.numbers.len() == 1 + 2 * parts {
+            if self.numbers.len() == 1 + 2 * run_count {
                 return runs_from_numbers(&self.numbers[1..], runs_max).map(Some);
             }
         }
@@ -112,8 +113,8 @@ pub(super) fn too_many_runs_error() -> ArchiveError {
 }
 
 fn runs_from_numbers(numbers: &[u64], runs_max: usize) -> Result<Runs, ArchiveError> {
-    let (pairs, rest) = numbers.as_chunks::<2>();
-    if !rest.is_empty() {
+    let (pairs, unpaired) = numbers.as_chunks::<2>();
+    if !unpaired.is_empty() {
         return Err(Malformed("the records of a sparse file are out of order"));
     }
     if pairs.len() > runs_max {
@@ -124,11 +125,11 @@ fn runs_from_numbers(numbers: &[u64], runs_max: usize) -> Result<Runs, ArchiveEr
 
 /// Rejects runs that overlap, extend past the file's end, or do not add up to `stored`.
 pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), ArchiveError> {
-    let mut end = 0_u64;
+    let mut previous_end = 0_u64;
     let mut total = 0_u64;
     for (offset, length) in runs {
-        let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end = next.ok_or(Malformed("a sparse file's extents are out of order or out of range"))?;
+        let run_end = offset.checked_add(*length).filter(|run_end| *offset >= previous_end && *run_end <= size);
+        previous_end = run_end.ok_or(Malformed("a sparse file's extents are out of order or out of range"))?;
         total += length;
     }
     if total == stored { Ok(()) } else { Err(Malformed("a sparse file's extents do not add up to its stored size")) }

@@ -127,10 +127,10 @@ impl CredentialFiles {
     pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
         let files: Vec<AuthFile> =
             self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
-        let is_elsewhere =
+        let has_helper =
             |registry: &&String| files.iter().any(|file| file.credential_helper_for(registry, &[]).is_some());
-        let external: Vec<&String> = registries.iter().filter(is_elsewhere).collect();
-        if external.is_empty() {
+        let helper_registries: Vec<&String> = registries.iter().filter(has_helper).collect();
+        if helper_registries.is_empty() {
             return Ok(None);
         }
         let mut merged = BTreeMap::new();
@@ -142,16 +142,16 @@ impl CredentialFiles {
             }
             merged.insert(normalize_registry_key(key), credentials);
         }
-        for registry in &external {
-            let found = self.find(registry, "")?;
-            if let Some(helper_error) = found.trouble {
+        for registry in &helper_registries {
+            let lookup = self.find(registry, "")?;
+            if let Some(helper_error) = lookup.trouble {
                 tracing::warn!(
                     registry,
                     trouble = helper_error,
                     "the credential helper failed: continuing without credentials"
                 );
             }
-            merged.extend(found.credentials.map(|credentials| (registry.as_str(), credentials)));
+            merged.extend(lookup.credentials.map(|credentials| (registry.as_str(), credentials)));
         }
         let entry = |credentials: &Credentials| match &credentials.identity_token {
             Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
@@ -159,25 +159,26 @@ impl CredentialFiles {
         };
         let entries: BTreeMap<&str, _> = merged.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
         Ok(Some(
-            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &external) }).to_string(),
+            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
+                .to_string(),
         ))
     }
 }
 
 /// The per-registry credential helpers that the files name, except those for the registries in `queried`.
 fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], queried: &[&String]) -> BTreeMap<&'a str, &'a str> {
-    let mut others: BTreeMap<&str, &str> = BTreeMap::new();
+    let mut unqueried: BTreeMap<&str, &str> = BTreeMap::new();
     // Iterate in reverse, so that the first file wins.
     for file in files.iter().rev() {
         for (entry_key, _) in file.non_empty_entries() {
-            others.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
+            unqueried.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
         }
-        others.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
+        unqueried.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
     }
-    others.retain(|key, name| {
+    unqueried.retain(|key, name| {
         !name.is_empty() && queried.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
     });
-    others
+    unqueried
 }
 
 /// Parses a credentials file, if it exists.
@@ -192,8 +193,8 @@ pub(super) fn read_auth_file(path: &Path) -> Result<Option<AuthFile>, AuthError>
     if bytes.trim_ascii().is_empty() {
         return Ok(None);
     }
-    let malformed = |source| AuthError::Malformed { path: path.into(), source };
-    serde_json::from_slice(&bytes).map(Some).map_err(malformed)
+    let malformed_error = |source| AuthError::Malformed { path: path.into(), source };
+    serde_json::from_slice(&bytes).map(Some).map_err(malformed_error)
 }
 
 /// An entry's name without scheme and API version: `https://host/v1/` is `host`.
@@ -243,13 +244,13 @@ impl AuthFile {
 
     fn decode_credentials(&self, registry: &str, repository: &str) -> Result<Option<Credentials>, AuthError> {
         let name = if repository.is_empty() { registry.to_owned() } else { format!("{registry}/{repository}") };
-        let covers = |key: &str| {
+        let match_length = |key: &str| {
             let key = normalize_registry_key(key);
             name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
         };
-        let rank = |key: &str| covers(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
-        let covering = self.non_empty_entries().filter_map(|(key, entry)| Some((rank(key)?, entry)));
-        let best = covering.max_by_key(|(covered, _)| *covered);
+        let rank = |key: &str| match_length(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
+        let matching_entries = self.non_empty_entries().filter_map(|(key, entry)| Some((rank(key)?, entry)));
+        let best = matching_entries.max_by_key(|(length, _)| *length);
         best.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
     }
 }

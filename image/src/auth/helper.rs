@@ -47,8 +47,9 @@ impl CredentialHelper<'_> {
     pub(super) fn get_credentials(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
         let Some(output) = self.run_action("get", server.as_bytes())? else { return Ok(None) };
         // The parse error is dropped, since it may contain the secret.
-        let malformed = |_| self.helper_error("get", io::Error::other("its output is not valid credentials JSON"));
-        let Account { username, secret, .. } = serde_json::from_str(&output).map_err(malformed)?;
+        let malformed_error =
+            |_| self.helper_error("get", io::Error::other("its output is not valid credentials JSON"));
+        let Account { username, secret, .. } = serde_json::from_str(&output).map_err(malformed_error)?;
         Ok(Some(match username.as_str() {
             TOKEN_USER => Credentials { identity_token: Some(secret), ..Credentials::default() },
             _ => Credentials::basic(&username, &secret),
@@ -88,10 +89,10 @@ impl CredentialHelper<'_> {
         if !is_object_name(self.name) {
             return Err(io::Error::other("invalid credential helper name"));
         }
-        let is_program = |path: &PathBuf| {
+        let is_executable = |path: &PathBuf| {
             path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
         };
-        let found = self.directories.iter().map(|directory| directory.join(self.executable_name())).find(is_program);
+        let found = self.directories.iter().map(|directory| directory.join(self.executable_name())).find(is_executable);
         found.ok_or_else(|| {
             io::Error::other(
                 "it is not in PATH: install it, or remove it from credsStore and credHelpers in config.json",
@@ -110,8 +111,8 @@ impl CredentialHelper<'_> {
 
 /// Runs a helper to completion and returns its output.
 fn run_helper(program: &Path, verb: &str, request: &[u8]) -> io::Result<(ExitStatus, String)> {
-    let file = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
-    let (mut input, mut output) = (file("question")?, file("answer")?);
+    let create_memfd = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
+    let (mut input, mut output) = (create_memfd("question")?, create_memfd("answer")?);
     input.write_all(request)?;
     input.rewind()?;
     let mut child = Command::new(program).arg(verb).stdin(input).stdout(output.try_clone()?).spawn()?;

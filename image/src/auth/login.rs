@@ -79,8 +79,8 @@ pub async fn check_login(
     let credentials = Credentials::basic(username, password);
     let endpoints = options.registries.login_endpoints(&registry).into_iter();
     let transports = endpoints.map(|endpoint| Transport::new(endpoint, Some(credentials.clone()), &options.settings));
-    let refused = |source| AuthError::Refused { server: registry.clone(), source: Box::new(source) };
-    registry::check_login(transports).await.map_err(refused)?;
+    let login_error = |source| AuthError::Refused { server: registry.clone(), source: Box::new(source) };
+    registry::check_login(transports).await.map_err(login_error)?;
     Ok(docker_server_key(&registry))
 }
 
@@ -148,9 +148,9 @@ pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Res
     if let Some(config) = files::read_auth_file(path)? {
         edit_config_file(path, |config| {
             let has_entry = edit_auths_section(config, |auths| {
-                let before = auths.len();
+                let original_count = auths.len();
                 auths.retain(|key, _| !matches(key));
-                auths.len() < before
+                auths.len() < original_count
             });
             removed = has_entry;
             has_entry
@@ -170,7 +170,7 @@ fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
     let name = registry_host(server);
     match format!("{name}/skep").parse::<Reference>() {
         Ok(reference) if reference.domain() == name => Ok(name.into()),
-        // A name without dot or port is a registry all the same when it is given as one.
+        // Reject a name that an image reference would not parse as its registry.
         Ok(_) | Err(_) => Err(AuthError::BadServer { server: server.into() }),
     }
 }
@@ -189,14 +189,14 @@ fn edit_auths_section<T>(config: &mut Map<String, Value>, change: impl FnOnce(&m
 
 /// Edits the file under a lock on its directory; `change` returns whether to write.
 fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
-    let writing = |source: io::Error| AuthError::Write { path: path.into(), source };
+    let write_error = |source: io::Error| AuthError::Write { path: path.into(), source };
     // Preserve a symlink and replace its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let directory = target.parent().unwrap_or(Path::new("/"));
     if !directory.is_dir() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(writing)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(write_error)?;
     }
-    let _lock = FileLock::directory(directory).map_err(|error| writing(error.source))?;
+    let _lock = FileLock::directory(directory).map_err(|error| write_error(error.source))?;
     let mut config = match fs::read(&target) {
         Ok(bytes) if bytes.trim_ascii().is_empty() => Map::new(),
         Ok(bytes) => {
@@ -208,9 +208,9 @@ fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) ->
     if !change(&mut config) {
         return Ok(());
     }
-    let mut json = serde_json::to_vec_pretty(&config).map_err(|error| writing(error.into()))?;
+    let mut json = serde_json::to_vec_pretty(&config).map_err(|error| write_error(error.into()))?;
     json.push(b'\n');
-    replace(&target, &json, 0o600, Durability::Durable).map_err(|error| writing(error.source))
+    replace(&target, &json, 0o600, Durability::Durable).map_err(|error| write_error(error.source))
 }
 
 #[cfg(test)]

@@ -151,8 +151,8 @@ impl Credentials {
     /// # Errors
     /// If it is malformed.
     pub fn from_registry_auth_header(header: &str) -> Result<Option<Credentials>, AuthError> {
-        let malformed = |_| AuthError::MalformedHeader;
-        let bytes = base64_any_padding(&base64::alphabet::URL_SAFE).decode(header.trim()).map_err(malformed)?;
+        let malformed_error = |_| AuthError::MalformedHeader;
+        let bytes = base64_any_padding(&base64::alphabet::URL_SAFE).decode(header.trim()).map_err(malformed_error)?;
         if bytes.is_empty() {
             return Ok(None);
         }

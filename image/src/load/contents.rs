@@ -34,8 +34,8 @@ pub(super) fn digest_from_name(name: &str) -> Option<Digest> {
 }
 
 /// Rejects a file whose digest differs from the one in its name. A link can put any file in a blob's place.
-fn verify_named_digest(name: &str, digest_like: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
-    match digest_from_name(name).map(|claimed| (claimed, digest_like(&claimed))) {
+fn verify_named_digest(name: &str, compute_digest: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
+    match digest_from_name(name).map(|claimed| (claimed, compute_digest(&claimed))) {
         Some((claimed, actual)) if claimed != actual => Err(LoadError::WrongDigest { name: name.to_owned(), actual }),
         _ => Ok(()),
     }
@@ -100,23 +100,27 @@ impl ArchiveReader<'_> {
         if let Some(target) = &file.target {
             return Ok(ArchiveEntry::Link(target.clone()));
         }
-        let claimed = digest_from_name(&file.name);
-        if let Some(blob) = claimed
+        let claimed_digest = digest_from_name(&file.name);
+        if let Some(blob) = claimed_digest
             && let Some(layer) = self.find_stored_layer(blob)?
         {
             return Ok(ArchiveEntry::Layer(layer));
         }
-        let mut start = Vec::new();
-        data.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(LoadError::Read)?;
-        if file.size > 0 && (is_archive(&start) || file.size > CONFIG_BYTES_MAX) {
-            return self.load_layer(start.chain(data), file, claimed);
+        let mut initial_bytes = Vec::new();
+        data.by_ref().take(HEADER_BYTES).read_to_end(&mut initial_bytes).map_err(LoadError::Read)?;
+        if file.size > 0 && (is_archive(&initial_bytes) || file.size > CONFIG_BYTES_MAX) {
+            return self.load_layer(initial_bytes.chain(data), file, claimed_digest);
         }
-        data.read_to_end(&mut start).map_err(LoadError::Read)?;
-        contents.account_for_memory(start.len())?;
-        Ok(match verify_named_digest(&file.name, |claimed| claimed.digest_with_same_algorithm(&start)) {
-            Ok(()) => ArchiveEntry::Document(start),
-            Err(error) => ArchiveEntry::Refused(error),
-        })
+        data.read_to_end(&mut initial_bytes).map_err(LoadError::Read)?;
+        contents.account_for_memory(initial_bytes.len())?;
+        Ok(
+            match verify_named_digest(&file.name, |claimed_digest| {
+                claimed_digest.digest_with_same_algorithm(&initial_bytes)
+            }) {
+                Ok(()) => ArchiveEntry::Document(initial_bytes),
+                Err(error) => ArchiveEntry::Refused(error),
+            },
+        )
     }
 
     /// Finds a stored layer by blob digest, which for an uncompressed layer equals its diff ID.
@@ -128,9 +132,9 @@ impl ArchiveReader<'_> {
             self.store.protect_from_gc(self.work, &self.gc_roots)?;
         }
         // A stored layer that has lost its archive is repaired by loading it again.
-        let is_whole = self.store.has_layer(&diff_id)? && self.store.has_layer_archive(&diff_id);
-        let is_here = is_whole && self.gc_roots.layers.contains(&diff_id);
-        Ok(is_here.then_some(Layer { diff_id, blob, staged: None }))
+        let is_complete = self.store.has_layer(&diff_id)? && self.store.has_layer_archive(&diff_id);
+        let is_reusable = is_complete && self.gc_roots.layers.contains(&diff_id);
+        Ok(is_reusable.then_some(Layer { diff_id, blob, staged: None }))
     }
 
     fn load_layer(
@@ -141,13 +145,13 @@ impl ArchiveReader<'_> {
     ) -> Result<ArchiveEntry, LoadError> {
         self.staged += 1;
         let number = self.staged;
-        let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
+        let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
         let progress_id = claimed.unwrap_or_else(|| layer_id_for_progress(&file.name));
         let report = |current| self.progress.layer(&progress_id, LayerEvent::Loading { current, total: file.size });
         let data = ProgressReader { data, read: 0, reported: 0, report };
-        let mut incoming =
-            LayerStream::new(data, Some(&copy), claimed.as_ref(), Arc::default())?.with_eager_writeback();
-        match stage(&mut incoming, &directory) {
+        let mut layer_stream =
+            LayerStream::new(data, Some(&blob_path), claimed.as_ref(), Arc::default())?.with_eager_writeback();
+        match stage(&mut layer_stream, &directory) {
             Ok(staged) => {
                 self.progress.layer(&progress_id, LayerEvent::Loading { current: file.size, total: file.size });
                 let StagedLayer { diff_id, blob, .. } = staged;
@@ -183,22 +187,23 @@ impl ArchiveContents {
     }
 
     pub(super) fn load_document(&mut self, name: &str) -> Result<Vec<u8>, LoadError> {
-        let found = self.resolve_links(name);
-        let bytes = match self.files.get(&found) {
+        let resolved = self.resolve_links(name);
+        let bytes = match self.files.get(&resolved) {
             Some(ArchiveEntry::Document(bytes)) => bytes.clone(),
-            _ => return Err(self.take_file_error(found)),
+            _ => return Err(self.take_file_error(resolved)),
         };
-        // A short archive can name a long document for each of thousands of images.
+        // Count the document each time it is loaded, because a small archive can reference one large document from each of thousands of
+        // images.
         self.account_for_memory(bytes.len())?;
         verify_named_digest(name, |claimed| claimed.digest_with_same_algorithm(&bytes))?;
         Ok(bytes)
     }
 
     pub(super) fn load_layer(&mut self, name: &str) -> Result<Layer, LoadError> {
-        let found = self.resolve_links(name);
-        let layer = match self.files.get(&found) {
+        let resolved = self.resolve_links(name);
+        let layer = match self.files.get(&resolved) {
             Some(ArchiveEntry::Layer(layer)) => layer.clone(),
-            _ => return Err(self.take_file_error(found)),
+            _ => return Err(self.take_file_error(resolved)),
         };
         verify_named_digest(name, |_| layer.blob)?;
         Ok(layer)

@@ -50,8 +50,8 @@ impl Read for LayoutDirectory {
             let file = File::open(path)?;
             let size = file.metadata()?.len();
             let header = tar_header(&name, EntryType::Regular, 0o644, size)?;
-            let rest = io::repeat(0).take(tar_padding(size));
-            self.current = Box::new(Cursor::new(header).chain(file.take(size)).chain(rest));
+            let padding = io::repeat(0).take(tar_padding(size));
+            self.current = Box::new(Cursor::new(header).chain(file.take(size)).chain(padding));
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::stage::StageError;
 use crate::store::StoreError;
 use crate::unpack::UnpackError;
 
-/// A failed load. Nothing of the image is visible.
+/// A failed load. No part of the image becomes visible in the store.
 #[derive(Debug, Error)]
 pub enum LoadError {
     /// The archive cannot be read.

@@ -26,7 +26,7 @@ pub struct IncomingImage {
 }
 
 impl IncomingImage {
-    /// Begins an image with these layers, bottom first.
+    /// Starts receiving an image with these layers, bottom first.
     ///
     /// # Errors
     /// There are too many layers, or the store cannot be written.
@@ -35,17 +35,24 @@ impl IncomingImage {
             return Err(LoadError::NoImage { reason: "it lists too many layers" });
         }
         store.remove_stale_work_dirs()?;
-        let work = store.create_work_dir()?;
-        let held = GcRoots { layers: diff_ids.iter().copied().collect(), ..GcRoots::default() };
-        store.protect_from_gc(&work, &held)?;
+        let work_dir = store.create_work_dir()?;
+        let gc_roots = GcRoots { layers: diff_ids.iter().copied().collect(), ..GcRoots::default() };
+        store.protect_from_gc(&work_dir, &gc_roots)?;
         let mut missing = BTreeSet::new();
-        for diff_id in &held.layers {
+        for diff_id in &gc_roots.layers {
             // Without its archive, a layer cannot be served to other nodes.
             if !store.has_layer(diff_id)? || !store.has_layer_archive(diff_id) {
                 missing.insert(*diff_id);
             }
         }
-        Ok(IncomingImage { store: store.clone(), work, held, diff_ids: diff_ids.to_vec(), missing, staged: Vec::new() })
+        Ok(IncomingImage {
+            store: store.clone(),
+            work: work_dir,
+            held: gc_roots,
+            diff_ids: diff_ids.to_vec(),
+            missing,
+            staged: Vec::new(),
+        })
     }
 
     /// The diff IDs of the layers that still have to be added.
@@ -63,9 +70,9 @@ impl IncomingImage {
             return Err(LoadError::NoImage { reason: "it has a layer that was not requested" });
         }
         let name = diff_id.to_string();
-        let [copy, directory] =
+        let [blob_copy_path, directory] =
             ["blob", "layer"].map(|kind| self.work.path().join(format!("{kind}-{}", diff_id.hex())));
-        let mut stream = LayerStream::new(archive, Some(&copy), None, Arc::default())?.with_eager_writeback();
+        let mut stream = LayerStream::new(archive, Some(&blob_copy_path), None, Arc::default())?.with_eager_writeback();
         let staged = stage(&mut stream, &directory).map_err(|error| LoadError::from_stage_error(&name, error))?;
         if staged.diff_id != *diff_id {
             return Err(LoadError::WrongDiffId { name, expected: *diff_id, actual: staged.diff_id });

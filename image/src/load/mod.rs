@@ -60,7 +60,7 @@ pub struct Loaded {
 struct ArchiveImage {
     id: ImageId,
     names: Vec<Reference>,
-    /// From the archive's index down to the image's manifest; none in docker's format.
+    /// The manifests from the archive's index down to the image's own. Empty in Docker's archive format.
     manifests: Vec<(Digest, Vec<u8>)>,
     config: Vec<u8>,
     document: ConfigDocument,
@@ -93,10 +93,10 @@ pub fn load(
     progress: &dyn Progress,
 ) -> Result<Vec<Loaded>, LoadError> {
     store.remove_stale_work_dirs()?;
-    let work = store.create_work_dir()?;
+    let work_dir = store.create_work_dir()?;
     let layers_by_blob = store.layers_by_blob()?;
     let mut reader =
-        ArchiveReader { store, work: &work, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
+        ArchiveReader { store, work: &work_dir, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
     let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
     let contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
     let gc_roots = reader.gc_roots;
@@ -104,7 +104,7 @@ pub fn load(
     if let Some(filter) = names {
         candidates.iter_mut().for_each(|image| image.names.retain(|name| filter.contains(name)));
     }
-    candidates.into_iter().map(|candidate| install_image(store, &work, &gc_roots, candidate)).collect()
+    candidates.into_iter().map(|candidate| install_image(store, &work_dir, &gc_roots, candidate)).collect()
 }
 
 /// Moves an image's layers and blobs into the store, then tags the image.
@@ -148,7 +148,7 @@ struct ImageFinder<'a> {
 
 impl ImageFinder<'_> {
     fn find_images(mut self) -> Result<Vec<ArchiveImage>, LoadError> {
-        let found = if self.contents.has_file(INDEX) {
+        let images = if self.contents.has_file(INDEX) {
             self.read_oci_layout()?
         } else if self.contents.has_file(DOCKER_MANIFEST) {
             self.read_docker_manifest()?
@@ -160,13 +160,14 @@ impl ImageFinder<'_> {
                          import')";
             return Err(LoadError::NoImage { reason });
         };
-        let Some(requested) = self.platform else { return Ok(found) };
-        let offered: BTreeSet<String> = found.iter().map(|image| image.document.platform().to_string()).collect();
-        let found: Vec<ArchiveImage> =
-            found.into_iter().filter(|image| requested.can_run_image_for(&image.document.platform())).collect();
-        match found.is_empty() {
-            false => Ok(found),
-            true => Err(no_platform_error(requested, offered)),
+        let Some(requested) = self.platform else { return Ok(images) };
+        let available_platforms: BTreeSet<String> =
+            images.iter().map(|image| image.document.platform().to_string()).collect();
+        let images: Vec<ArchiveImage> =
+            images.into_iter().filter(|image| requested.can_run_image_for(&image.document.platform())).collect();
+        match images.is_empty() {
+            false => Ok(images),
+            true => Err(no_platform_error(requested, available_platforms)),
         }
     }
 
@@ -193,13 +194,14 @@ impl ImageFinder<'_> {
             by_name.entry(image_name_from_annotations(entry)).or_default().push(entry);
         }
         let mut selected: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
-        for (name, rivals) in by_name {
+        for (name, candidates) in by_name {
             match name {
                 Some(name) => {
-                    let chosen = self.choose_index_entry(&rivals).map(|position| rivals[position].digest);
-                    chosen.into_iter().for_each(|digest| selected.entry(digest).or_default().push(name.clone()));
+                    let chosen_digest =
+                        self.choose_index_entry(&candidates).map(|position| candidates[position].digest);
+                    chosen_digest.into_iter().for_each(|digest| selected.entry(digest).or_default().push(name.clone()));
                 }
-                None => rivals.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
+                None => candidates.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
                     selected.entry(entry.digest).or_default();
                 }),
             }
@@ -210,15 +212,16 @@ impl ImageFinder<'_> {
     /// The best entry present in the archive. Falls back to any entry if none matches this host.
     fn choose_index_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
         let is_present = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
-        let present: Vec<usize> = (0..entries.len()).filter(|position| is_present(&entries[*position])).collect();
-        let offered = || present.iter().map(|position| entries[*position].platform.as_ref());
+        let present_indexes: Vec<usize> =
+            (0..entries.len()).filter(|position| is_present(&entries[*position])).collect();
+        let available_platforms = || present_indexes.iter().map(|position| entries[*position].platform.as_ref());
         let best = match self.platform {
-            Some(platform) => platform.choose_best_match(offered()),
+            Some(platform) => platform.choose_best_match(available_platforms()),
             None => Platform::host()
-                .choose_best_match(offered())
-                .or_else(|| present.iter().position(|position| is_image_entry(entries[*position]))),
+                .choose_best_match(available_platforms())
+                .or_else(|| present_indexes.iter().position(|position| is_image_entry(entries[*position]))),
         };
-        best.map(|position| present[position])
+        best.map(|position| present_indexes[position])
     }
 
     fn no_platform_error<'a>(&self, entries: impl Iterator<Item = &'a Descriptor>) -> LoadError {
@@ -226,21 +229,21 @@ impl ImageFinder<'_> {
         no_platform_error(&self.platform.cloned().unwrap_or_else(Platform::host), offered)
     }
 
-    /// Walks from a digest to an image.
+    /// Follows a digest through any nested indexes to an image.
     fn resolve_manifest(&mut self, digest: Digest, names: Vec<Reference>) -> Result<ArchiveImage, LoadError> {
-        let mut next = digest;
+        let mut next_digest = digest;
         let mut manifests = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
-            let bytes = self.contents.load_document(&blob_name(&next))?;
-            let parsed = Manifest::parse(&next, &bytes).map_err(LoadError::Manifest)?;
-            manifests.push((next, bytes));
+            let bytes = self.contents.load_document(&blob_name(&next_digest))?;
+            let parsed = Manifest::parse(&next_digest, &bytes).map_err(LoadError::Manifest)?;
+            manifests.push((next_digest, bytes));
             match parsed {
                 Manifest::Index(entries) => {
                     let entries: Vec<&Descriptor> = entries.iter().collect();
                     let Some(position) = self.choose_index_entry(&entries) else {
                         return Err(self.no_platform_error(entries.into_iter()));
                     };
-                    next = entries[position].digest;
+                    next_digest = entries[position].digest;
                 }
                 Manifest::Image(image) => {
                     let config = blob_name(&image.config.digest);
@@ -254,16 +257,16 @@ impl ImageFinder<'_> {
 
     fn read_docker_manifest(&mut self) -> Result<Vec<ArchiveImage>, LoadError> {
         let bytes = self.contents.load_document(DOCKER_MANIFEST)?;
-        let malformed = |source| LoadError::Malformed { name: DOCKER_MANIFEST.into(), source };
-        let entries: Vec<DockerEntry> = serde_json::from_slice(&bytes).map_err(malformed)?;
-        let mut found = Vec::new();
+        let malformed_error = |source| LoadError::Malformed { name: DOCKER_MANIFEST.into(), source };
+        let entries: Vec<DockerEntry> = serde_json::from_slice(&bytes).map_err(malformed_error)?;
+        let mut images = Vec::new();
         for entry in entries {
             let names = entry.repo_tags.iter().flatten().filter_map(|name| name.parse().ok());
             let names = names.filter(|name: &Reference| name.digest().is_none()).collect();
-            found.push(self.assemble_image(names, Vec::new(), &entry.config, entry.layers.unwrap_or_default())?);
+            images.push(self.assemble_image(names, Vec::new(), &entry.config, entry.layers.unwrap_or_default())?);
         }
-        match found.is_empty() {
-            false => Ok(found),
+        match images.is_empty() {
+            false => Ok(images),
             true => Err(LoadError::NoImage { reason: "its manifest.json lists no images" }),
         }
     }
@@ -282,23 +285,23 @@ impl ImageFinder<'_> {
         if layers.len() != document.diff_ids.len() {
             return Err(LoadError::LayerCount { layers: layers.len(), diff_ids: document.diff_ids.len() });
         }
-        let mut found = Vec::with_capacity(layers.len());
+        let mut loaded_layers = Vec::with_capacity(layers.len());
         for (name, expected) in layers.iter().zip(&document.diff_ids) {
             let layer = self.contents.load_layer(name)?;
             if layer.diff_id != *expected {
                 let (name, expected, actual) = (name.clone(), *expected, layer.diff_id);
                 return Err(LoadError::WrongDiffId { name, expected, actual });
             }
-            found.push(layer);
+            loaded_layers.push(layer);
         }
-        Ok(ArchiveImage { id, names, manifests, config: bytes, document, layers: found })
+        Ok(ArchiveImage { id, names, manifests, config: bytes, document, layers: loaded_layers })
     }
 }
 
 /// The image name in an index entry's annotations. A bare tag is ignored because it names no repository.
 fn image_name_from_annotations(entry: &Descriptor) -> Option<Reference> {
-    let full = entry.annotations.get(NAME_ANNOTATION);
-    let name = full.or_else(|| entry.annotations.get(TAG_ANNOTATION).filter(|name| name.contains([':', '/'])))?;
+    let full_name = entry.annotations.get(NAME_ANNOTATION);
+    let name = full_name.or_else(|| entry.annotations.get(TAG_ANNOTATION).filter(|name| name.contains([':', '/'])))?;
     name.parse().ok().filter(|name: &Reference| name.digest().is_none())
 }
 

@@ -50,8 +50,8 @@ fn read_registries_d(directory: &Path) -> Result<BTreeMap<String, bool>, PolicyE
     let mut by_scope = BTreeMap::new();
     for path in files_with_extension(directory, "yaml") {
         let text = fs::read_to_string(&path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
-        let malformed = |error: yaml_serde::Error| PolicyError::Attachments { path, reason: error.to_string() };
-        let file: WireFile = yaml_serde::from_str(&text).map_err(malformed)?;
+        let malformed_error = |error: yaml_serde::Error| PolicyError::Attachments { path, reason: error.to_string() };
+        let file: WireFile = yaml_serde::from_str(&text).map_err(malformed_error)?;
         let sections = file.docker.into_iter().flatten().chain([(String::new(), file.default_docker)]);
         by_scope.extend(sections.filter_map(|(scope, section)| Some((scope, section?.use_sigstore_attachments?))));
     }

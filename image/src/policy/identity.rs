@@ -35,22 +35,21 @@ impl SignedIdentity {
     /// Whether an image may be signed as `signed`.
     pub(super) fn accepts_signed_name(&self, image: &Reference, signed: &str) -> bool {
         let Ok(reference) = signed.parse::<Reference>() else { return false };
-        // A signature of only a repository covers no tag, not even `latest`.
-        let is_whole = Reference::repository(signed).is_none();
-        let matches_exactly = |expected: &Reference| is_whole && *expected == reference;
-        let is_in = |expected: &Reference| expected.name() == reference.name();
-        let fits = |expected: &Reference| {
-            if expected.digest().is_some() { is_in(expected) } else { matches_exactly(expected) }
+        // A signature that names only a repository covers no tag, not even `latest`.
+        let has_tag_or_digest = Reference::repository(signed).is_none();
+        let matches_exactly = |expected: &Reference| has_tag_or_digest && *expected == reference;
+        let is_same_repository = |expected: &Reference| expected.name() == reference.name();
+        let matches_repo_digest_or_exact = |expected: &Reference| {
+            if expected.digest().is_some() { is_same_repository(expected) } else { matches_exactly(expected) }
         };
         match self {
             SignedIdentity::MatchExact {} => matches_exactly(image),
-            SignedIdentity::MatchRepoDigestOrExact {} => fits(image),
-            SignedIdentity::MatchRepository {} => is_in(image),
+            SignedIdentity::MatchRepoDigestOrExact {} => matches_repo_digest_or_exact(image),
+            SignedIdentity::MatchRepository {} => is_same_repository(image),
             SignedIdentity::ExactReference { docker_reference } => matches_exactly(docker_reference),
-            SignedIdentity::ExactRepository { docker_repository } => is_in(docker_repository),
-            SignedIdentity::RemapIdentity { prefix, signed_prefix } => {
-                remap_prefix(image, prefix, signed_prefix).is_some_and(|expected| fits(&expected))
-            }
+            SignedIdentity::ExactRepository { docker_repository } => is_same_repository(docker_repository),
+            SignedIdentity::RemapIdentity { prefix, signed_prefix } => remap_prefix(image, prefix, signed_prefix)
+                .is_some_and(|expected| matches_repo_digest_or_exact(&expected)),
         }
     }
 }

@@ -75,7 +75,7 @@ impl Policy {
         let (section, requirements) = self.requirements_for_image(&image);
         let mut signers = Vec::new();
         for requirement in requirements {
-            let demand = match requirement {
+            let unsupported_requirement = match requirement {
                 Requirement::InsecureAcceptAnything {} => continue,
                 Requirement::Reject {} => {
                     return Err(PolicyError::Rejected {
@@ -85,17 +85,19 @@ impl Policy {
                     });
                 }
                 Requirement::SignedBy(_) => "signedBy, a signature by GPG".to_owned(),
-                Requirement::SigstoreSigned(signed) => match &signed.unsupported {
+                Requirement::SigstoreSigned(sigstore) => match &sigstore.unsupported {
                     Some(unsupported) => unsupported.clone(),
                     None => {
-                        signers
-                            .push(Signer { keys: signed.load_public_keys(path)?, identity: signed.identity.clone() });
+                        signers.push(Signer {
+                            keys: sigstore.load_public_keys(path)?,
+                            identity: sigstore.identity.clone(),
+                        });
                         continue;
                     }
                 },
             };
             let (reference, path) = (image.familiar_reference(), path.into());
-            return Err(PolicyError::NotSupported { reference, path, place: section, demand });
+            return Err(PolicyError::NotSupported { reference, path, place: section, demand: unsupported_requirement });
         }
         Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), section, signers }))
     }
@@ -125,13 +127,13 @@ impl TryFrom<Vec<Requirement>> for Requirements {
 
 impl SigstoreRequirement {
     fn load_public_keys(&self, policy: &Path) -> Result<Vec<PublicKey>, PolicyError> {
-        let key = |path: &Path, pem: &[u8]| {
+        let parse_key = |path: &Path, pem: &[u8]| {
             PublicKey::from_pem(pem).map_err(|reason| PolicyError::Key { path: path.into(), reason: reason.to_owned() })
         };
-        let mut keys = self.keys.iter().map(|pem| key(policy, pem)).collect::<Result<Vec<_>, _>>()?;
+        let mut keys = self.keys.iter().map(|pem| parse_key(policy, pem)).collect::<Result<Vec<_>, _>>()?;
         for path in &self.key_files {
             let pem = fs::read(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
-            keys.push(key(path, &pem)?);
+            keys.push(parse_key(path, &pem)?);
         }
         Ok(keys)
     }
@@ -141,7 +143,7 @@ impl TryFrom<WireSigned> for SigstoreRequirement {
     type Error = String;
 
     fn try_from(wire: WireSigned) -> Result<SigstoreRequirement, String> {
-        let sources = [
+        let key_sources = [
             wire.key_path.is_some(),
             !wire.key_paths.is_empty(),
             wire.key_data.is_some(),
@@ -149,7 +151,7 @@ impl TryFrom<WireSigned> for SigstoreRequirement {
             wire.fulcio.is_some(),
             wire.pki.is_some(),
         ];
-        if sources.into_iter().filter(|is_set| *is_set).count() != 1 {
+        if key_sources.into_iter().filter(|is_set| *is_set).count() != 1 {
             return Err("sigstoreSigned must have exactly one of keyPath, keyPaths, keyData, keyDatas, fulcio and pki"
                 .to_owned());
         }
@@ -166,7 +168,7 @@ impl TryFrom<WireSigned> for SigstoreRequirement {
             key_files: wire.key_path.into_iter().chain(wire.key_paths).collect(),
             keys: decoded.collect::<Result<_, _>>().map_err(|error| format!("a key is not in base64: {error}"))?,
             identity: wire.signed_identity,
-            unsupported: unsupported.into_iter().find_map(|(name, demanded)| demanded.map(|_| name.to_owned())),
+            unsupported: unsupported.into_iter().find_map(|(name, value)| value.map(|_| name.to_owned())),
         })
     }
 }

@@ -90,9 +90,9 @@ impl Demands {
         for signer in &self.signers {
             let mut reasons = BTreeSet::new();
             let is_signed = signatures.iter().any(|signature| {
-                let refusal = signer.check_image_signed(&self.image, digests, signature).err();
-                let is_accepted = refusal.is_none();
-                reasons.extend(refusal);
+                let rejection = signer.check_image_signed(&self.image, digests, signature).err();
+                let is_accepted = rejection.is_none();
+                reasons.extend(rejection);
                 is_accepted
             });
             if !is_signed {
@@ -115,12 +115,12 @@ impl Signer {
         if !self.keys.iter().any(|key| key.verifies_signature(&signature.payload, &bytes)) {
             return Err("it is signed with another key".to_owned());
         }
-        let signed = SignedClaims::parse(&signature.payload, digests)?;
-        if !digests.iter().any(|digest| signed.digests.contains(&digest.to_string())) {
-            return Err(format!("its signature is for another manifest, {}", signed.digests.join(", ")));
+        let claims = SignedClaims::parse(&signature.payload, digests)?;
+        if !digests.iter().any(|digest| claims.digests.contains(&digest.to_string())) {
+            return Err(format!("its signature is for another manifest, {}", claims.digests.join(", ")));
         }
         let default_identity = SignedIdentity::MatchRepoDigestOrExact {};
-        match (&self.identity, signed.name) {
+        match (&self.identity, claims.name) {
             (None, None) => Ok(()),
             (Some(_), None) => Err("its signature names no image, as signedIdentity demands: sign with cosign's \
                                     --new-bundle-format=false, or leave signedIdentity out"
@@ -139,8 +139,8 @@ impl SignedClaims {
     /// Parses a verified payload: a simple-signing text or a statement that names digests, or a manifest that has one
     /// of `digests`.
     fn parse(payload: &[u8], digests: &[Digest]) -> Result<SignedClaims, String> {
-        if let Some(stated) = bundle::statement_digests(payload) {
-            return Ok(SignedClaims { digests: stated?, name: None });
+        if let Some(subject_digests) = bundle::statement_digests(payload) {
+            return Ok(SignedClaims { digests: subject_digests?, name: None });
         }
         if let Some(matching) = digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest) {
             return Ok(SignedClaims { digests: vec![matching.to_string()], name: None });

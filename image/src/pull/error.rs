@@ -14,7 +14,7 @@ use crate::registry::RegistryError;
 use crate::store::StoreError;
 use crate::unpack::UnpackError;
 
-/// A failed pull. Nothing of the image is visible; layers that were complete are kept for the next attempt.
+/// A failed pull. No part of the image becomes visible in the store. Completed layers are kept for the next attempt.
 #[derive(Debug, Error)]
 pub enum PullError {
     /// The configuration of registries cannot be used.

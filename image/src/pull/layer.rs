@@ -39,19 +39,19 @@ pub(super) struct LayerTask<'a> {
 }
 
 impl LayerTask<'_> {
-    pub(super) async fn pull_layer(self, slots: &Semaphore) -> Result<(), PullError> {
+    pub(super) async fn pull_layer(self, download_slots: &Semaphore) -> Result<(), PullError> {
         // Take the lock before the slot: a task that waits for another process's lock holds no slot, and one that holds
         // a slot waits for no lock, so two pulls cannot deadlock.
         let Some(lock) = self.wait_for_layer_lock().await? else {
             self.report_progress(LayerEvent::AlreadyExists);
             return Ok(());
         };
-        let _slot = match slots.try_acquire() {
+        let _slot = match download_slots.try_acquire() {
             Ok(slot) => slot,
             Err(_) => {
                 self.report_progress(LayerEvent::Waiting);
-                let closed = |_| PullError::Interrupted { digest: self.blob.digest };
-                slots.acquire().await.map_err(closed)?
+                let interrupted_error = |_| PullError::Interrupted { digest: self.blob.digest };
+                download_slots.acquire().await.map_err(interrupted_error)?
             }
         };
         if self.store.has_blob(&self.blob.digest, self.blob.size) {
@@ -74,7 +74,7 @@ impl LayerTask<'_> {
 
     /// Waits for the layer's lock; `None` if another pull has completed the layer.
     async fn wait_for_layer_lock(&self) -> Result<Option<FileLock>, PullError> {
-        let mut reported = false;
+        let mut has_reported_waiting = false;
         loop {
             let lock = self.store.try_lock_layer(&self.diff_id)?;
             if self.store.has_layer(&self.diff_id)? {
@@ -83,7 +83,7 @@ impl LayerTask<'_> {
             if lock.is_some() {
                 return Ok(lock);
             }
-            if !std::mem::replace(&mut reported, true) {
+            if !std::mem::replace(&mut has_reported_waiting, true) {
                 self.report_progress(LayerEvent::Waiting);
             }
             sleep(LOCK_POLL).await;
@@ -101,25 +101,25 @@ impl LayerTask<'_> {
     }
 
     async fn fetch_and_unpack(&self) -> Result<(), PullError> {
-        for neighbour in self.sources.neighbours.all() {
-            if neighbour.has_failed() {
+        for peer in self.sources.neighbours.all() {
+            if peer.has_failed() {
                 continue;
             }
-            match self.fetch_from_peer(neighbour).await {
-                Err(PullError::Registry(error)) => neighbour.mark_failed(&error),
+            match self.fetch_from_peer(peer).await {
+                Err(PullError::Registry(error)) => peer.mark_failed(&error),
                 outcome => return outcome,
             }
         }
         self.fetch_from_registry().await
     }
 
-    async fn fetch_from_peer(&self, neighbour: &PeerSource) -> Result<(), PullError> {
+    async fn fetch_from_peer(&self, peer: &PeerSource) -> Result<(), PullError> {
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let total = self.blob.size;
         self.report_progress(LayerEvent::Downloading { current: 0, total });
         let download = async {
             let on_progress = |current| self.report_progress(LayerEvent::Downloading { current, total });
-            let host = neighbour.stream_blob(self.blob, sender, on_progress).await.map_err(PullError::Registry)?;
+            let host = peer.stream_blob(self.blob, sender, on_progress).await.map_err(PullError::Registry)?;
             self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
         };
@@ -144,10 +144,10 @@ impl LayerTask<'_> {
         let download = async {
             let on_event = |event| match event {
                 BlobEvent::Received(current) => self.report_progress(LayerEvent::Downloading { current, total }),
-                BlobEvent::Retrying(wait) => self.report_progress(LayerEvent::Retrying { seconds: wait.as_secs() }),
+                BlobEvent::Retrying(delay) => self.report_progress(LayerEvent::Retrying { seconds: delay.as_secs() }),
             };
-            let sent = self.sources.repository.stream_blob(self.blob, sender, on_event).await;
-            let host = sent.map_err(PullError::Registry)?;
+            let stream_result = self.sources.repository.stream_blob(self.blob, sender, on_event).await;
+            let host = stream_result.map_err(PullError::Registry)?;
             self.report_progress(LayerEvent::Verifying);
             self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
@@ -167,29 +167,31 @@ impl LayerTask<'_> {
         copy: Option<PathBuf>,
         download: impl Future<Output = Result<String, PullError>>,
     ) -> Result<(), PullError> {
-        let consumed = Arc::new(AtomicU64::new(0));
-        let mut incoming = LayerStream::new(source, copy.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed))?;
+        let consumed_bytes = Arc::new(AtomicU64::new(0));
+        let mut incoming =
+            LayerStream::new(source, copy.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed_bytes))?;
         let directory = self.work.path().join(format!("layer-{}", self.number));
         let (expected, store) = (self.diff_id, self.store.clone());
-        // The thread keeps the work directory alive: dropping the future must not remove it underneath.
-        let work = Arc::clone(&self.work);
-        let threads = run_blocking(move || {
+        // The thread holds a reference to the work directory, so that dropping this future does not remove the directory while it is in
+        // use.
+        let work_dir = Arc::clone(&self.work);
+        let unpack_task = run_blocking(move || {
             let staged = stage(&mut incoming, &directory);
             let result = staged.and_then(|staged| match staged.diff_id {
                 actual if actual != expected => Err(StageError::WrongDiffId { expected, actual }),
                 _ => Ok(staged.install_in_store(&store)?),
             });
-            drop(work);
+            drop(work_dir);
             result
         });
         let total = self.blob.size;
-        let watch = with_progress(threads, &consumed, |current| {
+        let unpack_with_progress = with_progress(unpack_task, &consumed_bytes, |current| {
             self.report_progress(LayerEvent::Extracting { current, total })
         });
-        let (downloaded, written) = futures::future::join(download, watch).await;
-        let host = downloaded?;
-        let written = written.map_err(|_| PullError::Interrupted { digest: self.blob.digest })?;
-        written.map_err(|error| self.to_pull_error(error, host))
+        let (download_result, unpack_result) = futures::future::join(download, unpack_with_progress).await;
+        let host = download_result?;
+        let unpack_result = unpack_result.map_err(|_| PullError::Interrupted { digest: self.blob.digest })?;
+        unpack_result.map_err(|error| self.to_pull_error(error, host))
     }
 
     /// Adds the layer's digest and source, which the unpacking threads do not know, to their error.

@@ -73,7 +73,7 @@ pub struct Resolved {
 
 /// Where an image comes from.
 struct Sources {
-    /// Tried first, for content that is named by digest.
+    /// The peers, which are tried before the registry for content that is named by digest.
     neighbours: PeerSources,
     repository: Repository,
     /// Whether any layer had to be fetched from the registry.
@@ -122,31 +122,31 @@ pub async fn pull(
     let sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
     run_blocking_or_unwind(move || on_disk.remove_stale_work_dirs()).await?;
-    let mut outline = fetch_image_metadata(store, &sources, reference, options).await?;
+    let mut metadata = fetch_image_metadata(store, &sources, reference, options).await?;
     sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
     if let Some(requirements) = &requirements {
-        verify::verify_signatures(requirements, &outline.manifests, reference, options).await?;
+        verify::verify_signatures(requirements, &metadata.manifests, reference, options).await?;
     }
-    let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
-    let id = ImageId(outline.image.config.digest);
+    let digest = metadata.manifests.first().map_or(metadata.image.config.digest, |(digest, _)| *digest);
+    let id = ImageId(metadata.image.config.digest);
     let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
-    if outline.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &outline)? {
+    if metadata.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &metadata)? {
         // Nothing is written, so nothing needs protection from garbage collection.
-        outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
+        metadata.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !sources.served_by_peers() {
             run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let (protected, record) = (outline.gc_roots(), outline.to_image_record());
-    let work = run_blocking_or_unwind(move || {
-        on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &protected).map(|()| work))
+    let (roots, record) = (metadata.gc_roots(), metadata.to_image_record());
+    let work_dir = run_blocking_or_unwind(move || {
+        on_disk.create_work_dir().and_then(|work_dir| on_disk.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
     })
     .await?;
-    let work = Arc::new(work);
-    let was_complete = is_image_fully_stored(store, &names, &id, &outline)?;
-    store_manifests_and_config(store, &work, &mut outline).await?;
-    layers(store, &work, &sources, &outline, options, progress).await?;
+    let work_dir = Arc::new(work_dir);
+    let was_complete = is_image_fully_stored(store, &names, &id, &metadata)?;
+    store_manifests_and_config(store, &work_dir, &mut metadata).await?;
+    layers(store, &work_dir, &sources, &metadata, options, progress).await?;
     let (store, are_near) = (store.clone(), sources.served_by_peers());
     run_blocking_or_unwind(move || {
         let committed = match (was_complete, are_near) {
@@ -155,8 +155,8 @@ pub async fn pull(
             (false, true) => store.commit_image_without_sync(&id, record, &names),
             (false, false) => store.commit_image(&id, record, &names),
         };
-        // Until the commit, it keeps the unreferenced blobs and layers from being removed.
-        drop(work);
+        // Drop the work directory only after the commit, because it protects the unreferenced blobs and layers from garbage collection.
+        drop(work_dir);
         committed
     })
     .await?;
@@ -166,17 +166,17 @@ pub async fn pull(
 /// Writes the manifests and config to the store and frees their memory.
 async fn store_manifests_and_config(
     store: &ImageStore,
-    work: &Arc<WorkDir>,
-    outline: &mut ImageMetadata,
+    work_dir: &Arc<WorkDir>,
+    metadata: &mut ImageMetadata,
 ) -> Result<(), StoreError> {
-    let (manifests, config) = (std::mem::take(&mut outline.manifests), std::mem::take(&mut outline.config));
-    let (store, work, id) = (store.clone(), Arc::clone(work), outline.image.config.digest);
+    let (manifests, config) = (std::mem::take(&mut metadata.manifests), std::mem::take(&mut metadata.config));
+    let (store, work_dir, id) = (store.clone(), Arc::clone(work_dir), metadata.image.config.digest);
     run_blocking_or_unwind(move || {
         for (digest, bytes) in &manifests {
-            store.put_blob_if_missing(&work, digest, bytes, false)?;
+            store.put_blob_if_missing(&work_dir, digest, bytes, false)?;
         }
         // Without its configuration an image in the index could not be used.
-        store.put_blob_if_missing(&work, &id, &config, true)
+        store.put_blob_if_missing(&work_dir, &id, &config, true)
     })
     .await
 }
@@ -201,9 +201,9 @@ pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Res
         Manifest::Index(entries) => (detect_manifest_media_type(&bytes, None), index_entry_platforms(entries)),
         Manifest::Image(image) => {
             let (_, document) = fetch_config(None, &sources, &image.config).await?;
-            let stated = !document.os.is_empty() && !document.architecture.is_empty();
+            let has_platform = !document.os.is_empty() && !document.architecture.is_empty();
             let ConfigDocument { os, architecture, variant, .. } = document;
-            let platforms = if stated { vec![Platform { os, architecture, variant }] } else { Vec::new() };
+            let platforms = if has_platform { vec![Platform { os, architecture, variant }] } else { Vec::new() };
             (detect_manifest_media_type(&bytes, Some(&image.config)), platforms)
         }
     };
@@ -260,11 +260,11 @@ async fn fetch_config(
     sources: &Sources,
     blob: &Descriptor,
 ) -> Result<(Vec<u8>, ConfigDocument), PullError> {
-    let local = match store {
+    let local_blob = match store {
         Some(store) => read_local_blob(store, &blob.digest, CONFIG_BYTES_MAX)?,
         None => None,
     };
-    let local_or_peer = match local {
+    let local_or_peer = match local_blob {
         Some(bytes) => Some(bytes),
         None => sources.neighbours.fetch_document(&blob.digest, CONFIG_BYTES_MAX).await,
     };
@@ -279,7 +279,7 @@ async fn fetch_config(
     Ok((bytes, document))
 }
 
-/// Walks from the reference to the configuration.
+/// Resolves the reference through any indexes, and fetches the image's manifest and config.
 async fn fetch_image_metadata(
     store: &ImageStore,
     sources: &Sources,
@@ -332,8 +332,8 @@ fn choose_platform_entry<'a>(
     entries: &'a [Descriptor],
     platform: &Platform,
 ) -> Result<&'a Descriptor, PullError> {
-    let chosen = platform.choose_best_match(entries.iter().map(|entry| entry.platform.as_ref()));
-    if let Some(entry) = chosen.and_then(|position| entries.get(position)) {
+    let best_index = platform.choose_best_match(entries.iter().map(|entry| entry.platform.as_ref()));
+    if let Some(entry) = best_index.and_then(|position| entries.get(position)) {
         return Ok(entry);
     }
     // For example, an index of signatures.
@@ -352,21 +352,21 @@ fn is_image_fully_stored(
     store: &ImageStore,
     names: &[Reference],
     id: &ImageId,
-    outline: &ImageMetadata,
+    metadata: &ImageMetadata,
 ) -> Result<bool, PullError> {
     for name in names {
         if store.lookup_image_id(name)? != Some(*id) {
             return Ok(false);
         }
     }
-    for diff_id in &outline.document.diff_ids {
+    for diff_id in &metadata.document.diff_ids {
         if !store.has_layer(diff_id)? {
             return Ok(false);
         }
     }
     // One image may be in several entries of an index.
     let is_listed = |platform: &Platform| store.image(id).is_ok_and(|image| image.listed_for.contains(platform));
-    Ok(outline.listed_for.as_ref().is_none_or(is_listed))
+    Ok(metadata.listed_for.as_ref().is_none_or(is_listed))
 }
 
 /// Fetches and unpacks the missing layers, several at once.
@@ -374,21 +374,21 @@ async fn layers(
     store: &ImageStore,
     work: &Arc<WorkDir>,
     sources: &Sources,
-    outline: &ImageMetadata,
+    metadata: &ImageMetadata,
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<(), PullError> {
-    let slots = Semaphore::new(options.parallel_layers.max(1));
+    let download_slots = Semaphore::new(options.parallel_layers.max(1));
     let mut tasks = FuturesUnordered::new();
-    for (number, blob, diff_id) in outline.layers() {
+    for (number, blob, diff_id) in metadata.layers() {
         if store.has_layer(diff_id)? {
             progress.layer(&blob.digest, LayerEvent::AlreadyExists);
             continue;
         }
         progress.layer(&blob.digest, LayerEvent::Pulling);
-        let (work, slots) = (Arc::clone(work), &slots);
+        let (work, download_slots) = (Arc::clone(work), &download_slots);
         let task = LayerTask { store, work, sources, progress, blob, diff_id: *diff_id, number };
-        tasks.push(task.pull_layer(slots));
+        tasks.push(task.pull_layer(download_slots));
     }
     while let Some(result) = tasks.next().await {
         if result.is_err() {
@@ -417,8 +417,10 @@ impl ImageMetadata {
     /// The distinct layers, each with its position, blob and diff ID.
     fn layers(&self) -> impl Iterator<Item = (usize, &Descriptor, &Digest)> {
         let mut seen = BTreeSet::new();
-        let all = self.image.layers.iter().zip(&self.document.diff_ids).enumerate();
-        all.filter(move |(_, (_, diff_id))| seen.insert(**diff_id)).map(|(number, (blob, id))| (number, blob, id))
+        let indexed_layers = self.image.layers.iter().zip(&self.document.diff_ids).enumerate();
+        indexed_layers
+            .filter(move |(_, (_, diff_id))| seen.insert(**diff_id))
+            .map(|(number, (blob, id))| (number, blob, id))
     }
 
     /// Whether the store has the image's manifests and configuration.

@@ -80,18 +80,19 @@ impl PullOptions {
         reference: &Reference,
         endpoints: Vec<Endpoint>,
     ) -> Result<Repository, PullError> {
-        let mut found: Vec<(Endpoint, Option<Credentials>)> = Vec::with_capacity(endpoints.len());
+        let mut endpoint_credentials: Vec<(Endpoint, Option<Credentials>)> = Vec::with_capacity(endpoints.len());
         let mut hint = None;
         for endpoint in &endpoints {
             // Endpoints that differ only by scheme share credentials, so the helper is not queried twice.
             let is_same = |other: &Endpoint| Endpoint { scheme: endpoint.scheme, ..other.clone() } == *endpoint;
-            if let Some((_, credentials)) = found.iter().find(|(other, _)| is_same(other)) {
+            if let Some((_, credentials)) = endpoint_credentials.iter().find(|(other, _)| is_same(other)) {
                 let credentials = credentials.clone();
-                found.push((endpoint.clone(), credentials));
+                endpoint_credentials.push((endpoint.clone(), credentials));
                 continue;
             }
-            let is_named = endpoint.registry == reference.domain();
-            let explicit = self.credentials.as_ref().or(self.registry_credentials.as_ref().filter(|_| is_named));
+            let is_image_registry = endpoint.registry == reference.domain();
+            let explicit =
+                self.credentials.as_ref().or(self.registry_credentials.as_ref().filter(|_| is_image_registry));
             let credentials = match explicit.filter(|_| !endpoint.is_mirror) {
                 Some(explicit) => Some(explicit.clone()),
                 None => {
@@ -100,10 +101,13 @@ impl PullOptions {
                     stored.credentials
                 }
             };
-            found.push((endpoint.clone(), credentials));
+            endpoint_credentials.push((endpoint.clone(), credentials));
         }
         let credentials = |endpoint: &Endpoint| {
-            found.iter().find(|(candidate, _)| candidate == endpoint).and_then(|(_, credentials)| credentials.clone())
+            endpoint_credentials
+                .iter()
+                .find(|(candidate, _)| candidate == endpoint)
+                .and_then(|(_, credentials)| credentials.clone())
         };
         Repository::new(reference, endpoints, credentials, hint, &self.settings).map_err(PullError::Registry)
     }
@@ -125,11 +129,12 @@ impl PullOptions {
         }
     }
 
-    /// The stored credentials of an endpoint. Those of a name that was rewritten to it are not used.
+    /// The stored credentials of an endpoint. If `registries.conf` rewrote another name to this endpoint, that name's credentials are not
+    /// used.
     async fn stored_credentials_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
-        // A credential helper may have to prompt the user.
+        // Run on a blocking thread, because a credential helper may have to prompt the user.
         run_blocking_or_unwind(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
     }
 }

@@ -87,9 +87,9 @@ impl PeerSource {
 
     async fn read_verified_document(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
         let document_kind = "document";
-        let (mut pieces, mut bytes) = (self.neighbour.blob(digest), Vec::new());
-        while let Some(piece) = pieces.next().await {
-            bytes.extend_from_slice(&piece.map_err(transfer_error)?);
+        let (mut chunks, mut bytes) = (self.neighbour.blob(digest), Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            bytes.extend_from_slice(&chunk.map_err(transfer_error)?);
             if bytes.len() as u64 > bytes_max {
                 return Err(RegistryError::TooLarge { host: PEER_LABEL.into(), what: document_kind, bytes_max });
             }
@@ -123,16 +123,16 @@ impl PeerSource {
         sender: mpsc::Sender<Bytes>,
         progress: impl Fn(u64),
     ) -> Result<String, RegistryError> {
-        let (mut pieces, mut received) = (self.neighbour.blob(&blob.digest), 0);
-        while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(transfer_error)?;
-            received += piece.len() as u64;
+        let (mut chunks, mut received) = (self.neighbour.blob(&blob.digest), 0);
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(transfer_error)?;
+            received += chunk.len() as u64;
             if received > blob.size {
                 break;
             }
             progress(received);
-            // The reader would take an empty chunk for the end.
-            if !piece.is_empty() && sender.send(piece).await.is_err() || received == blob.size {
+            // Skip empty chunks, which the reader would mistake for the end of the stream.
+            if !chunk.is_empty() && sender.send(chunk).await.is_err() || received == blob.size {
                 return Ok(PEER_LABEL.to_owned());
             }
         }

@@ -102,14 +102,14 @@ pub(crate) async fn with_progress<T>(
     tokio::pin!(work);
     let mut ticks = interval(PROGRESS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut reported = 0;
+    let mut last_reported = 0;
     loop {
         // Both arms are cancel-safe: `work` is pinned outside the loop, and the other arm is a ticker.
         tokio::select! {
             result = &mut work => return result,
             _ = ticks.tick() => {
                 let current = transferred.load(Ordering::Relaxed);
-                if current != std::mem::replace(&mut reported, current) {
+                if current != std::mem::replace(&mut last_reported, current) {
                     report(current);
                 }
             }

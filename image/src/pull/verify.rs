@@ -48,14 +48,14 @@ pub(super) async fn verify_signatures(
 ) -> Result<(), PullError> {
     let attachments = AttachmentConfig::load(&options.policy.directories).map_err(PullError::Policy)?;
     let mut endpoints = options.registries.endpoints(reference).map_err(PullError::Registries)?;
-    let location = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
+    let location_of = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
     // The upstream registry comes last, after its mirrors.
-    let last = endpoints.last().map(location).unwrap_or_default();
+    let last_location = endpoints.last().map(location_of).unwrap_or_default();
     let suffix = requirements.image().tag_and_digest_suffix();
-    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&location(endpoint), &suffix));
+    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&location_of(endpoint), &suffix));
     if endpoints.is_empty() {
         let reference = requirements.image().familiar_reference();
-        return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last }));
+        return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last_location }));
     }
     let repository = options.repository_client_at(reference, endpoints).await?;
     let mut signatures = Vec::new();
@@ -75,16 +75,18 @@ pub(super) async fn verify_signatures(
 /// Fetches the signatures under the tag derived from a manifest's digest.
 async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
     let tag = format!("{}-{}.sig", digest.algorithm(), digest.hex());
-    let (list, bytes) = match repository.fetch_verified_manifest(Target::Tag(&tag)).await {
-        Ok(found) => found,
+    let (signature_manifest, bytes) = match repository.fetch_verified_manifest(Target::Tag(&tag)).await {
+        Ok(fetched) => fetched,
         Err(RegistryError::ManifestUnknown { .. } | RegistryError::NameUnknown { .. }) => return Ok(Vec::new()),
         Err(error) => return Err(PullError::Registry(error)),
     };
-    let Manifest::Image(list) = Manifest::parse(&list, &bytes).map_err(PullError::Manifest)? else {
+    let Manifest::Image(signature_manifest) =
+        Manifest::parse(&signature_manifest, &bytes).map_err(PullError::Manifest)?
+    else {
         return Ok(Vec::new());
     };
     let mut signatures = Vec::new();
-    for layer in list.layers.iter().filter(|layer| layer.media_type == SIGNATURE_MEDIA_TYPE) {
+    for layer in signature_manifest.layers.iter().filter(|layer| layer.media_type == SIGNATURE_MEDIA_TYPE) {
         let Some(signature) = layer.annotations.get(SIGNATURE_ANNOTATION) else { continue };
         let payload =
             repository.fetch_small_blob(layer, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
@@ -101,16 +103,16 @@ async fn fetch_bundle_signatures(
 ) -> Result<Vec<Signature>, PullError> {
     let is_bundle =
         |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| BUNDLE_ARTIFACT_TYPES.contains(&kind));
-    let mut referring = fetch_artifact_listing(repository, Target::Referrers(digest)).await?.manifests;
-    if !referring.iter().any(is_bundle) {
+    let mut referrers = fetch_artifact_listing(repository, Target::Referrers(digest)).await?.manifests;
+    if !referrers.iter().any(is_bundle) {
         // Without the registry's referrers API, the signer maintains the list under a tag.
         let tag = format!("{}-{}", digest.algorithm(), digest.hex());
-        referring = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
+        referrers = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
     let mut signatures = Vec::new();
     // Share the manifest: it may be large and have many signatures.
     let manifest: Arc<[u8]> = manifest.into();
-    for entry in referring.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
+    for entry in referrers.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
         let bundle = fetch_artifact_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
         // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
         let is_usable = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;

@@ -16,32 +16,32 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Compresses the image for pushing. Content that came from a registry is left unchanged.
 pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<ExportManifest, PushError> {
     let image = store.image(id)?;
-    let portable = ExportManifest::for_image(store, &image)?;
-    if !image.repo_digests.is_empty() || !portable.layers.iter().any(is_uncompressed) {
-        return Ok(portable);
+    let export_manifest = ExportManifest::for_image(store, &image)?;
+    if !image.repo_digests.is_empty() || !export_manifest.layers.iter().any(is_uncompressed) {
+        return Ok(export_manifest);
     }
     store.remove_stale_work_dirs()?;
-    let work = store.create_work_dir()?;
+    let work_dir = store.create_work_dir()?;
     for layer in &image.layers {
         let blob = store.layer_blob_digest(&layer.diff_id);
         // An uncompressed archive's digest equals its layer's diff ID.
         if blob == Some(layer.diff_id) {
-            compress_layer(store, &work, &layer.diff_id)?;
+            compress_layer(store, &work_dir, &layer.diff_id)?;
         }
     }
     Ok(ExportManifest::from_stored_layers(store, &image)?)
 }
 
-fn compress_layer(store: &ImageStore, work: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
-    let (source, target) = (store.blob_path(diff_id), work.path().join(diff_id.hex()));
-    let mut plain = File::open(&source).during("open", &source)?;
+fn compress_layer(store: &ImageStore, work_dir: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
+    let (source, target) = (store.blob_path(diff_id), work_dir.path().join(diff_id.hex()));
+    let mut uncompressed = File::open(&source).during("open", &source)?;
     let file = File::create(&target).during("create", &target)?;
     let output = BufWriter::with_capacity(BUFFER_BYTES, HashingWriter { file, hasher: Hasher::new() });
     let mut encoder = GzEncoder::new(output, Compression::default());
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let count = plain.read(&mut buffer).during("read", &source)?;
+        let count = uncompressed.read(&mut buffer).during("read", &source)?;
         if count == 0 {
             break;
         }

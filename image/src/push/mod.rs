@@ -67,15 +67,15 @@ pub async fn push(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pushed, PushError> {
-    let (id, work) = find_and_hold_image(store, reference)?;
+    let (id, work_dir) = find_and_hold_image(store, reference)?;
     let image = {
         let store = store.clone();
         run_blocking_or_unwind(move || compress::compress_for_push(&store, &id)).await?
     };
     let mut uploads = plan_uploads(store, reference, options, &id, &image)?;
-    let sources: Vec<String> = uploads.iter().flat_map(|upload| upload.sources.clone()).collect();
+    let mount_sources: Vec<String> = uploads.iter().flat_map(|upload| upload.sources.clone()).collect();
     let repository =
-        options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&sources);
+        options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&mount_sources);
     uploads
         .iter()
         .filter_map(|upload| upload.display_digest)
@@ -83,29 +83,29 @@ pub async fn push(
     let without_mounts;
     let receiver = match repository.connect_for_push().await {
         // An account that may push here may lack read access to the mount sources, and some registries then deny both.
-        Err(RegistryError::PushDenied { .. }) if !sources.is_empty() => {
+        Err(RegistryError::PushDenied { .. }) if !mount_sources.is_empty() => {
             uploads.iter_mut().for_each(|upload| upload.sources.clear());
             without_mounts =
                 options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
             without_mounts.connect_for_push().await?
         }
-        found => found?,
+        result => result?,
     };
     let push = Push { store, receiver, options, progress };
     // Collect first: a future that holds the closure would not be `Send`.
-    let sending: Vec<_> = uploads.iter().map(|upload| push.push_blob(upload)).collect();
-    stream::iter(sending).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
+    let upload_futures: Vec<_> = uploads.iter().map(|upload| push.push_blob(upload)).collect();
+    stream::iter(upload_futures).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");
     push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
     let pushed = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
     let (store, name) = (store.clone(), reference.with_digest_only(image.digest));
-    run_blocking_or_unwind(move || record_repo_digest(&store, &work, id, image, name)).await?;
+    run_blocking_or_unwind(move || record_repo_digest(&store, &work_dir, id, image, name)).await?;
     Ok(pushed)
 }
 
 /// Finds the image and keeps it from being removed.
 fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(ImageId, WorkDir), PushError> {
-    let work = store.create_work_dir()?;
+    let work_dir = store.create_work_dir()?;
     let Some(id) = store.lookup_image_id(reference)? else {
         return Err(match store.repository_tags(reference)?.is_empty() {
             true => PushError::NoImage { name: reference.familiar_name() },
@@ -113,11 +113,11 @@ fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(Ima
         });
     };
     let mut gc_roots = GcRoots { images: [id].into(), ..GcRoots::default() };
-    store.protect_from_gc(&work, &gc_roots)?;
+    store.protect_from_gc(&work_dir, &gc_roots)?;
     // Read the image again: it may have been removed before it was protected.
     gc_roots.blobs = store.layer_archives(&store.image(&id)?);
-    store.protect_from_gc(&work, &gc_roots)?;
-    Ok((id, work))
+    store.protect_from_gc(&work_dir, &gc_roots)?;
+    Ok((id, work_dir))
 }
 
 /// The blobs to upload: the config and the layers, deduplicated.
@@ -172,7 +172,7 @@ impl Push<'_> {
                     return Ok(());
                 }
                 // The registry did not mount the blob, and started a normal upload instead.
-                Ok(Upload::At(at)) => upload_url = Some(at),
+                Ok(Upload::At(location)) => upload_url = Some(location),
                 Err(error) => {
                     tracing::debug!(%error, blob = %upload.blob.digest, %from, "cannot mount the blob: uploading it instead")
                 }
@@ -182,18 +182,18 @@ impl Push<'_> {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let at = match upload_url.take() {
-                Some(at) => Upload::At(at),
+            let location = match upload_url.take() {
+                Some(location) => Upload::At(location),
                 None => self.receiver.start_upload(None).await?,
             };
-            let Upload::At(at) = at else { return Ok(()) };
-            match self.upload_with_progress(upload, at, &report).await {
+            let Upload::At(location) = location else { return Ok(()) };
+            match self.upload_with_progress(upload, location, &report).await {
                 Ok(()) => break,
                 Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
-                    let wait = timeouts.backoff_delay(attempt);
-                    tracing::debug!(%error, blob = %upload.blob.digest, ?wait, "retrying the blob upload");
-                    report(LayerEvent::Retrying { seconds: wait.as_secs() });
-                    sleep(wait).await;
+                    let delay = timeouts.backoff_delay(attempt);
+                    tracing::debug!(%error, blob = %upload.blob.digest, wait = ?delay, "retrying the blob upload");
+                    report(LayerEvent::Retrying { seconds: delay.as_secs() });
+                    sleep(delay).await;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -205,13 +205,13 @@ impl Push<'_> {
     async fn upload_with_progress(
         &self,
         upload: &BlobUpload,
-        at: ScopedUrl,
+        upload_url: ScopedUrl,
         report: &impl Fn(LayerEvent),
     ) -> Result<(), RegistryError> {
-        let (sent, total) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
+        let (sent_bytes, total) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
         let file = self.store.blob_path(&upload.blob.digest);
-        let sending = self.receiver.upload_blob(at, &upload.blob, &file, &sent);
-        with_progress(sending, &sent, |current| report(LayerEvent::Pushing { current, total })).await
+        let upload_future = self.receiver.upload_blob(upload_url, &upload.blob, &file, &sent_bytes);
+        with_progress(upload_future, &sent_bytes, |current| report(LayerEvent::Pushing { current, total })).await
     }
 }
 

@@ -36,15 +36,15 @@ impl DockerSettings {
     }
 
     fn parse(settings: Map<String, Value>) -> Result<Self, String> {
-        let wire: DaemonJsonRegistries = serde_json::from_value(settings.into())
+        let daemon_json: DaemonJsonRegistries = serde_json::from_value(settings.into())
             .map_err(|error| format!("registry-mirrors and insecure-registries must be lists of strings: {error}"))?;
         let mut parsed = Self::default();
-        for text in wire.registry_mirrors.unwrap_or_default() {
+        for text in daemon_json.registry_mirrors.unwrap_or_default() {
             let is_plain = |url: &Url| url.username().is_empty() && url.query().is_none() && url.fragment().is_none();
             let url = Url::parse(&text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
             parsed.mirrors.push(url.ok_or_else(|| format!("mirror {text:?} is not a URL like https://HOST[:PORT]"))?);
         }
-        for text in wire.insecure_registries.unwrap_or_default() {
+        for text in daemon_json.insecure_registries.unwrap_or_default() {
             let host = text.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
             match host.parse() {
                 Ok(subnet) => parsed.insecure_subnets.push(subnet),
@@ -70,7 +70,7 @@ impl DockerSettings {
         match host.parse::<IpAddr>() {
             Ok(address) => address.is_loopback() || is_listed(&address),
             Err(_) if self.insecure_subnets.is_empty() || host == DEFAULT_DOMAIN => false,
-            // A name that does not resolve stays secure, and fails when it is connected to.
+            // A name that does not resolve is treated as secure. Connecting to it fails later.
             Err(_) => resolve_blocking(host).is_ok_and(|addresses| addresses.iter().any(is_listed)),
         }
     }
@@ -78,14 +78,14 @@ impl DockerSettings {
     pub(super) fn mirror_endpoints_for(&self, reference: &Reference) -> Vec<Endpoint> {
         let name = reference.name();
         let Some((DEFAULT_DOMAIN, repository)) = name.split_once('/') else { return Vec::new() };
-        let endpoint = |url: &Url| Endpoint {
+        let to_endpoint = |url: &Url| Endpoint {
             host: format!("{}{}", url.authority(), url.path().trim_end_matches('/')),
             registry: url.authority().to_owned(),
             repository: repository.to_owned(),
             scheme: self.scheme_for_mirror(url),
             is_mirror: true,
         };
-        self.mirrors.iter().map(endpoint).collect()
+        self.mirrors.iter().map(to_endpoint).collect()
     }
 
     fn scheme_for_mirror(&self, mirror: &Url) -> Scheme {
@@ -96,19 +96,23 @@ impl DockerSettings {
         }
     }
 
-    /// Entries for the prefixes that are not `taken`. The format has no subnets, and no base paths of mirrors.
-    pub(super) fn to_registries_conf(&self, taken: impl Fn(&str) -> bool) -> String {
+    /// Formats these settings as `registries.conf` entries, skipping the prefixes for which `is_configured` is true. That format cannot
+    /// express subnets or the base paths of mirrors.
+    pub(super) fn to_registries_conf(&self, is_configured: impl Fn(&str) -> bool) -> String {
         let mut lines = Vec::new();
-        let location = |host: &str| format!("location = {}", Value::from(host));
-        if !self.mirrors.is_empty() && !taken(DEFAULT_DOMAIN) {
-            lines.push(format!("[[registry]]\n{}\n", location(DEFAULT_DOMAIN)));
+        let format_location = |host: &str| format!("location = {}", Value::from(host));
+        if !self.mirrors.is_empty() && !is_configured(DEFAULT_DOMAIN) {
+            lines.push(format!("[[registry]]\n{}\n", format_location(DEFAULT_DOMAIN)));
             for url in self.mirrors.iter().filter(|url| url.path() == "/") {
                 let insecure = self.scheme_for_mirror(url) != Scheme::Https;
-                lines.push(format!("[[registry.mirror]]\n{}\ninsecure = {insecure}\n", location(url.authority())));
+                lines.push(format!(
+                    "[[registry.mirror]]\n{}\ninsecure = {insecure}\n",
+                    format_location(url.authority())
+                ));
             }
         }
-        for host in self.insecure_hosts.iter().filter(|host| !taken(host) && *host != DEFAULT_DOMAIN) {
-            lines.push(format!("[[registry]]\n{}\ninsecure = true\n", location(host)));
+        for host in self.insecure_hosts.iter().filter(|host| !is_configured(host) && *host != DEFAULT_DOMAIN) {
+            lines.push(format!("[[registry]]\n{}\ninsecure = true\n", format_location(host)));
         }
         lines.concat()
     }

@@ -18,23 +18,23 @@ pub(super) fn parse_challenge_headers<'a>(headers: impl Iterator<Item = &'a str>
 
 fn parse_header(text: &str) -> Vec<Challenge> {
     let mut challenges: Vec<(String, BTreeMap<String, String>)> = Vec::new();
-    let mut rest = text.trim_start_matches([' ', ',', '\t']);
-    while !rest.is_empty() {
-        let (token, after) = split_token(rest);
+    let mut unparsed = text.trim_start_matches([' ', ',', '\t']);
+    while !unparsed.is_empty() {
+        let (token, remainder) = split_token(unparsed);
         if token.is_empty() {
             break;
         }
-        if let Some(value) = after.trim_start().strip_prefix('=') {
-            let (value, after) = split_parameter_value(value.trim_start());
+        if let Some(value) = remainder.trim_start().strip_prefix('=') {
+            let (value, remainder) = split_parameter_value(value.trim_start());
             if let Some((_, parameters)) = challenges.last_mut() {
                 parameters.entry(token.to_ascii_lowercase()).or_insert(value);
             }
-            rest = after;
+            unparsed = remainder;
         } else {
             challenges.push((token.to_ascii_lowercase(), BTreeMap::new()));
-            rest = after;
+            unparsed = remainder;
         }
-        rest = rest.trim_start_matches([' ', ',', '\t']);
+        unparsed = unparsed.trim_start_matches([' ', ',', '\t']);
     }
     challenges.into_iter().filter_map(|(scheme, parameters)| build_challenge(&scheme, parameters)).collect()
 }

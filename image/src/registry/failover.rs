@@ -18,10 +18,10 @@ pub(super) enum Health {
 /// The failover state of one request.
 pub(super) struct Failover<'a> {
     repository: &'a Repository,
-    /// Indexes of the endpoints that are left, the next one last.
+    /// The indexes of the untried endpoints, in reverse order so that the next one can be popped.
     remaining: Vec<usize>,
     current: usize,
-    /// By the index of the endpoint.
+    /// The errors so far, by endpoint index.
     errors: BTreeMap<usize, RegistryError>,
 }
 
@@ -38,7 +38,7 @@ impl<'a> Failover<'a> {
         self.repository.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next endpoint to try. An insecure registry is not tried by a second scheme once it has responded by one.
+    /// The next endpoint to try. Once an insecure registry has responded over one URL scheme, the other scheme is skipped.
     pub(super) fn next_endpoint(&mut self) -> Option<&'a Transport> {
         let (transports, health) = (&self.repository.transports, self.endpoint_health());
         while let Some(index) = self.remaining.pop() {
@@ -56,7 +56,7 @@ impl<'a> Failover<'a> {
         None
     }
 
-    /// Records the result at the current endpoint. `None` means: try the next.
+    /// Records the result of the current endpoint. Returns `None` if the caller should try the next endpoint.
     pub(super) fn record_endpoint_result<T>(&mut self, result: Result<T, RegistryError>) -> Option<T> {
         let has_responded = matches!(self.endpoint_health()[self.current], Health::Working | Health::Refusing);
         self.endpoint_health()[self.current] = match &result {
@@ -88,18 +88,19 @@ impl<'a> Failover<'a> {
 
     /// For each host, the index and description of its most informative error.
     fn failures_by_host(&self) -> Vec<(usize, String)> {
-        let endpoint = |index: usize| &self.repository.transports[index].endpoint;
-        let is_best = |(index, error): &(&usize, &RegistryError)| {
-            let siblings = self.errors.iter().filter(|(other, _)| endpoint(**other).host == endpoint(**index).host);
-            siblings.into_iter().all(|(other, sibling)| {
-                (sibling.informativeness_rank(), other) <= (error.informativeness_rank(), *index)
+        let endpoint_at = |index: usize| &self.repository.transports[index].endpoint;
+        let is_most_informative = |(index, error): &(&usize, &RegistryError)| {
+            let same_host_errors =
+                self.errors.iter().filter(|(other, _)| endpoint_at(**other).host == endpoint_at(**index).host);
+            same_host_errors.into_iter().all(|(other, other_error)| {
+                (other_error.informativeness_rank(), other) <= (error.informativeness_rank(), *index)
             })
         };
         let describe = |(index, error): (&usize, &RegistryError)| {
-            let kind = if endpoint(*index).is_mirror { "mirror" } else { "registry" };
-            (*index, format!("{kind} {}: {error}", endpoint(*index).host))
+            let kind = if endpoint_at(*index).is_mirror { "mirror" } else { "registry" };
+            (*index, format!("{kind} {}: {error}", endpoint_at(*index).host))
         };
-        self.errors.iter().filter(is_best).map(describe).collect()
+        self.errors.iter().filter(is_most_informative).map(describe).collect()
     }
 
     /// The most informative error. If several hosts were tried, it lists each with its reason.

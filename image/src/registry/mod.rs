@@ -93,7 +93,7 @@ impl Repository {
             let result =
                 match self.request_from_endpoint(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await
                 {
-                    // A GET confirms that it is missing and returns the error message of the registry.
+                    // A GET confirms that the manifest is missing, and returns the registry's error message.
                     Err(
                         RegistryError::Status { status: 405 | 501, .. }
                         | RegistryError::ManifestUnknown { .. }
@@ -127,7 +127,7 @@ impl Repository {
         let path = manifest_path(transport, target);
         let response =
             self.request_from_endpoint(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
-        let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let header_digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let bytes = transport.read_body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
         let lacks_version =
             || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
@@ -137,7 +137,7 @@ impl Repository {
         }
         let expected = match target {
             Target::Digest(digest) => Some(*digest),
-            Target::Tag(_) | Target::Referrers(_) => stated,
+            Target::Tag(_) | Target::Referrers(_) => header_digest,
         };
         let actual =
             expected.map_or_else(|| Digest::of(&bytes), |expected: Digest| expected.digest_with_same_algorithm(&bytes));
@@ -196,7 +196,7 @@ impl Repository {
     /// endpoint if needed. At most the blob's size is sent; the receiver verifies the digest. Returns the host that
     /// served it.
     ///
-    /// If the receiver is dropped, this returns without an error: the receiver reports its own.
+    /// If the receiver is dropped, this returns `Ok`, because the receiver reports its own error.
     pub(crate) async fn stream_blob(
         &self,
         blob: &Descriptor,
@@ -220,29 +220,29 @@ impl Repository {
         blob: &Descriptor,
         sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
-        let (mut attempt, mut without_progress, mut last) = (0, 0, None);
+        let (mut attempt, mut stalled_attempts, mut last) = (0, 0, None);
         loop {
-            let before = *sink.received;
+            let received_before = *sink.received;
             let Err(error) = self.download_blob_range(transport, blob, sink).await else { return Ok(()) };
-            let has_progressed = *sink.received > before;
+            let has_progressed = *sink.received > received_before;
             // Only the end of the body is missing. The receiver verifies the digest.
             if has_progressed && *sink.received == blob.size && error.is_retryable() {
                 return Ok(());
             }
             attempt += 1;
-            without_progress = if has_progressed { 1 } else { without_progress + 1 };
-            // The transport has retried these already.
+            stalled_attempts = if has_progressed { 1 } else { stalled_attempts + 1 };
+            // The transport has already retried the errors of an unreachable endpoint.
             let is_unreachable = !has_progressed && transport.should_skip_endpoint(&error);
-            let hopeless = is_unreachable || !error.is_retryable();
+            let should_give_up = is_unreachable || !error.is_retryable();
             tracing::debug!(%error, blob = %blob.digest, received = *sink.received, "blob download failed");
             let error = more_specific_error(last.take(), error);
-            if hopeless || without_progress >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
+            if should_give_up || stalled_attempts >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
                 return Err(error);
             }
             last = Some(error);
-            let wait = transport.timeouts.backoff_delay(without_progress);
-            (sink.progress)(BlobEvent::Retrying(wait));
-            sleep(wait).await;
+            let delay = transport.timeouts.backoff_delay(stalled_attempts);
+            (sink.progress)(BlobEvent::Retrying(delay));
+            sleep(delay).await;
         }
     }
 
@@ -263,10 +263,12 @@ impl Repository {
         let path = blob_path(transport, &blob.digest);
         let mut response = match transport.request_api_path(Method::GET, &path, &headers).await? {
             RequestOutcome::Good(response) => response,
-            RequestOutcome::Refused(refusal) => return Err(self.map_error_response(transport, refusal, None)),
+            RequestOutcome::Refused(error_response) => {
+                return Err(self.map_error_response(transport, error_response, None));
+            }
         };
         let start = content_range_start(&response);
-        let wrong = |received| RegistryError::WrongSize {
+        let wrong_size_error = |received| RegistryError::WrongSize {
             host: transport.host(),
             digest: blob.digest,
             expected: blob.size,
@@ -279,23 +281,23 @@ impl Repository {
         if let Some(length) = response.content_length()
             && start.saturating_add(length) != blob.size
         {
-            return Err(wrong(start.saturating_add(length)));
+            return Err(wrong_size_error(start.saturating_add(length)));
         }
         // A server without range support restarts at offset 0: skip the bytes already received.
-        let mut skip = offset - start;
-        let mut pace = Throughput::default();
-        while let Some(mut piece) = transport.next_body_chunk(&mut response, &mut pace).await? {
-            let skipped = skip.min(piece.len() as u64);
-            skip -= skipped;
-            let piece = piece.split_off(usize::try_from(skipped).unwrap_or(usize::MAX));
-            if piece.is_empty() {
+        let mut bytes_to_skip = offset - start;
+        let mut throughput = Throughput::default();
+        while let Some(mut chunk) = transport.next_body_chunk(&mut response, &mut throughput).await? {
+            let skipped = bytes_to_skip.min(chunk.len() as u64);
+            bytes_to_skip -= skipped;
+            let chunk = chunk.split_off(usize::try_from(skipped).unwrap_or(usize::MAX));
+            if chunk.is_empty() {
                 continue;
             }
-            let total = *sink.received + piece.len() as u64;
+            let total = *sink.received + chunk.len() as u64;
             if total > blob.size {
-                return Err(wrong(total));
+                return Err(wrong_size_error(total));
             }
-            if sink.sender.send(piece).await.is_err() {
+            if sink.sender.send(chunk).await.is_err() {
                 return Ok(());
             }
             *sink.received = total;
@@ -337,7 +339,9 @@ impl Repository {
     ) -> Result<Response, RegistryError> {
         match transport.request_api_path(method, path, headers).await {
             Ok(RequestOutcome::Good(response)) => Ok(response),
-            Ok(RequestOutcome::Refused(refusal)) => Err(self.map_error_response(transport, refusal, target)),
+            Ok(RequestOutcome::Refused(error_response)) => {
+                Err(self.map_error_response(transport, error_response, target))
+            }
             Err(RegistryError::Unauthorized { detail, .. }) => Err(self.access_denied_error(detail)),
             Err(error) => Err(error),
         }
@@ -372,16 +376,17 @@ impl Repository {
     fn map_error_response(
         &self,
         transport: &Transport,
-        refusal: ErrorResponse,
+        error_response: ErrorResponse,
         target: Option<Target<'_>>,
     ) -> RegistryError {
-        let detail =
-            |default: &str| if refusal.detail.is_empty() { default.to_owned() } else { refusal.detail.clone() };
-        match (refusal.status, target) {
+        let detail = |default: &str| {
+            if error_response.detail.is_empty() { default.to_owned() } else { error_response.detail.clone() }
+        };
+        match (error_response.status, target) {
             (401, _) => self.access_denied_error(detail("unauthorized: authentication required")),
             (403, _) => self.access_denied_error(detail("denied: requested access to the resource is denied")),
-            (404, Some(_)) if refusal.code == "NAME_UNKNOWN" => {
-                RegistryError::NameUnknown { name: self.reference.familiar_name(), detail: refusal.detail }
+            (404, Some(_)) if error_response.code == "NAME_UNKNOWN" => {
+                RegistryError::NameUnknown { name: self.reference.familiar_name(), detail: error_response.detail }
             }
             (404, Some(target)) => {
                 let reference = match target {
@@ -391,11 +396,11 @@ impl Repository {
                     }
                 };
                 // Most registries only repeat the error's code as its message.
-                let explained = "manifest unknown: the registry has no such tag or digest";
-                let detail = detail(explained).replace("manifest unknown: manifest unknown", explained);
+                let explanation = "manifest unknown: the registry has no such tag or digest";
+                let detail = detail(explanation).replace("manifest unknown: manifest unknown", explanation);
                 RegistryError::ManifestUnknown { reference, detail }
             }
-            _ => transport.status_error(refusal),
+            _ => transport.status_error(error_response),
         }
     }
 }
@@ -410,34 +415,34 @@ struct BlobSink<'a, F> {
 pub(crate) async fn check_login(
     transports: impl Iterator<Item = Result<Transport, RegistryError>>,
 ) -> Result<(), RegistryError> {
-    let mut last: Option<RegistryError> = None;
+    let mut last_error: Option<RegistryError> = None;
     for transport in transports {
         let mut transport = transport?;
         transport.use_login_scopes();
         let error = match transport.request_api_path(Method::GET, "", &HeaderMap::new()).await {
             Ok(RequestOutcome::Good(_)) => return Ok(()),
-            Ok(RequestOutcome::Refused(refusal)) if matches!(refusal.status, 401 | 403) => {
+            Ok(RequestOutcome::Refused(error_response)) if matches!(error_response.status, 401 | 403) => {
                 let host = transport.host();
                 return Err(RegistryError::Unauthorized { host, detail: "incorrect username or password".into() });
             }
-            Ok(RequestOutcome::Refused(refusal)) => transport.status_error(refusal),
+            Ok(RequestOutcome::Refused(error_response)) => transport.status_error(error_response),
             Err(error) => error,
         };
         let responded = error.is_registry_response();
-        last = Some(more_specific_error(last, error));
+        last_error = Some(more_specific_error(last_error, error));
         if responded {
             break;
         }
     }
     let no_endpoint_error =
         || RegistryError::Unreachable { host: String::new(), reason: "no endpoint is configured".into() };
-    Err(last.unwrap_or_else(no_endpoint_error))
+    Err(last_error.unwrap_or_else(no_endpoint_error))
 }
 
 /// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.
-fn more_specific_error(previous: Option<RegistryError>, error: RegistryError) -> RegistryError {
-    match previous {
-        Some(previous) if previous.informativeness_rank() > error.informativeness_rank() => previous,
+fn more_specific_error(previous_error: Option<RegistryError>, error: RegistryError) -> RegistryError {
+    match previous_error {
+        Some(previous_error) if previous_error.informativeness_rank() > error.informativeness_rank() => previous_error,
         _ => error,
     }
 }

@@ -47,15 +47,15 @@ impl RequestBody {
             Content::Memory(bytes) => request.body(bytes.clone()),
             Content::File { path, start, length } => {
                 self.sent.store(*start, Ordering::Relaxed);
-                let reading = FileRangeReader {
+                let reader = FileRangeReader {
                     path: path.clone(),
                     file: None,
                     at: *start,
                     remaining: *length,
                     sent: Arc::clone(&self.sent),
                 };
-                let pieces = stream::try_unfold(reading, FileRangeReader::read_next_chunk);
-                request.header(CONTENT_LENGTH, *length).body(Body::wrap_stream(pieces))
+                let chunks = stream::try_unfold(reader, FileRangeReader::read_next_chunk);
+                request.header(CONTENT_LENGTH, *length).body(Body::wrap_stream(chunks))
             }
         }
     }
@@ -82,11 +82,11 @@ impl FileRangeReader {
                 file
             }
         };
-        let mut piece = vec![0; self.remaining.min(READ_CHUNK_BYTES) as usize];
-        file.read_exact(&mut piece).await?;
+        let mut chunk = vec![0; self.remaining.min(READ_CHUNK_BYTES) as usize];
+        file.read_exact(&mut chunk).await?;
         self.file = Some(file);
-        self.remaining -= piece.len() as u64;
-        self.sent.fetch_add(piece.len() as u64, Ordering::Relaxed);
-        Ok(Some((piece.into(), self)))
+        self.remaining -= chunk.len() as u64;
+        self.sent.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        Ok(Some((chunk.into(), self)))
     }
 }

@@ -33,7 +33,7 @@ struct SearchResponse {
 impl Repository {
     /// Searches for repositories that match `query`, in the registry's ranking order.
     pub(crate) async fn search(&self, query: &str, limit: u32) -> Result<Vec<SearchResult>, RegistryError> {
-        let path = |transport: &Transport| {
+        let build_path = |transport: &Transport| {
             // URLs are relative to `/v2/`; search is under `/v1/`.
             let mut url = transport.api_url("../v1/search").ok();
             url.iter_mut().for_each(|url| {
@@ -41,10 +41,11 @@ impl Repository {
             });
             format!("../v1/search?{}", url.as_ref().and_then(reqwest::Url::query).unwrap_or_default())
         };
-        let (transport, response) = self.request_with_failover(Method::GET, path, &HeaderMap::new(), None).await?;
+        let (transport, response) =
+            self.request_with_failover(Method::GET, build_path, &HeaderMap::new(), None).await?;
         let body = transport.read_body(response, "search result", RESULTS_BYTES_MAX).await?;
-        let broken =
+        let parse_error =
             |error: serde_json::Error| RegistryError::Broken { host: transport.host(), reason: error.to_string() };
-        Ok(serde_json::from_slice::<SearchResponse>(&body).map_err(broken)?.results)
+        Ok(serde_json::from_slice::<SearchResponse>(&body).map_err(parse_error)?.results)
     }
 }

@@ -1,6 +1,6 @@
 //! Registry connection settings: credentials, trusted certificates, timeouts and retry backoff.
 //!
-//! Passed in by pull and login.
+//! Pull and login pass these settings to the registry client.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ impl RegistrySettings {
     }
 }
 
-/// Timeouts and retry limits. An unreachable registry is given up after twice `connect` or `stall`.
+/// Timeouts and retry limits. The client gives up on an unreachable registry after twice the `connect` or `stall` timeout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
     /// The connect timeout.

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Credentials go only to the endpoint and to the token server it names; the client certificate only to the
 //!   endpoint's host.
-//! - A URL from a response may resolve to an internal address only if the response came from one at least as internal.
+//! - A URL from a response may resolve to an internal address only if the response itself came from an address that is at least as
+//!   internal.
 //! - Every wait has a limit, and so has the number of attempts.
 
 mod authentication;
@@ -36,7 +37,7 @@ const UPLOAD_TIMEOUT_FACTOR: u32 = 8;
 /// The timeout for the headers of a manifest or blob, as a multiple of the stall timeout: five minutes by default. Some pull-through
 /// caches send nothing until they have the whole object.
 const CONTENT_TIMEOUT_FACTOR: u32 = 20;
-/// The description of that timeout in errors.
+/// How timeout errors describe the wait for the headers of a manifest or blob.
 const CONTENT: &str = "the response";
 
 /// A connection pool to one endpoint, with its credentials and authentication state.
@@ -45,7 +46,7 @@ pub(crate) struct Transport {
     pub(super) timeouts: Timeouts,
     /// The clients for the endpoint's host.
     for_host: Clients,
-    /// For other hosts, which are not sent the client certificate.
+    /// The HTTP clients for hosts other than the endpoint's. They do not send the client certificate.
     others: Clients,
     credentials: Option<Credentials>,
     /// The scopes to request tokens for; if empty, those of the registry's challenge.
@@ -86,7 +87,7 @@ struct ErrorEntry {
 #[derive(Debug)]
 pub(super) struct ErrorResponse {
     pub(super) status: u16,
-    /// The first code, such as `MANIFEST_UNKNOWN`.
+    /// The first error code in the response, such as `MANIFEST_UNKNOWN`.
     pub(super) code: String,
     /// The error in Docker's format: `manifest unknown: manifest unknown`.
     pub(super) detail: String,
@@ -112,22 +113,31 @@ impl Transport {
         credentials: Option<Credentials>,
         settings: &RegistrySettings,
     ) -> Result<Transport, RegistryError> {
-        let failed = |reason: String| RegistryError::Client { host: endpoint.host.clone(), reason };
+        let client_error = |reason: String| RegistryError::Client { host: endpoint.host.clone(), reason };
         let authority = endpoint.host.split('/').next().unwrap_or_default();
-        let verify = endpoint.scheme != Scheme::HttpsUnverified;
+        let verify_tls = endpoint.scheme != Scheme::HttpsUnverified;
         let client_settings = settings.client_settings();
-        let tls = tls_config_for_host(authority, &client_settings, verify).map_err(failed)?;
-        let proxies = Proxies::from_env().map_err(failed)?;
-        let clients = |tls| Clients::new(tls, &proxies, &client_settings).map_err(|error| failed(error.to_string()));
-        let for_host = clients(tls.for_host)?;
-        let others = tls.others.map_or_else(|| Ok(for_host.clone()), clients)?;
+        let tls = tls_config_for_host(authority, &client_settings, verify_tls).map_err(client_error)?;
+        let proxies = Proxies::from_env().map_err(client_error)?;
+        let build_clients =
+            |tls| Clients::new(tls, &proxies, &client_settings).map_err(|error| client_error(error.to_string()));
+        let host_clients = build_clients(tls.for_host)?;
+        let other_clients = tls.others.map_or_else(|| Ok(host_clients.clone()), build_clients)?;
         let header =
             credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer_header);
         let repository = (!endpoint.repository.is_empty()).then(|| format!("repository:{}:pull", endpoint.repository));
         let scopes = repository.into_iter().collect();
         let session = Mutex::new(Session { header, ..Session::default() });
         let timeouts = settings.timeouts.clone();
-        Ok(Transport { endpoint, timeouts, for_host, others, credentials, scopes, session })
+        Ok(Transport {
+            endpoint,
+            timeouts,
+            for_host: host_clients,
+            others: other_clients,
+            credentials,
+            scopes,
+            session,
+        })
     }
 
     /// Requests no repository scope: the registry's challenge specifies what a login needs.
@@ -153,11 +163,11 @@ impl Transport {
     pub(super) fn api_url(&self, path: &str) -> Result<Url, RegistryError> {
         let scheme = if self.endpoint.scheme == Scheme::Http { "http" } else { "https" };
         let text = format!("{scheme}://{}/v2/{path}", self.endpoint.host);
-        let invalid = |error| RegistryError::Client {
+        let invalid_url_error = |error| RegistryError::Client {
             host: self.host(),
             reason: format!("{text:?} is not a valid URL: {error}"),
         };
-        Url::parse(&text).map_err(invalid)
+        Url::parse(&text).map_err(invalid_url_error)
     }
 
     /// Retries a request until the registry accepts or rejects it, or no attempts remain.
@@ -174,7 +184,7 @@ impl Transport {
     pub(crate) async fn get_url(&self, url: &Url) -> Result<Response, RegistryError> {
         match self.request_with_retries(Method::GET, url, &HeaderMap::new(), None).await? {
             RequestOutcome::Good(response) => Ok(response),
-            RequestOutcome::Refused(refusal) => Err(self.status_error(refusal)),
+            RequestOutcome::Refused(error_response) => Err(self.status_error(error_response)),
         }
     }
 
@@ -191,27 +201,27 @@ impl Transport {
         loop {
             attempt += 1;
             let result = self.send_authenticated(&method, &scoped_url, headers, body).await;
-            let (error, wait) = match result {
-                Ok(RequestOutcome::Refused(refusal)) if is_retryable_status(refusal.status) => {
-                    (self.status_error(refusal), None)
+            let (error, delay) = match result {
+                Ok(RequestOutcome::Refused(error_response)) if is_retryable_status(error_response.status) => {
+                    (self.status_error(error_response), None)
                 }
-                Err(AttemptError::Busy { seconds, refusal }) => {
-                    (self.status_error(refusal), Some(Duration::from_secs(seconds)))
+                Err(AttemptError::Busy { seconds, refusal: error_response }) => {
+                    (self.status_error(error_response), Some(Duration::from_secs(seconds)))
                 }
                 Err(AttemptError::Error(error)) if error.is_retryable() => (error, None),
                 Err(AttemptError::Error(error)) => return Err(error),
                 Ok(outcome) => return Ok(outcome),
             };
-            let attempts = self.max_attempts_for_error(&error);
-            let wait = wait.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
-            if wait > self.timeouts.retry_after_max {
-                return Err(self.rate_limit_error(error, wait));
+            let max_attempts = self.max_attempts_for_error(&error);
+            let delay = delay.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
+            if delay > self.timeouts.retry_after_max {
+                return Err(self.rate_limit_error(error, delay));
             }
-            if attempt >= attempts {
+            if attempt >= max_attempts {
                 return Err(error);
             }
-            tracing::debug!(registry = %self.endpoint.host, %error, ?wait, "retrying request");
-            sleep(wait).await;
+            tracing::debug!(registry = %self.endpoint.host, %error, wait = ?delay, "retrying request");
+            sleep(delay).await;
         }
     }
 
@@ -226,7 +236,7 @@ impl Transport {
     ) -> Result<RequestOutcome, RegistryError> {
         match self.send_authenticated(&method, scoped_url, headers, body).await {
             Ok(outcome) => Ok(outcome),
-            Err(AttemptError::Busy { refusal, .. }) => Err(self.status_error(refusal)),
+            Err(AttemptError::Busy { refusal: error_response, .. }) => Err(self.status_error(error_response)),
             Err(AttemptError::Error(error)) => Err(error),
         }
     }
@@ -238,14 +248,14 @@ impl Transport {
 
     fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<ScopedUrl, RegistryError> {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let refused =
+        let redirect_error =
             |reason| RegistryError::Redirect { host: self.host(), location: sanitize_error_detail(location), reason };
         if location.is_empty() {
-            return Err(refused("the Location header is missing"));
+            return Err(redirect_error("the Location header is missing"));
         }
-        let next = response.url().join(location).map_err(|_| refused("it is not a valid URL"))?;
-        check_redirect(response.url(), &next, is_verified).map_err(refused)?;
-        Ok(ScopedUrl { url: next, reach: AddressScope::for_response_from(response.remote_addr()) })
+        let next_url = response.url().join(location).map_err(|_| redirect_error("it is not a valid URL"))?;
+        check_redirect(response.url(), &next_url, is_verified).map_err(redirect_error)?;
+        Ok(ScopedUrl { url: next_url, reach: AddressScope::for_response_from(response.remote_addr()) })
     }
 
     fn http_client_for(&self, scoped_url: &ScopedUrl) -> &reqwest::Client {
@@ -263,7 +273,7 @@ impl Transport {
         match error {
             // A server that is not listening will not start within seconds.
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
-            // The next endpoint is a better bet than this one again.
+            // Trying the next endpoint is more likely to succeed than retrying an unreachable mirror.
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } if self.endpoint.is_mirror => 1,
             _ if self.endpoint.is_mirror => self.timeouts.attempts.min(2),
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } => self.timeouts.attempts.min(2),
@@ -292,9 +302,15 @@ impl Transport {
     }
 
     /// Converts an error response to a generic error, for callers without a more specific one.
-    pub(super) fn status_error(&self, refusal: ErrorResponse) -> RegistryError {
-        let detail = if refusal.detail.is_empty() { String::new() } else { format!(" ({})", refusal.detail) };
-        RegistryError::Status { host: self.host(), request: refusal.request, status: refusal.status, detail }
+    pub(super) fn status_error(&self, error_response: ErrorResponse) -> RegistryError {
+        let detail =
+            if error_response.detail.is_empty() { String::new() } else { format!(" ({})", error_response.detail) };
+        RegistryError::Status {
+            host: self.host(),
+            request: error_response.request,
+            status: error_response.status,
+            detail,
+        }
     }
 
     /// Makes one attempt, authenticating if challenged.
@@ -305,26 +321,27 @@ impl Transport {
         headers: &HeaderMap,
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, AttemptError> {
-        let home = self.api_url("")?;
+        let base_url = self.api_url("")?;
         for attempt in 0.. {
             let (header, generation) = {
                 let session = self.session.lock().await;
                 (session.header.clone(), session.generation)
             };
-            let header = header.filter(|_| scoped_url.url.origin() == home.origin());
+            let header = header.filter(|_| scoped_url.url.origin() == base_url.origin());
             let response = self.send_following_redirects(method, scoped_url, headers, header, body).await?;
             let status = response.status().as_u16();
             // Ignore challenges from a redirect target: the credentials are not meant for it.
-            let is_same_origin = response.url().origin() == home.origin();
+            let is_same_origin = response.url().origin() == base_url.origin();
             if is_same_origin && attempt < 2 && self.authenticate(&response, generation).await? {
                 continue;
             }
-            let stated = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
-            if status == 429 || (status == 503 && stated.is_some()) {
-                let refusal = self.read_error_response(method, &scoped_url.url, response).await;
-                return Err(match stated {
-                    Some(seconds) => AttemptError::Busy { seconds, refusal },
-                    None => AttemptError::Error(self.status_error(refusal)),
+            let retry_after =
+                response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
+            if status == 429 || (status == 503 && retry_after.is_some()) {
+                let error_response = self.read_error_response(method, &scoped_url.url, response).await;
+                return Err(match retry_after {
+                    Some(seconds) => AttemptError::Busy { seconds, refusal: error_response },
+                    None => AttemptError::Error(self.status_error(error_response)),
                 });
             }
             if (200..300).contains(&status) {
@@ -357,7 +374,7 @@ impl Transport {
         };
         let is_content = matches!(method, Method::GET | Method::HEAD) && matches!(&*kind, "blobs" | "manifests");
         let is_verified = is_content && name.parse::<Digest>().is_ok();
-        let waiting = if is_content { CONTENT } else { "the answer" };
+        let timeout_label = if is_content { CONTENT } else { "the answer" };
         for _ in 0..=REDIRECTS_MAX {
             let request = self.http_client_for(&scoped_url).request(method.clone(), scoped_url.url.clone());
             let mut request = request.headers(headers.clone());
@@ -367,18 +384,18 @@ impl Transport {
             if let Some(body) = body {
                 request = body.attach_to_request(request);
             }
-            let response = self.send_with_timeout(request, waiting, body).await?;
+            let response = self.send_with_timeout(request, timeout_label, body).await?;
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(response);
             }
-            let next = self.redirect_target(&response, is_verified)?;
+            let next_url = self.redirect_target(&response, is_verified)?;
             if response.status() == 303 && method != Method::HEAD {
                 (method, body) = (Method::GET, None);
             }
-            if next.url.origin() != scoped_url.url.origin() {
+            if next_url.url.origin() != scoped_url.url.origin() {
                 authorization = None;
             }
-            scoped_url = next;
+            scoped_url = next_url;
         }
         let location = sanitize_error_detail(scoped_url.url.as_str());
         Err(RegistryError::Redirect { host: self.host(), location, reason: "there are too many redirects" })
@@ -396,23 +413,23 @@ impl Transport {
             limit = limit.saturating_mul(UPLOAD_TIMEOUT_FACTOR);
         }
         let mut pending_response = std::pin::pin!(request.send());
-        let long = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
-        let mut hang = std::pin::pin!(self.detect_hung_endpoint(limit));
+        let content_timeout = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
+        let mut hang_detector = std::pin::pin!(self.detect_hung_endpoint(limit));
         if waiting == CONTENT {
-            limit = long;
+            limit = content_timeout;
         }
         loop {
-            let sent = body.map(RequestBody::bytes_sent);
+            let bytes_sent_before = body.map(RequestBody::bytes_sent);
             let result = tokio::select! {
                 result = timeout(limit, &mut pending_response) => result,
-                error = &mut hang, if waiting == CONTENT => return Err(error),
+                error = &mut hang_detector, if waiting == CONTENT => return Err(error),
             };
             return match result {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(error)) if error.is_timeout() => Err(self.timeout_error(CONNECTING, self.timeouts.connect)),
                 Ok(Err(error)) => Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
                 // The upload is still making progress.
-                Err(_) if sent != body.map(RequestBody::bytes_sent) => continue,
+                Err(_) if bytes_sent_before != body.map(RequestBody::bytes_sent) => continue,
                 Err(_) => Err(self.timeout_error(waiting, limit)),
             };
         }
@@ -437,20 +454,23 @@ impl Transport {
     pub(crate) async fn next_body_chunk(
         &self,
         response: &mut Response,
-        pace: &mut Throughput,
+        throughput: &mut Throughput,
     ) -> Result<Option<bytes::Bytes>, RegistryError> {
-        let (stall, started_at) = (self.timeouts.stall, Instant::now());
-        let piece = match timeout(stall, response.chunk()).await {
-            Ok(Ok(piece)) => piece,
+        let (stall_timeout, started_at) = (self.timeouts.stall, Instant::now());
+        let chunk = match timeout(stall_timeout, response.chunk()).await {
+            Ok(Ok(chunk)) => chunk,
             Ok(Err(error)) => return Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
-            Err(_) => return Err(self.timeout_error("the next bytes", stall)),
+            Err(_) => return Err(self.timeout_error("the next bytes", stall_timeout)),
         };
-        pace.waited += started_at.elapsed();
-        pace.bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
-        if piece.is_some() && pace.waited > stall && pace.bytes < pace.waited.as_secs() * BYTES_PER_SECOND_MIN {
-            return Err(self.timeout_error("a transfer below the minimum speed", stall));
+        throughput.waited += started_at.elapsed();
+        throughput.bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        if chunk.is_some()
+            && throughput.waited > stall_timeout
+            && throughput.bytes < throughput.waited.as_secs() * BYTES_PER_SECOND_MIN
+        {
+            return Err(self.timeout_error("a transfer below the minimum speed", stall_timeout));
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     /// Reads a whole body of at most `bytes_max` bytes.
@@ -465,12 +485,12 @@ impl Transport {
         if response.content_length().is_some_and(|length| length > bytes_max as u64) {
             return Err(too_large());
         }
-        let (mut body, mut pace) = (Vec::new(), Throughput::default());
-        while let Some(piece) = self.next_body_chunk(&mut response, &mut pace).await? {
-            if body.len() + piece.len() > bytes_max {
+        let (mut body, mut throughput) = (Vec::new(), Throughput::default());
+        while let Some(chunk) = self.next_body_chunk(&mut response, &mut throughput).await? {
+            if body.len() + chunk.len() > bytes_max {
                 return Err(too_large());
             }
-            body.extend_from_slice(&piece);
+            body.extend_from_slice(&chunk);
         }
         Ok(body)
     }
@@ -497,9 +517,12 @@ impl Transport {
 
 impl Clients {
     fn new(tls: ClientConfig, proxies: &Proxies, settings: &ClientSettings) -> Result<Clients, reqwest::Error> {
-        let client = |reach| build_client(tls.clone(), proxies.clone(), reach, settings);
-        let (unrestricted, local, outside) =
-            (client(AddressScope::Anywhere)?, client(AddressScope::Machine)?, client(AddressScope::Outside)?);
+        let client_for_scope = |address_scope| build_client(tls.clone(), proxies.clone(), address_scope, settings);
+        let (unrestricted, local, outside) = (
+            client_for_scope(AddressScope::Anywhere)?,
+            client_for_scope(AddressScope::Machine)?,
+            client_for_scope(AddressScope::Outside)?,
+        );
         Ok(Clients { unrestricted, local, outside })
     }
 }

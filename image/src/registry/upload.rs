@@ -62,7 +62,7 @@ impl Repository {
 
     /// All tags, in the registry's order.
     pub(crate) async fn list_tags(&self) -> Result<Vec<String>, RegistryError> {
-        let (mut found, mut received) = (Vec::new(), 0);
+        let (mut all_tags, mut received_bytes) = (Vec::new(), 0);
         let mut path = None;
         for _ in 0..TAG_PAGES_MAX {
             let page_path = |transport: &Transport| {
@@ -71,26 +71,26 @@ impl Repository {
             let (transport, response) = self
                 .request_with_failover(Method::GET, page_path, &HeaderMap::new(), Some(Target::Tag("latest")))
                 .await?;
-            let next = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
+            let next_page = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
             let description = "list of tags";
             let body = transport.read_body(response, description, TAGS_BYTES_MAX).await?;
-            received += body.len();
-            if received > TAGS_BYTES_MAX {
+            received_bytes += body.len();
+            if received_bytes > TAGS_BYTES_MAX {
                 return Err(RegistryError::TooLarge {
                     host: transport.host(),
                     what: description,
                     bytes_max: TAGS_BYTES_MAX as u64,
                 });
             }
-            let broken =
+            let parse_error =
                 |error: serde_json::Error| RegistryError::Broken { host: transport.host(), reason: error.to_string() };
-            found.extend(serde_json::from_slice::<Tags>(&body).map_err(broken)?.tags.unwrap_or_default());
-            match next {
-                Some(next) => path = Some(next),
-                None => return Ok(found),
+            all_tags.extend(serde_json::from_slice::<Tags>(&body).map_err(parse_error)?.tags.unwrap_or_default());
+            match next_page {
+                Some(next_page) => path = Some(next_page),
+                None => return Ok(all_tags),
             }
         }
-        Ok(found)
+        Ok(all_tags)
     }
 }
 
@@ -106,22 +106,22 @@ impl PushTarget<'_> {
         let path = blob_path(self.transport, digest);
         match self.transport.request_api_path(Method::HEAD, &path, &HeaderMap::new()).await? {
             RequestOutcome::Good(_) => Ok(true),
-            RequestOutcome::Refused(refusal) if refusal.status == 404 => Ok(false),
-            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
+            RequestOutcome::Refused(error_response) if error_response.status == 404 => Ok(false),
+            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
     /// Starts an upload. The registry may ignore the request for a cross-repository mount.
     pub(crate) async fn start_upload(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
         let mut url = self.transport.api_url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
-        if let Some((digest, from)) = mount {
-            url.query_pairs_mut().append_pair("mount", &digest.to_string()).append_pair("from", from);
+        if let Some((digest, source_repository)) = mount {
+            url.query_pairs_mut().append_pair("mount", &digest.to_string()).append_pair("from", source_repository);
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
         match self.transport.request_with_retries(Method::POST, &url, &headers, None).await? {
             RequestOutcome::Good(response) if mount.is_some() && response.status() == 201 => Ok(Upload::Mounted),
             RequestOutcome::Good(response) => Ok(Upload::At(self.transport.location_header_url(&response)?)),
-            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
+            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
@@ -141,15 +141,17 @@ impl PushTarget<'_> {
             .await?
         {
             RequestOutcome::Good(_) => Ok(()),
-            RequestOutcome::Refused(refusal) if refusal.status == 413 && blob.size > UPLOAD_CHUNK_BYTES => {
+            RequestOutcome::Refused(error_response)
+                if error_response.status == 413 && blob.size > UPLOAD_CHUNK_BYTES =>
+            {
                 self.upload_chunked(blob, file, sent).await
             }
-            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
+            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
     async fn upload_chunked(&self, blob: &Descriptor, file: &Path, sent: &Arc<AtomicU64>) -> Result<(), RegistryError> {
-        let Upload::At(mut at) = self.start_upload(None).await? else { return Ok(()) };
+        let Upload::At(mut upload_url) = self.start_upload(None).await? else { return Ok(()) };
         let mut start = 0;
         while start < blob.size {
             let length = UPLOAD_CHUNK_BYTES.min(blob.size - start);
@@ -158,20 +160,20 @@ impl PushTarget<'_> {
             if let Ok(range) = HeaderValue::from_str(&format!("{start}-{}", start + length - 1)) {
                 headers.insert(CONTENT_RANGE, range);
             }
-            match self.transport.request_without_retries(Method::PATCH, &at, &headers, Some(&body)).await? {
-                RequestOutcome::Good(response) => at = self.transport.location_header_url(&response)?,
-                RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
+            match self.transport.request_without_retries(Method::PATCH, &upload_url, &headers, Some(&body)).await? {
+                RequestOutcome::Good(response) => upload_url = self.transport.location_header_url(&response)?,
+                RequestOutcome::Refused(error_response) => return Err(self.map_push_error(error_response)),
             }
             start += length;
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
         match self
             .transport
-            .request_without_retries(Method::PUT, &completion_url(&at, &blob.digest), &headers, None)
+            .request_without_retries(Method::PUT, &completion_url(&upload_url, &blob.digest), &headers, None)
             .await?
         {
             RequestOutcome::Good(_) => Ok(()),
-            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
+            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
@@ -189,10 +191,10 @@ impl PushTarget<'_> {
         let headers = HeaderMap::from_iter(media_type);
         let response = match self.transport.request_with_retries(Method::PUT, &url, &headers, Some(&body)).await? {
             RequestOutcome::Good(response) => response,
-            RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
+            RequestOutcome::Refused(error_response) => return Err(self.map_push_error(error_response)),
         };
-        let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        match stated {
+        let header_digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        match header_digest {
             Some(actual) if actual != *digest => {
                 let (host, description) = (self.transport.host(), "manifest");
                 Err(RegistryError::WrongDigest { host, what: description, expected: *digest, actual })
@@ -201,8 +203,8 @@ impl PushTarget<'_> {
         }
     }
 
-    fn map_push_error(&self, refusal: ErrorResponse) -> RegistryError {
-        match self.repository.map_error_response(self.transport, refusal, None) {
+    fn map_push_error(&self, error_response: ErrorResponse) -> RegistryError {
+        match self.repository.map_error_response(self.transport, error_response, None) {
             RegistryError::Denied { name, detail } => RegistryError::PushDenied { name, detail },
             other => other,
         }

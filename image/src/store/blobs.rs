@@ -23,7 +23,7 @@ impl ImageStore {
     /// Opens a raw blob for serving or unpacking; `None` if it is missing.
     ///
     /// # Errors
-    /// If it is there and cannot be opened.
+    /// The blob exists but cannot be opened.
     pub(crate) fn open_blob(&self, digest: &Digest) -> Result<Option<File>, StoreError> {
         let path = self.blob_path(digest);
         match File::open(&path) {
@@ -43,7 +43,7 @@ impl ImageStore {
     /// would replace a good blob.
     pub(crate) fn put_blob_if_missing(
         &self,
-        work: &WorkDir,
+        work_dir: &WorkDir,
         digest: &Digest,
         bytes: &[u8],
         durable: bool,
@@ -52,9 +52,9 @@ impl ImageStore {
             return Ok(());
         }
         verify_digest(digest, bytes)?;
-        let temporary = work.path().join(format!("small-{}", digest.hex()));
-        fs::write(&temporary, bytes).during("write", &temporary)?;
-        self.move_file_into_blobs(digest, &temporary, durable)
+        let temp_path = work_dir.path().join(format!("small-{}", digest.hex()));
+        fs::write(&temp_path, bytes).during("write", &temp_path)?;
+        self.move_file_into_blobs(digest, &temp_path, durable)
     }
 
     /// Renames a verified file into the blob store. Without `durable` it can be lost on power failure; it is verified

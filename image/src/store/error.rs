@@ -170,7 +170,7 @@ impl StoreError {
     pub fn is_retryable(&self) -> bool {
         match self {
             StoreError::Pinned { .. } => true,
-            // Disk space may be freed.
+            // A full disk is retryable, because space may be freed.
             StoreError::Io { source, .. } => is_disk_full(source),
             _ => false,
         }

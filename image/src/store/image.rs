@@ -19,7 +19,7 @@ pub struct Image {
     pub repo_digests: Vec<Reference>,
     /// The digest of its manifest, if it came from a registry.
     pub manifest: Option<Digest>,
-    /// The image that it was committed from, while that is in the store.
+    /// The image that this image was committed from, if that parent is still in the store.
     pub parent: Option<ImageId>,
     /// The architecture, as a GOARCH name.
     pub architecture: String,
@@ -27,7 +27,7 @@ pub struct Image {
     pub os: String,
     /// Variant of the architecture.
     pub variant: Option<String>,
-    /// Further platforms, from the indexes it was pulled by: builders sometimes omit them from the config.
+    /// Additional platforms for which the pulled image indexes list this image. Builders sometimes omit them from the config.
     pub listed_for: BTreeSet<Platform>,
     /// When the image was built.
     pub created: Option<jiff::Timestamp>,
@@ -59,8 +59,9 @@ pub struct Layer {
 impl Image {
     /// Returns the working directory for the overlay mount, and the `lowerdir` entries relative to it, topmost first.
     ///
-    /// The names are short because all options of mount(2) together must fit into one page. An image
-    /// without layers gives none, and overlayfs needs one: use an empty directory then.
+    /// The overlayfs lower directories, as a base directory and names within it. The names are short because all options of mount(2)
+    /// together must fit into one page. An image without layers has no names. overlayfs needs at least one lower directory, so use an empty
+    /// directory then.
     #[must_use]
     pub fn overlay_lowers(&self) -> (PathBuf, Vec<String>) {
         let mut names: Vec<String> = Vec::with_capacity(self.layers.len());

@@ -91,14 +91,14 @@ impl Index {
         if hex.is_empty() || !hex.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
             return Lookup::Nothing;
         }
-        let begins_so = |id: &&ImageId| {
+        let matches_prefix = |id: &&ImageId| {
             algorithm.is_none_or(|algorithm| algorithm == id.0.algorithm()) && id.0.hex().starts_with(hex)
         };
-        let matches: Vec<ImageId> = self.images.keys().filter(begins_so).copied().collect();
+        let matches: Vec<ImageId> = self.images.keys().filter(matches_prefix).copied().collect();
         match matches.as_slice() {
             [] => Lookup::Nothing,
             [id] => Lookup::ById(*id),
-            many => Lookup::Ambiguous(many.len()),
+            ambiguous => Lookup::Ambiguous(ambiguous.len()),
         }
     }
 
@@ -121,19 +121,19 @@ impl Index {
 
     /// The names of an image: tags first, then digests.
     pub(crate) fn references_of_image(&self, id: &ImageId) -> Vec<Reference> {
-        let of_image =
+        let image_references =
             || self.references.iter().filter(|(_, image_id)| *image_id == id).map(|(reference, _)| reference);
-        let tags = of_image().filter(|reference| reference.digest().is_none());
-        let digests = of_image().filter(|reference| reference.digest().is_some());
+        let tags = image_references().filter(|reference| reference.digest().is_none());
+        let digests = image_references().filter(|reference| reference.digest().is_some());
         tags.chain(digests).cloned().collect()
     }
 }
 
 /// Whether an image has one tag at most, and all its names are in one repository.
 pub(crate) fn is_single_repository(names: &[Reference]) -> bool {
-    let tags = names.iter().filter(|name| name.digest().is_none()).count();
+    let tag_count = names.iter().filter(|name| name.digest().is_none()).count();
     let repositories: BTreeSet<String> = names.iter().map(Reference::name).collect();
-    tags <= 1 && repositories.len() <= 1
+    tag_count <= 1 && repositories.len() <= 1
 }
 
 #[cfg(test)]

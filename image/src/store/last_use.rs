@@ -1,7 +1,7 @@
 //! Records when each image was last used, for least-recently-used garbage collection.
 //!
-//! The time is the ctime of the image's configuration blob: updating it needs no free block or inode, and images of earlier
-//! releases have one too. Anything else that changes the ctime only keeps the image longer.
+//! The time is the ctime of the image's configuration blob. Updating a ctime needs no free block or inode, and also works for images stored
+//! by earlier releases. Anything else that changes the ctime only keeps the image longer.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -30,9 +30,10 @@ impl ImageStore {
         Ok(())
     }
 
-    /// The caller holds the store's lock. A failure, as on a read-only file system, does not keep the image from being used.
+    /// Updates the image's last-use time. The caller holds the store's lock. A failure, such as on a read-only file system, does not
+    /// prevent using the image.
     pub(super) fn record_use(&self, id: &ImageId) {
-        // The mtime belongs to `last_checked_at`.
+        // Leave the mtime unchanged, because it stores `last_checked_at`.
         let times = Timestamps {
             last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_NOW },
             last_modification: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },

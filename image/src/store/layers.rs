@@ -54,8 +54,8 @@ impl ImageStore {
         self.read_layer_record(diff_id).ok().flatten().map(|record| record.blob)
     }
 
-    /// The blobs that hold an image's layers. A push may repack a layer at any time, and a removal then deletes the old
-    /// blob, so a reader must hold these first and check afterwards which exist.
+    /// The blobs that hold an image's layers. A push may repack a layer at any time, and a removal then deletes the old blob. A reader must
+    /// therefore protect these blobs from garbage collection first, and then check which of them exist.
     pub(crate) fn layer_archives(&self, image: &Image) -> BTreeSet<Digest> {
         image.layers.iter().filter_map(|layer| self.layer_blob_digest(&layer.diff_id)).collect()
     }
@@ -119,7 +119,8 @@ impl ImageStore {
         let path = staged.join(RECORD);
         store(&path, &record, Durability::Volatile)?;
         if target.exists() {
-            // Left by a power failure or disk damage. It is not mounted, as no image could be loaded with it.
+            // An existing target directory was left by a power failure or disk damage. It is not mounted, because no image could be loaded
+            // with it.
             super::lease::remove_tree(&target)?;
         }
         fs::rename(staged, &target).during("create", &target)
@@ -131,13 +132,13 @@ impl ImageStore {
         let _lock = self.lock_for_index_write()?;
         let Some(mut record) = self.read_layer_record(diff_id)? else { return Ok(()) };
         self.move_file_into_blobs(&blob, file, true)?;
-        let old = std::mem::replace(&mut record.blob, blob);
+        let old_blob = std::mem::replace(&mut record.blob, blob);
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         store(&path, &record, Durability::Whole)?;
         let mut index = self.read_index()?;
         let local_images = index.images.values_mut().filter(|image| image.manifest.is_none());
         for image in local_images.filter(|image| image.layers.contains(diff_id)) {
-            image.blobs.remove(&old);
+            image.blobs.remove(&old_blob);
             image.blobs.insert(blob);
         }
         self.write_index(&index)

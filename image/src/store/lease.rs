@@ -36,7 +36,7 @@ pub(crate) struct WorkDir {
 
 impl WorkDir {
     /// Creates a work directory under `parent`. The caller holds the store's lock, shared or exclusive.
-    pub(crate) fn create(parent: &Path, holds: &GcRoots) -> Result<WorkDir, StoreError> {
+    pub(crate) fn create(parent: &Path, gc_roots: &GcRoots) -> Result<WorkDir, StoreError> {
         let path = tempfile::Builder::new()
             .prefix("")
             .rand_bytes(12)
@@ -45,9 +45,9 @@ impl WorkDir {
             .keep();
         let lock_path = path.join(LOCK);
         let lock = FileLock::exclusive(&lock_path)?;
-        let work = WorkDir { path, _lock: lock };
-        work.set_gc_roots(holds)?;
-        Ok(work)
+        let work_dir = WorkDir { path, _lock: lock };
+        work_dir.set_gc_roots(gc_roots)?;
+        Ok(work_dir)
     }
 
     /// Replaces the set protected from garbage collection. The caller holds the store's lock.
@@ -70,8 +70,8 @@ impl Drop for WorkDir {
     }
 }
 
-/// Keeps an image and its layers on disk until dropped, even if another command removes the image. It locks an existing
-/// file, because one is taken for every container.
+/// Keeps an image and its layers on disk until dropped, even if another command removes the image. A lease only locks an existing file,
+/// because every container takes a lease.
 #[derive(Debug)]
 pub struct Lease {
     pub(crate) _lock: FileLock,
@@ -79,21 +79,21 @@ pub struct Lease {
 
 /// Returns everything that running processes protect, and the directories left by dead ones.
 pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), StoreError> {
-    let (mut protected, mut dead) = (GcRoots::default(), Vec::new());
+    let (mut protected, mut stale_dirs) = (GcRoots::default(), Vec::new());
     for entry in fs::read_dir(parent).during("list", parent)? {
         let path = entry.during("list", parent)?.path();
         let lock_path = path.join(LOCK);
         if !lock_path.exists() || matches!(FileLock::attempt_existing(&lock_path), Ok(Some(_))) {
-            dead.push(path);
+            stale_dirs.push(path);
             continue;
         }
         let Ok(json) = fs::read(path.join(HOLDS)) else { continue };
-        let Ok(holds) = serde_json::from_slice::<GcRoots>(&json) else { continue };
-        protected.images.extend(holds.images);
-        protected.blobs.extend(holds.blobs);
-        protected.layers.extend(holds.layers);
+        let Ok(gc_roots) = serde_json::from_slice::<GcRoots>(&json) else { continue };
+        protected.images.extend(gc_roots.images);
+        protected.blobs.extend(gc_roots.blobs);
+        protected.layers.extend(gc_roots.layers);
     }
-    Ok((protected, dead))
+    Ok((protected, stale_dirs))
 }
 
 /// Removes a directory recursively; it is not an error if another process already did.

@@ -15,12 +15,12 @@
 //!
 //! Invariants:
 //! - A blob or layer is renamed to its final name only when it is complete and verified.
-//! - An image is in index.json only once everything of it is in place, and on the disk.
+//! - An image is listed in `index.json` only once all its blobs and layers are installed and synced to disk.
 //! - Nothing is removed that index.json or a running process's work directory refers to.
 //! - No lock is held for long: unpacking and deleting trees happen outside of the store's lock.
 //!
-//! A process killed at any point leaves at most a work directory, a link without its layer, or blobs and
-//! layers without an image. The first is removed by the next pull, all of them by the next removal.
+//! A process killed at any point leaves at most a work directory, a link without its layer, or blobs and layers without an image. The next
+//! pull removes the work directory, and the next image removal cleans up all of these.
 
 mod blobs;
 mod error;
@@ -126,9 +126,9 @@ impl ImageStore {
         if !self.read_index()?.images.contains_key(id) {
             return Err(StoreError::NotFound { name: id.to_string() });
         }
-        let malformed = |source| ConfigError::Malformed { digest: id.0, source };
+        let malformed_error = |source| ConfigError::Malformed { digest: id.0, source };
         serde_json::from_slice(&self.config_bytes(id)?)
-            .map_err(|source| StoreError::Config { id: *id, source: malformed(source) })
+            .map_err(|source| StoreError::Config { id: *id, source: malformed_error(source) })
     }
 
     /// All images, the newest first. Damaged ones are left out, with a warning in the log.
@@ -189,8 +189,8 @@ impl ImageStore {
         let mut layers = Vec::with_capacity(document.diff_ids.len());
         for diff_id in &document.diff_ids {
             let layer = self.find_installed_layer(diff_id)?;
-            let reason = || format!("layer {diff_id} is missing");
-            layers.push(layer.ok_or_else(|| StoreError::Damaged { id: *id, reason: reason() })?);
+            let missing_layer_reason = || format!("layer {diff_id} is missing");
+            layers.push(layer.ok_or_else(|| StoreError::Damaged { id: *id, reason: missing_layer_reason() })?);
         }
         let (references, repo_digests) =
             index.references_of_image(id).into_iter().partition(|name| name.digest().is_none());
@@ -215,8 +215,8 @@ impl ImageStore {
     }
 
     pub(crate) fn config_bytes(&self, id: &ImageId) -> Result<Vec<u8>, StoreError> {
-        let missing = || StoreError::Damaged { id: *id, reason: "its configuration is missing".into() };
-        self.read_blob(&id.0, CONFIG_BYTES_MAX)?.ok_or_else(missing)
+        let missing_config_error = || StoreError::Damaged { id: *id, reason: "its configuration is missing".into() };
+        self.read_blob(&id.0, CONFIG_BYTES_MAX)?.ok_or_else(missing_config_error)
     }
 
     /// Adds an image to the index under the given names. All its blobs and layers must be installed.
@@ -322,9 +322,9 @@ impl ImageStore {
     /// Reads all images and names, including unsynced ones.
     fn read_index(&self) -> Result<Index, StoreError> {
         let mut index = self.read_durable_index()?;
-        if let Some(fresh) = self.read_unsynced_index()? {
-            index.images.extend(fresh.images);
-            index.references.extend(fresh.references);
+        if let Some(unsynced_index) = self.read_unsynced_index()? {
+            index.images.extend(unsynced_index.images);
+            index.references.extend(unsynced_index.references);
         }
         Ok(index)
     }
@@ -340,25 +340,25 @@ impl ImageStore {
         struct Versioned {
             version: u32,
         }
-        let malformed = |source| StoreError::MalformedIndex { path: path.clone(), source };
-        let Versioned { version } = serde_json::from_slice(&bytes).map_err(malformed)?;
+        let malformed_error = |source| StoreError::MalformedIndex { path: path.clone(), source };
+        let Versioned { version } = serde_json::from_slice(&bytes).map_err(malformed_error)?;
         if version > INDEX_VERSION {
             return Err(StoreError::NewerFormat { path, version });
         }
-        serde_json::from_slice(&bytes).map_err(malformed)
+        serde_json::from_slice(&bytes).map_err(malformed_error)
     }
 
-    /// Replaces the index by one that was read under the same lock.
+    /// Writes the index. The caller must have read `index` under the lock that it still holds.
     fn write_index(&self, index: &Index) -> Result<(), StoreError> {
-        let (path, fresh) = (self.index_path(), self.unsynced_index_path());
-        let has_fresh = fresh.exists();
+        let (path, unsynced_path) = (self.index_path(), self.unsynced_index_path());
+        let has_fresh = unsynced_path.exists();
         if has_fresh {
             self.sync_file_system()?;
         }
         let json = serde_json::to_vec_pretty(index).map_err(io::Error::from).during("write", &path)?;
         replace_with_reserve(&path, &json, 0o600, Durability::Whole)?;
         match has_fresh {
-            true => fs::remove_file(&fresh).during("remove", &fresh),
+            true => fs::remove_file(&unsynced_path).during("remove", &unsynced_path),
             false => Ok(()),
         }
     }
@@ -400,7 +400,7 @@ impl ImageStore {
         self.root.join("locks")
     }
 
-    /// The lock file that leases on an image hold shared. A removal either deletes it or finds it locked.
+    /// The file on which each lease of an image holds a shared lock. A removal either deletes the file or finds it locked.
     fn lease_path(&self, id: &ImageId) -> PathBuf {
         self.locks_directory().join(id.0.hex())
     }

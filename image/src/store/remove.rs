@@ -138,7 +138,7 @@ impl ImageStore {
         decide: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
     ) -> Result<Vec<Removed>, StoreError> {
         let lock = self.lock_for_index_write()?;
-        let (protected, dead) = lease::scan_work_dirs(&self.work_directory())?;
+        let (protected, stale_work_dirs) = lease::scan_work_dirs(&self.work_directory())?;
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
         let protected_images = protected.images.clone();
@@ -146,10 +146,10 @@ impl ImageStore {
             Removal { index, protected: protected_images, is_leased: &is_leased, in_use, force, done: Vec::new() };
         decide(self, &mut removal)?;
         self.write_index(&removal.index)?;
-        let garbage = self.collect_garbage(&removal.index, &protected, dead)?;
+        let garbage = self.collect_garbage(&removal.index, &protected, stale_work_dirs)?;
         drop(lock);
         garbage.delete();
-        // On a full disk, there may have been no room to reserve for the next removal until now.
+        // Reserve space for the next removal now, because on a full disk that may have been impossible before this one.
         if let Ok(metadata) = fs::metadata(self.index_path()) {
             reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
         }
@@ -159,34 +159,39 @@ impl ImageStore {
 
     /// Removes the work directories of dead processes. Cheap if there are none.
     pub(crate) fn remove_stale_work_dirs(&self) -> Result<(), StoreError> {
-        let dead = {
+        let stale_work_dirs = {
             let _lock = self.lock_exclusive()?;
             lease::scan_work_dirs(&self.work_directory())?.1
         };
-        dead.iter().try_for_each(|path| lease::remove_tree(path))
+        stale_work_dirs.iter().try_for_each(|path| lease::remove_tree(path))
     }
 
     /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
-    fn collect_garbage(&self, index: &Index, protected: &GcRoots, dead: Vec<PathBuf>) -> Result<Garbage, StoreError> {
-        let mut garbage = Garbage { trees: dead, layers: Vec::new() };
-        let layers: BTreeSet<Digest> =
+    fn collect_garbage(
+        &self,
+        index: &Index,
+        protected: &GcRoots,
+        stale_work_dirs: Vec<PathBuf>,
+    ) -> Result<Garbage, StoreError> {
+        let mut garbage = Garbage { trees: stale_work_dirs, layers: Vec::new() };
+        let needed_layers: BTreeSet<Digest> =
             index.images.values().flat_map(|record| &record.layers).chain(&protected.layers).copied().collect();
-        let blobs: BTreeSet<Digest> = index
+        let needed_blobs: BTreeSet<Digest> = index
             .images
             .iter()
             .flat_map(|(id, record)| record.blobs.iter().chain([&id.0]))
             .chain(&protected.blobs)
             .copied()
-            .chain(layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
+            .chain(needed_layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
             .collect();
-        let stored =
+        let stored_blobs =
             ["blobs/sha256", "blobs/sha512"].map(|directory| list_digest_named_entries(&self.root.join(directory)));
-        for (path, digest) in stored.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
-            if !blobs.contains(&digest) {
+        for (path, digest) in stored_blobs.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
+            if !needed_blobs.contains(&digest) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
-        self.collect_unused_layers(&layers, &mut garbage)?;
+        self.collect_unused_layers(&needed_layers, &mut garbage)?;
         for (path, _) in list_digest_named_entries(&self.locks_directory())? {
             if let Ok(Some(_lock)) = FileLock::attempt_existing(&path) {
                 fs::remove_file(&path).during("remove", &path)?;
@@ -196,9 +201,9 @@ impl ImageStore {
     }
 
     fn collect_unused_layers(&self, needed: &BTreeSet<Digest>, garbage: &mut Garbage) -> Result<(), StoreError> {
-        let links = self.links_directory();
-        for entry in fs::read_dir(&links).during("list", &links)? {
-            let path = entry.during("list", &links)?.path();
+        let links_dir = self.links_directory();
+        for entry in fs::read_dir(&links_dir).during("list", &links_dir)? {
+            let path = entry.during("list", &links_dir)?.path();
             let layer = fs::read_link(&path).ok().and_then(|target| diff_id_from_link_target(&target));
             if !layer.is_some_and(|layer| needed.contains(&layer)) {
                 fs::remove_file(&path).during("remove", &path)?;
@@ -209,10 +214,13 @@ impl ImageStore {
                 continue;
             }
             // Move it to an unowned work directory, so that a kill leaves garbage rather than half a layer.
-            let bin = tempfile::Builder::new().prefix("removed-").tempdir_in(self.work_directory());
-            match bin.and_then(|bin| fs::rename(&path, bin.path().join("layer")).map(|()| bin.keep())) {
-                Ok(bin) => garbage.trees.push(bin),
-                // There is no room even for a directory. Without its record, the rest does not count as a layer.
+            let trash_dir = tempfile::Builder::new().prefix("removed-").tempdir_in(self.work_directory());
+            match trash_dir
+                .and_then(|trash_dir| fs::rename(&path, trash_dir.path().join("layer")).map(|()| trash_dir.keep()))
+            {
+                Ok(trash_dir) => garbage.trees.push(trash_dir),
+                // The disk is too full even to create a directory. Once the layer's record is removed, its remaining files no longer count
+                // as a layer.
                 Err(error) if is_disk_full(&error) => {
                     remove_file(&path.join(RECORD))?;
                     lease::remove_tree(&path)?;
@@ -255,8 +263,8 @@ impl Removal<'_> {
             return Err(StoreError::ManyReferences { image: id.short() });
         }
         if let Some(conflict) = self.deletion_conflict(id) {
-            let soft = matches!(conflict, StoreError::UsedByStopped { .. });
-            if !(self.force && soft) {
+            let is_soft_conflict = matches!(conflict, StoreError::UsedByStopped { .. });
+            if !(self.force && is_soft_conflict) {
                 return Err(conflict);
             }
             names.iter().for_each(|name| self.untag(name));
@@ -308,11 +316,11 @@ fn short_container_id(container: &str) -> String {
 
 /// The entries of a directory whose names are digests.
 pub(super) fn list_digest_named_entries(directory: &Path) -> Result<Vec<(PathBuf, Digest)>, StoreError> {
-    let mut found = Vec::new();
+    let mut digest_entries = Vec::new();
     for entry in fs::read_dir(directory).during("list", directory)? {
         let entry = entry.during("list", directory)?;
         let digest = entry.file_name().to_str().and_then(Digest::from_hex);
-        found.extend(digest.map(|digest| (entry.path(), digest)));
+        digest_entries.extend(digest.map(|digest| (entry.path(), digest)));
     }
-    Ok(found)
+    Ok(digest_entries)
 }

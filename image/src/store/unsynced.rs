@@ -32,8 +32,8 @@ struct FileStamp(u64, i64, i64);
 
 impl FileStamp {
     fn from_path(path: &Path) -> Option<Self> {
-        let found = fs::metadata(path).ok()?;
-        Some(Self(found.ino(), found.mtime(), found.mtime_nsec()))
+        let metadata = fs::metadata(path).ok()?;
+        Some(Self(metadata.ino(), metadata.mtime(), metadata.mtime_nsec()))
     }
 }
 
@@ -50,9 +50,9 @@ impl ImageStore {
     /// The current version of the image list; `None` if there is none or it cannot be determined.
     #[must_use]
     pub fn index_version(&self) -> Option<IndexVersion> {
-        let (durable, fresh) =
+        let (durable, unsynced) =
             (FileStamp::from_path(&self.index_path()), FileStamp::from_path(&self.unsynced_index_path()));
-        (durable.is_some() || fresh.is_some()).then_some(IndexVersion { durable, fresh })
+        (durable.is_some() || unsynced.is_some()).then_some(IndexVersion { durable, fresh: unsynced })
     }
 
     /// Makes all images durable. Blocks until the disk has synced.
@@ -75,11 +75,11 @@ impl ImageStore {
     /// # Errors
     /// The same errors as [`ImageStore::make_durable`].
     pub fn make_image_durable(&self, id: &ImageId) -> Result<(), StoreError> {
-        let is_fresh = {
+        let is_unsynced = {
             let _lock = self.lock_shared()?;
-            self.read_unsynced_index()?.is_some_and(|fresh| fresh.images.contains_key(id))
+            self.read_unsynced_index()?.is_some_and(|unsynced| unsynced.images.contains_key(id))
         };
-        if is_fresh { self.make_durable() } else { Ok(()) }
+        if is_unsynced { self.make_durable() } else { Ok(()) }
     }
 
     /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::make_durable`].
@@ -100,11 +100,11 @@ impl ImageStore {
         index.images.extend(existing.map(|existing| (*id, existing)));
         index.insert_image(id, record, names);
         self.record_use(id);
-        let fresh = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
-        store(&self.unsynced_index_path(), &fresh, Durability::Volatile)?;
+        let unsynced = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
+        store(&self.unsynced_index_path(), &unsynced, Durability::Volatile)?;
         // Reserve space, or removal would fail on a full disk: it rewrites index.json with all these entries.
-        let all = serde_json::to_vec_pretty(&self.read_index()?).unwrap_or_default();
-        reserve(&self.index_path(), all.len());
+        let full_index_json = serde_json::to_vec_pretty(&self.read_index()?).unwrap_or_default();
+        reserve(&self.index_path(), full_index_json.len());
         Ok(())
     }
 
@@ -117,13 +117,13 @@ impl ImageStore {
             Err(error) => return Err(error).during("read", &path),
         };
         // After a power cut, the file may contain garbage.
-        let fresh = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
-        let holds = |fresh: &UnsyncedIndex| {
-            !fresh.boot.is_empty()
-                && fresh.boot == boot_id()
-                && fresh.beside == FileStamp::from_path(&self.index_path())
+        let unsynced = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
+        let is_valid = |unsynced: &UnsyncedIndex| {
+            !unsynced.boot.is_empty()
+                && unsynced.boot == boot_id()
+                && unsynced.beside == FileStamp::from_path(&self.index_path())
         };
-        Ok(fresh.filter(holds).map(|fresh| fresh.index))
+        Ok(unsynced.filter(is_valid).map(|unsynced| unsynced.index))
     }
 
     pub(super) fn unsynced_index_path(&self) -> PathBuf {

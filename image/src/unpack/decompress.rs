@@ -57,10 +57,10 @@ pub(crate) enum Decoded {
 /// Fails if the source cannot be read, or is compressed with something other than gzip or zstd.
 pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
     let mut source = BufReader::with_capacity(COMPRESSED_BUFFER_BYTES, source);
-    let mut start = Vec::with_capacity(6);
-    source.by_ref().take(6).read_to_end(&mut start).map_err(UnpackError::Decompress)?;
-    let source = Cursor::new(start.clone()).chain(source);
-    match start.as_slice() {
+    let mut magic_bytes = Vec::with_capacity(6);
+    source.by_ref().take(6).read_to_end(&mut magic_bytes).map_err(UnpackError::Decompress)?;
+    let source = Cursor::new(magic_bytes.clone()).chain(source);
+    match magic_bytes.as_slice() {
         [0x1f, 0x8b, ..] => Ok((Box::new(MultiGzDecoder::new(source)), false)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             let decoder = zstd::stream::read::Decoder::with_buffer(source).map_err(UnpackError::Decompress)?;
@@ -72,26 +72,26 @@ pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, boo
     }
 }
 
-/// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always` is set.
+/// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always_hash` is set.
 pub(crate) fn decompress_into_channel(
     source: impl Read,
     sender: &ChunkSender,
-    always: bool,
+    always_hash: bool,
 ) -> Result<Decoded, UnpackError> {
     let (mut decoder, is_plain) = decompress(source)?;
-    let mut hasher = (always || !is_plain).then(Hasher::new);
+    let mut hasher = (always_hash || !is_plain).then(Hasher::new);
     loop {
-        let mut piece = sender.empty.try_recv().unwrap_or_default();
-        piece.resize(CHUNK_BYTES, 0);
+        let mut chunk = sender.empty.try_recv().unwrap_or_default();
+        chunk.resize(CHUNK_BYTES, 0);
         let mut filled = 0;
         while filled < CHUNK_BYTES {
-            match decoder.read(&mut piece[filled..]) {
+            match decoder.read(&mut chunk[filled..]) {
                 Ok(0) => break,
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    let copy = io::Error::new(error.kind(), error.to_string());
-                    let _ = sender.full.send(Err(copy));
+                    let error_copy = io::Error::new(error.kind(), error.to_string());
+                    let _ = sender.full.send(Err(error_copy));
                     return Err(UnpackError::Decompress(error));
                 }
             }
@@ -99,11 +99,11 @@ pub(crate) fn decompress_into_channel(
         if filled == 0 {
             return Ok(hasher.map_or(Decoded::Plain, |hasher| Decoded::Complete(hasher.finish())));
         }
-        piece.truncate(filled);
+        chunk.truncate(filled);
         if let Some(hasher) = &mut hasher {
-            hasher.update(&piece);
+            hasher.update(&chunk);
         }
-        if sender.full.send(Ok(piece)).is_err() {
+        if sender.full.send(Ok(chunk)).is_err() {
             return Ok(Decoded::Abandoned);
         }
     }
@@ -116,10 +116,10 @@ impl BufRead for ChunkReader {
                 Ok(next) => next?,
                 Err(_) => Vec::new(),
             };
-            let used = std::mem::replace(&mut self.piece, next);
+            let consumed_chunk = std::mem::replace(&mut self.piece, next);
             self.position = 0;
-            if used.capacity() > 0 {
-                let _ = self.empty.send(used);
+            if consumed_chunk.capacity() > 0 {
+                let _ = self.empty.send(consumed_chunk);
             }
         }
         Ok(&self.piece[self.position..])

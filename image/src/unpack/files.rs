@@ -40,22 +40,22 @@ impl<R: BufRead> ArchiveFiles<R> {
                 return Err(UnpackError::Limit { reason: format!("it has more than {FILES_MAX} files") });
             }
             entry.owner()?;
-            let refused =
+            let entry_error =
                 |reason: &str| UnpackError::Refused { entry: display_name(&entry.path), reason: reason.into() };
-            let name = normalize_path(&entry.path).map_err(refused)?;
+            let name = normalize_path(&entry.path).map_err(entry_error)?;
             let target = match entry.kind {
                 Kind::Directory => continue,
                 Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
-                Kind::File if entry.sparse.is_some() => return Err(refused("it is sparse")),
+                Kind::File if entry.sparse.is_some() => return Err(entry_error("it is sparse")),
                 Kind::File => None,
-                Kind::HardLink => Some(normalize_path(&entry.link).map_err(refused)?),
+                Kind::HardLink => Some(normalize_path(&entry.link).map_err(entry_error)?),
                 Kind::Symlink => {
                     let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
                     let path = [directory.as_bytes(), &entry.link].join(&b'/');
-                    Some(normalize_path(&path).map_err(refused)?)
+                    Some(normalize_path(&path).map_err(entry_error)?)
                 }
                 Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
-                    return Err(refused("it is not a regular file"));
+                    return Err(entry_error("it is not a regular file"));
                 }
             };
             return Ok(Some(ListedFile { name, target, size: entry.size }));
@@ -74,9 +74,9 @@ impl<R: BufRead> Read for ArchiveFiles<R> {
 }
 
 /// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
-pub(crate) fn is_archive(start: &[u8]) -> bool {
-    match super::decompress(start) {
-        Ok((_, is_plain)) => !is_plain || Archive::new(start, Options::IMAGE).read_header().is_ok(),
+pub(crate) fn is_archive(initial_bytes: &[u8]) -> bool {
+    match super::decompress(initial_bytes) {
+        Ok((_, is_plain)) => !is_plain || Archive::new(initial_bytes, Options::IMAGE).read_header().is_ok(),
         Err(_) => true,
     }
 }

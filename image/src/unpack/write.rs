@@ -40,8 +40,9 @@ const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 
 /// Unpacks an archive into an empty directory, and returns the size of its files in bytes.
 pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackError> {
-    let opening = |source| UnpackError::Write { operation: "open the root for", entry: "/".into(), source };
-    let root = open_directory(fs::CWD, root.as_os_str().as_bytes()).map_err(io::Error::from).map_err(opening)?;
+    let open_root_error = |source| UnpackError::Write { operation: "open the root for", entry: "/".into(), source };
+    let root =
+        open_directory(fs::CWD, root.as_os_str().as_bytes()).map_err(io::Error::from).map_err(open_root_error)?;
     let mut writer = Writer {
         tree: Cursor::new(root.into(), Links::FollowUnlessAboveRoot, DEPTH_MAX),
         owners: Owners::detect_from_id_map(),
@@ -99,18 +100,18 @@ pub(super) fn path_components(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     if name.len() > PATH_BYTES_MAX {
         return Err("its name is too long");
     }
-    let mut steps = Vec::new();
+    let mut components = Vec::new();
     for step in name.split(|byte| *byte == b'/') {
         match step {
             b"" | b"." => {}
-            b".." => drop(steps.pop().ok_or("its name leads above the root")?),
-            step => steps.push(step),
+            b".." => drop(components.pop().ok_or("its name leads above the root")?),
+            step => components.push(step),
         }
     }
-    if steps.len() > DEPTH_MAX {
+    if components.len() > DEPTH_MAX {
         return Err("it is nested too deeply");
     }
-    Ok(steps)
+    Ok(components)
 }
 
 fn escape_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
@@ -272,15 +273,15 @@ impl Writer {
         file: &OwnedFd,
         length: u64,
     ) -> Result<(), UnpackError> {
-        archive.read_entry_data(length, |mut piece| {
+        archive.read_entry_data(length, |mut chunk| {
             if self.written >= self.next_check {
                 self.next_check = self.written + SPACE_CHECK_BYTES;
                 self.check_free_disk_space(entry)?;
             }
-            self.written += piece.len() as u64;
-            while !piece.is_empty() {
-                match rustix::io::write(file, piece) {
-                    Ok(count) => piece = &piece[count..],
+            self.written += chunk.len() as u64;
+            while !chunk.is_empty() {
+                match rustix::io::write(file, chunk) {
+                    Ok(count) => chunk = &chunk[count..],
                     Err(Errno::INTR) => {}
                     Err(errno) => return Err(self.write_or_disk_full_error("write", entry, errno)),
                 }
@@ -300,8 +301,8 @@ impl Writer {
     /// Free and total space, in bytes. File systems without a size of their own report none.
     fn disk_space(&self) -> Option<(u64, u64)> {
         let status = fs::fstatvfs(self.tree.root()).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(status.f_frsize);
-        (status.f_blocks > 0).then(|| (bytes(status.f_bavail), bytes(status.f_blocks)))
+        let to_bytes = |blocks: u64| blocks.saturating_mul(status.f_frsize);
+        (status.f_blocks > 0).then(|| (to_bytes(status.f_bavail), to_bytes(status.f_blocks)))
     }
 
     fn write_or_disk_full_error(&self, operation: &'static str, entry: &Entry, errno: Errno) -> UnpackError {
@@ -313,35 +314,35 @@ impl Writer {
     }
 
     fn write_hard_link(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let target = || format!("its hard link target {:?}", display_name(&entry.link));
-        let path =
-            path_components(&entry.link).map_err(|_| escape_error(&entry.path, target() + " is above the root"))?;
+        let describe_target = || format!("its hard link target {:?}", display_name(&entry.link));
+        let path = path_components(&entry.link)
+            .map_err(|_| escape_error(&entry.path, describe_target() + " is above the root"))?;
         let Some((target_name, target_parents)) = path.split_last() else {
-            return Err(rejected_entry_error(&entry.path, target() + " is the root"));
+            return Err(rejected_entry_error(&entry.path, describe_target() + " is the root"));
         };
-        let missing = || escape_error(&entry.path, target() + " is not in the layer");
+        let missing_target_error = || escape_error(&entry.path, describe_target() + " is not in the layer");
         let target_parent = match self.tree.open_directory(&target_parents.join(&b'/'), false) {
             Ok(parent) => parent.try_clone(),
-            Err(ResolveError::NotFound | ResolveError::NotDirectory(_)) => return Err(missing()),
+            Err(ResolveError::NotFound | ResolveError::NotDirectory(_)) => return Err(missing_target_error()),
             Err(error) => {
                 return Err(match escape_reason(&error) {
-                    Some(reason) => escape_error(&entry.path, format!("{}: {reason}", target())),
+                    Some(reason) => escape_error(&entry.path, format!("{}: {reason}", describe_target())),
                     None => walk_error(&entry.path, error),
                 });
             }
         };
-        let failed = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
-        let target_parent = target_parent.map_err(failed)?;
+        let link_error = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
+        let target_parent = target_parent.map_err(link_error)?;
         let parent = self.walk_to_parent_directory(entry, parents)?;
-        let identity = |directory: BorrowedFd<'_>, name: &[u8]| {
+        let file_id = |directory: BorrowedFd<'_>, name: &[u8]| {
             let status = fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
             Some((status.st_dev, status.st_ino, status.st_mode))
         };
-        let Some(found) = identity(target_parent.as_fd(), target_name) else { return Err(missing()) };
-        if FileType::from_raw_mode(found.2) == FileType::Directory {
-            return Err(rejected_entry_error(&entry.path, target() + " is a directory"));
+        let Some(target_id) = file_id(target_parent.as_fd(), target_name) else { return Err(missing_target_error()) };
+        if FileType::from_raw_mode(target_id.2) == FileType::Directory {
+            return Err(rejected_entry_error(&entry.path, describe_target() + " is a directory"));
         }
-        if identity(parent, name) == Some(found) {
+        if file_id(parent, name) == Some(target_id) {
             return Ok(());
         }
         let link = || fs::linkat(&target_parent, *target_name, parent, name, AtFlags::empty());
@@ -410,8 +411,8 @@ fn write_error(operation: &'static str, entry: &Entry, errno: Errno) -> UnpackEr
 
 /// The kernel returns only EINVAL for an owner that is not mapped in the user namespace; this explains it.
 fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
-    let is_known = |(uid, gid)| IdMap::of_users().contains(uid) && IdMap::of_groups().contains(gid);
-    if errno != Errno::INVAL || entry.owner().is_ok_and(is_known) {
+    let is_mapped = |(uid, gid)| IdMap::of_users().contains(uid) && IdMap::of_groups().contains(gid);
+    if errno != Errno::INVAL || entry.owner().is_ok_and(is_mapped) {
         return errno.into();
     }
     io::Error::other(format!(

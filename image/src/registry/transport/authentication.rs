@@ -30,8 +30,8 @@ struct Token {
 }
 
 impl Transport {
-    /// Gets a new `Authorization` header if `response` calls for one. Returns whether the request should be sent again.
-    /// `generation` is that of the header which the request had.
+    /// Gets a new `Authorization` header if `response` requires one. Returns whether the request should be sent again. `generation`
+    /// identifies the header that the request was sent with.
     pub(super) async fn authenticate(&self, response: &Response, generation: u64) -> Result<bool, RegistryError> {
         let status = response.status().as_u16();
         if !(matches!(status, 401 | 403) || (status == 404 && self.credentials.is_some())) {
@@ -39,22 +39,23 @@ impl Transport {
         }
         let mut session = self.session.lock().await;
         if session.generation != generation {
-            // A concurrent request has renewed it.
+            // A concurrent request has already renewed the `Authorization` header.
             return Ok(true);
         }
         let mut challenges = parse_challenges(response);
         if challenges.is_empty() && session.header.is_none() && !std::mem::replace(&mut session.has_pinged, true) {
-            // Some registries hide private repositories from anonymous clients, and send their challenge only here.
+            // Some registries hide private repositories from anonymous clients, and send their challenge only in the response to `/v2/`.
             let base = ScopedUrl { url: self.api_url("")?, reach: AddressScope::Anywhere };
-            let ping = self.send_following_redirects(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
-            let ping = ping.filter(|ping| ping.url().origin() == base.url.origin());
-            challenges = ping.as_ref().map(parse_challenges).unwrap_or_default();
+            let ping_response =
+                self.send_following_redirects(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
+            let ping_response = ping_response.filter(|ping_response| ping_response.url().origin() == base.url.origin());
+            challenges = ping_response.as_ref().map(parse_challenges).unwrap_or_default();
         }
         let bearer_challenge = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
         let header = match (bearer_challenge, &self.credentials) {
             (Some(Challenge::Bearer { realm, service, scope }), _) => {
-                let reach = AddressScope::for_response_from(response.remote_addr());
-                let server = ScopedUrl { url: self.validate_realm(realm)?, reach };
+                let address_scope = AddressScope::for_response_from(response.remote_addr());
+                let server = ScopedUrl { url: self.validate_realm(realm)?, reach: address_scope };
                 bearer_header(&self.fetch_token(server, service.as_deref(), scope.as_deref()).await?)
             }
             (_, Some(credentials)) if challenges.contains(&Challenge::Basic) && session.header.is_none() => {
@@ -70,16 +71,17 @@ impl Transport {
 
     /// Validates the realm of a challenge.
     fn validate_realm(&self, realm: &str) -> Result<Url, RegistryError> {
-        let bad = |reason: String| RegistryError::Challenge { host: self.host(), reason };
-        let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is not a valid URL")))?;
+        let challenge_error = |reason: String| RegistryError::Challenge { host: self.host(), reason };
+        let url =
+            Url::parse(realm).map_err(|_| challenge_error(format!("its token server {realm:?} is not a valid URL")))?;
         if !matches!(url.scheme(), "https" | "http") {
-            return Err(bad(format!("its token server {realm:?} is not an http or https URL")));
+            return Err(challenge_error(format!("its token server {realm:?} is not an http or https URL")));
         }
         if self.credentials.is_some() && url.scheme() == "http" && !self.is_insecure() {
-            return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));
+            return Err(challenge_error(format!("its token server {realm:?} would be sent the password unencrypted")));
         }
         check_target_url(&self.api_url("")?, &url)
-            .map_err(|reason| bad(format!("its token server {realm:?} is refused: {reason}")))?;
+            .map_err(|reason| challenge_error(format!("its token server {realm:?} is refused: {reason}")))?;
         Ok(url)
     }
 
@@ -109,12 +111,13 @@ impl Transport {
         let account = user.map(|user| ("account", user.username.as_str()));
         let scopes = scopes.into_iter().map(|scope| ("scope", scope));
         server.url.query_pairs_mut().extend_pairs(service.into_iter().chain(scopes).chain(account));
-        let basic = user.and_then(|user| sensitive_header(&format!("Basic {}", user.to_basic_auth())));
-        let response = self.send_following_redirects(&Method::GET, &server, &HeaderMap::new(), basic, None).await?;
+        let basic_auth_header = user.and_then(|user| sensitive_header(&format!("Basic {}", user.to_basic_auth())));
+        let response =
+            self.send_following_redirects(&Method::GET, &server, &HeaderMap::new(), basic_auth_header, None).await?;
         self.read_token(&Method::GET, response).await
     }
 
-    /// The form holds a secret, so only redirects within the token server are followed.
+    /// Posts the refresh token to the token server. The form data holds a secret, so only redirects within the token server are followed.
     async fn post_refresh_token(
         &self,
         server: &ScopedUrl,
@@ -133,8 +136,8 @@ impl Transport {
             let request = body.attach_to_request(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"));
             let response = self.send_with_timeout(request, "a token", None).await?;
             match self.location_header_url(&response) {
-                Ok(next) if response.status().is_redirection() && next.url.origin() == server.url.origin() => {
-                    scoped_url = next
+                Ok(next_url) if response.status().is_redirection() && next_url.url.origin() == server.url.origin() => {
+                    scoped_url = next_url
                 }
                 _ => return Ok(response),
             }
@@ -145,15 +148,18 @@ impl Transport {
     async fn read_token(&self, method: &Method, response: Response) -> Result<String, RegistryError> {
         let (status, url) = (response.status().as_u16(), response.url().clone());
         if matches!(status, 401 | 403) {
-            let refusal = self.read_error_response(method, &url, response).await;
-            let detail =
-                if refusal.detail.is_empty() { "incorrect username or password".into() } else { refusal.detail };
+            let error_response = self.read_error_response(method, &url, response).await;
+            let detail = if error_response.detail.is_empty() {
+                "incorrect username or password".into()
+            } else {
+                error_response.detail
+            };
             return Err(RegistryError::Unauthorized { host: self.host(), detail });
         }
         if !(200..300).contains(&status) {
-            let mut refusal = self.read_error_response(method, &url, response).await;
-            refusal.request = format!("its token server's {}", refusal.request);
-            return Err(self.status_error(refusal));
+            let mut error_response = self.read_error_response(method, &url, response).await;
+            error_response.request = format!("its token server's {}", error_response.request);
+            return Err(self.status_error(error_response));
         }
         let body = self.read_body(response, "token", TOKEN_BYTES_MAX).await?;
         let token: Option<Token> = serde_json::from_slice(&body).ok();
