@@ -11,58 +11,68 @@ use std::fmt::Write;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-/// The protobuf definitions of earlier releases, oldest first. A release that adds to the state adds its predecessor's
-/// here.
+/// The protobuf definitions of earlier releases, oldest first. A release that extends the swarm's state must add the previous release's
+/// definitions here.
 const EARLIER_RELEASES: [&str; 3] =
     ["tests/formats/first/wire", "tests/formats/second/wire", "tests/formats/third/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let pool = |directory| {
+    let load_pool = |directory| {
         Ok::<_, Box<dyn Error>>(DescriptorPool::from_file_descriptor_set(protox::compile(
             ["node.proto"],
             [directory],
         )?)?)
     };
-    let earlier = EARLIER_RELEASES.into_iter().map(pool).collect::<Result<Vec<_>, _>>()?;
-    let levels = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
-    std::fs::write(levels, generate_schema_tables(&pool("proto")?, &earlier)?)?;
+    let earlier_pools = EARLIER_RELEASES.into_iter().map(load_pool).collect::<Result<Vec<_>, _>>()?;
+    let levels_path = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
+    std::fs::write(levels_path, generate_schema_tables(&load_pool("proto")?, &earlier_pools)?)?;
     Ok(())
 }
 
 /// The tables of `src/store/schema_version.rs`: every message that a transaction can hold, with the release that first knew each field.
-fn generate_schema_tables(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String, Box<dyn Error>> {
-    let first = now.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
-    let mut found = vec![first];
-    let mut indexes = BTreeMap::from([(found[0].full_name().to_owned(), 0)]);
-    let mut text = format!("pub(crate) const LEVEL: u32 = {};\nstatic MESSAGES: &[Message] = &[\n", earlier.len());
-    let mut at = 0;
-    while let Some(message) = found.get(at).cloned() {
-        at += 1;
+fn generate_schema_tables(
+    current_pool: &DescriptorPool,
+    earlier_pools: &[DescriptorPool],
+) -> Result<String, Box<dyn Error>> {
+    let root_message =
+        current_pool.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
+    let mut message_queue = vec![root_message];
+    let mut indexes = BTreeMap::from([(message_queue[0].full_name().to_owned(), 0)]);
+    let mut text =
+        format!("pub(crate) const LEVEL: u32 = {};\nstatic MESSAGES: &[Message] = &[\n", earlier_pools.len());
+    let mut queue_index = 0;
+    while let Some(message) = message_queue.get(queue_index).cloned() {
+        queue_index += 1;
         writeln!(text, "    Message {{ name: {:?}, fields: &[", message.name())?;
         for field in message.fields() {
             let kind = match field.kind() {
                 Kind::Message(inner) => {
-                    let index = *indexes.entry(inner.full_name().to_owned()).or_insert(found.len());
-                    if index == found.len() {
-                        found.push(inner);
+                    let index = *indexes.entry(inner.full_name().to_owned()).or_insert(message_queue.len());
+                    if index == message_queue.len() {
+                        message_queue.push(inner);
                     }
                     format!("Kind::Message({index})")
                 }
                 Kind::Enum(values) => {
-                    let since = |number| {
-                        let knows =
+                    let first_release = |number| {
+                        let find_value =
                             |pool: &DescriptorPool| pool.get_enum_by_name(values.full_name())?.get_value(number);
-                        earlier.iter().position(|pool| knows(pool).is_some()).unwrap_or(earlier.len())
+                        earlier_pools.iter().position(|pool| find_value(pool).is_some()).unwrap_or(earlier_pools.len())
                     };
-                    let values: Vec<_> = values.values().map(|value| (value.number(), since(value.number()))).collect();
+                    let values: Vec<_> =
+                        values.values().map(|value| (value.number(), first_release(value.number()))).collect();
                     format!("Kind::Enum(&{values:?})")
                 }
                 _ => "Kind::Value".to_owned(),
             };
-            let since = earlier.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier.len());
+            let first_release =
+                earlier_pools.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier_pools.len());
             let (number, name) = (field.number(), field.name());
-            writeln!(text, "        Field {{ number: {number}, name: {name:?}, since: {since}, kind: {kind} }},")?;
+            writeln!(
+                text,
+                "        Field {{ number: {number}, name: {name:?}, since: {first_release}, kind: {kind} }},"
+            )?;
         }
         writeln!(text, "    ] }},")?;
     }

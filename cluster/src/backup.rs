@@ -33,7 +33,7 @@ pub struct Description {
     pub version: u64,
     /// When it was saved, nanoseconds since the epoch.
     pub saved_at_ns: i64,
-    /// The release that saved it.
+    /// The skep version that saved the snapshot.
     pub release: String,
     /// Number of nodes.
     pub nodes: usize,
@@ -81,24 +81,24 @@ pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i
         tasks: view.tasks().len(),
         sha256: String::new(),
     };
-    let internal = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());
+    let internal_error = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());
     let ciphertext = parse_snapshot_key(key_bytes)?
         .encrypt(MAGIC, view.to_snapshot().encode_to_vec())
-        .map_err(|error| internal(&error))?;
+        .map_err(|error| internal_error(&error))?;
     description.sha256 = sha256_hex(&ciphertext);
-    let description = serde_json::to_vec(&description).map_err(|error| internal(&error))?;
-    let length = u32::try_from(description.len()).map_err(|error| internal(&error))?;
+    let description = serde_json::to_vec(&description).map_err(|error| internal_error(&error))?;
+    let length = u32::try_from(description.len()).map_err(|error| internal_error(&error))?;
     Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &ciphertext].concat())
 }
 
 /// The description and the encrypted state, after verifying the checksum.
 fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
     let rest = file.strip_prefix(MAGIC).ok_or_else(|| corrupt_error("the file header is not recognized"))?;
-    let parts = rest.split_at_checked(4).and_then(|(length, rest)| {
+    let sections = rest.split_at_checked(4).and_then(|(length, rest)| {
         let length = u32::from_le_bytes(length.try_into().ok()?);
         rest.split_at_checked(usize::try_from(length).ok()?)
     });
-    let (description, ciphertext) = parts.ok_or_else(|| corrupt_error("the file is truncated"))?;
+    let (description, ciphertext) = sections.ok_or_else(|| corrupt_error("the file is truncated"))?;
     let description: Description =
         serde_json::from_slice(description).map_err(|_| corrupt_error("its description cannot be read"))?;
     if sha256_hex(ciphertext) != description.sha256 {
@@ -124,10 +124,10 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 /// The same errors as [`describe`].
 pub(crate) fn decrypt_snapshot(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
     let (_, ciphertext) = split_and_verify(file)?;
-    let plain = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);
-    let plain = plain.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
+    let plaintext = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);
+    let plaintext = plaintext.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =
-        crate::raft::read_whole(&plain).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
+        crate::raft::read_whole(&plaintext).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
     Ok(View::from_snapshot(snapshot))
 }
 

@@ -53,17 +53,17 @@ pub(crate) fn page_of_tasks<'a>(
     tasks: impl Iterator<Item = &'a Arc<model::Task>>,
     after: Option<&str>,
 ) -> ListTasksResponse {
-    let is_left = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
-    let mut remaining: Vec<&Arc<model::Task>> = tasks.filter(is_left).collect();
+    let is_after_cursor = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
+    let mut remaining: Vec<&Arc<model::Task>> = tasks.filter(is_after_cursor).collect();
     remaining.sort_unstable_by_key(|task| &task.id);
-    let mut budget = if after.is_some() { PART_BYTES } else { usize::MAX };
+    let mut byte_budget = if after.is_some() { PART_BYTES } else { usize::MAX };
     let mut page: Vec<Task> = Vec::new();
     for task in &remaining {
-        if budget == 0 {
+        if byte_budget == 0 {
             break;
         }
         let task = Task::from(model::Task::clone(task));
-        budget = budget.saturating_sub(task.encoded_len());
+        byte_budget = byte_budget.saturating_sub(task.encoded_len());
         page.push(task);
     }
     ListTasksResponse { more: page.len() < remaining.len(), tasks: page }
@@ -77,32 +77,32 @@ pub(crate) fn split_responses<T: Chunked>(responses: ResponseStream<T>) -> Respo
         .boxed()
 }
 
-fn into_chunks<T: Chunked>(mut part: T) -> Vec<T> {
-    let (mut parts, mut budget) = (Vec::new(), PART_BYTES);
-    for task in mem::take(part.tasks()) {
+fn into_chunks<T: Chunked>(mut chunk: T) -> Vec<T> {
+    let (mut chunks, mut budget) = (Vec::new(), PART_BYTES);
+    for task in mem::take(chunk.tasks()) {
         if budget == 0 {
-            *part.more() = true;
-            parts.push(mem::take(&mut part));
+            *chunk.more() = true;
+            chunks.push(mem::take(&mut chunk));
             budget = PART_BYTES;
         }
         budget = budget.saturating_sub(task.encoded_len());
-        part.tasks().push(task);
+        chunk.tasks().push(task);
     }
-    parts.push(part);
-    parts
+    chunks.push(chunk);
+    chunks
 }
 
 /// Reassembles the responses that [`split_responses`] divided. A response whose last chunk never arrives is dropped.
-pub(crate) fn reassemble_responses<T: Chunked>(parts: ResponseStream<T>) -> ResponseStream<T> {
-    let next = |mut parts: ResponseStream<T>| async move {
-        let Some(mut response) = parts.try_next().await? else { return Ok(None) };
+pub(crate) fn reassemble_responses<T: Chunked>(chunks: ResponseStream<T>) -> ResponseStream<T> {
+    let next_response = |mut chunks: ResponseStream<T>| async move {
+        let Some(mut response) = chunks.try_next().await? else { return Ok(None) };
         while *response.more() {
-            let Some(part) = parts.try_next().await? else { return Ok(None) };
-            response.add(part);
+            let Some(chunk) = chunks.try_next().await? else { return Ok(None) };
+            response.add(chunk);
         }
-        Ok::<_, Error>(Some((response, parts)))
+        Ok::<_, Error>(Some((response, chunks)))
     };
-    stream::try_unfold(parts, next).boxed()
+    stream::try_unfold(chunks, next_response).boxed()
 }
 
 #[cfg(test)]

@@ -119,18 +119,19 @@ impl Client {
     /// unreachable.
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
         // Open the first connection here, to distinguish errors that tonic would report alike.
-        let mut first = match UnixStream::connect(socket).await {
+        let mut initial_stream = match UnixStream::connect(socket).await {
             Ok(stream) => Some(stream),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
                 return Err(ClientError::NotRunning);
             }
             Err(source) => return Err(ClientError::Connect { path: socket.to_owned(), source }),
         };
-        let (path, pid) = (socket.to_owned(), first.as_ref().and_then(|stream| stream.peer_cred().ok()?.pid()));
+        let (path, pid) =
+            (socket.to_owned(), initial_stream.as_ref().and_then(|stream| stream.peer_cred().ok()?.pid()));
         let connector = tower::service_fn(move |_: Uri| {
-            let (first, path) = (first.take(), path.clone());
+            let (initial_stream, path) = (initial_stream.take(), path.clone());
             async move {
-                match first {
+                match initial_stream {
                     Some(stream) => Ok(TokioIo::new(stream)),
                     None => UnixStream::connect(path).await.map(TokioIo::new),
                 }
@@ -271,7 +272,7 @@ calls! {
     control_api_client get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     /// Creates a join token with limits.
     control_api_client create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
-    /// Revokes such a token.
+    /// Revokes a join token with limits.
     control_api_client remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
     /// Lists all nodes.
     control_api_client list_nodes(ListNodesRequest) -> ListNodesResponse;
@@ -292,7 +293,7 @@ calls! {
     /// Removes a service.
     control_api_client remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
     control_api_client rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
-    /// Dry run: why changes would be rejected, and what changes of secrets and configs would replace.
+    /// Dry run: reports why changes would be rejected, and what would be replaced by changes to secrets and configs.
     control_api_client try_changes(TryChangesRequest) -> TryChangesResponse;
     /// Gets a task by ID, name or ID prefix.
     control_api_client get_task(GetTaskRequest) -> GetTaskResponse;
@@ -331,8 +332,8 @@ impl Client {
     pub async fn list_tasks(&self, request: ListTasksRequest) -> Result<ListTasksResponse, Error> {
         let mut response = ListTasksResponse { more: true, ..ListTasksResponse::default() };
         while response.more {
-            let last = response.tasks.last().map(|task| task.id.clone()).unwrap_or_default();
-            let request = ListTasksRequest { after_id: Some(last), ..request.clone() };
+            let last_id = response.tasks.last().map(|task| task.id.clone()).unwrap_or_default();
+            let request = ListTasksRequest { after_id: Some(last_id), ..request.clone() };
             response.add(self.control_api_client().list_tasks(request).await?.into_inner());
         }
         Ok(response)

@@ -14,16 +14,17 @@ use crate::catalog::replacement_identity;
 use crate::error::Error;
 use crate::model::{Task, TaskReason, TaskState};
 
-/// Followed by a volume's name. Users neither set nor see these labels.
+/// The prefix of the task labels that hold data expectations. A volume's name follows it. Users neither set nor see these labels.
 const LABEL_PREFIX: &str = "skep.data/";
-/// Large, so that an old copy does not catch up through local backups, each of which raises its generation by one.
+/// The amount by which a probe raises a volume's generation. It is large, so that an old copy does not catch up through local backups, each
+/// of which adds one.
 const GENERATION_STEP: u64 = 256;
 
 /// An existing volume on a node.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct LocalData {
-    /// The node stores any change to it before it answers or starts the task.
+    /// The identity of the volume's data. The node persists any change to it before it responds or starts the task.
     pub identity: DataIdentity,
     /// Whether the volume had files that vanished while no container ran on it.
     pub is_emptied: bool,
@@ -63,11 +64,11 @@ pub fn probe(request: &VolumeProbe, mut local: Option<&mut LocalData>, new_id: &
 }
 
 fn find_problem(expectation: &DataExpectation, local: &LocalData) -> DataProblem {
-    let found = &local.identity;
-    let expected = expectation.identity.as_ref().unwrap_or(found);
-    if found.id != expected.id && !replaces(found, expected) {
+    let actual = &local.identity;
+    let expected = expectation.identity.as_ref().unwrap_or(actual);
+    if actual.id != expected.id && !replaces(actual, expected) {
         DataProblem::OtherData
-    } else if found.id == expected.id && (expectation.is_superseded || found.generation < expected.generation) {
+    } else if actual.id == expected.id && (expectation.is_superseded || actual.generation < expected.generation) {
         DataProblem::Outdated
     } else if local.is_emptied {
         DataProblem::Emptied
@@ -105,19 +106,19 @@ pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String
     ))
 }
 
-/// In backquotes.
+/// The command that accepts a volume's data, enclosed in backticks.
 pub(crate) fn accept_command(volume: &str, host: &str) -> String {
     format!("`skep volume accept-loss {volume} --from {host}`")
 }
 
-/// Whether the scheduler or the task's node keeps it from starting because of its data.
+/// Whether the scheduler or the node keeps the task from starting because of its volume data.
 pub(crate) fn waits_for_data(task: &Task) -> bool {
     task.is_desired_to_run()
         && task.state() < TaskState::Running
         && task.error_reason() == Some(TaskReason::DataUnavailable)
 }
 
-/// What an assigned task expects, by volume. A volume without an entry may be created.
+/// The data that an assigned task expects, by volume. A volume without an entry may be created.
 ///
 /// # Errors
 /// An expectation cannot be decoded.
@@ -126,9 +127,9 @@ pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Er
         task.annotations.labels.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, value)));
     let decode = |(volume, value): (&str, &String)| {
         let expected = STANDARD.decode(value).ok().and_then(|bytes| DataExpectation::decode(bytes.as_slice()).ok());
-        let invalid =
+        let decode_error =
             || Error::bad_argument(format!("cannot read which data volume {volume} must have: upgrade this node"));
-        Ok((volume.to_owned(), expected.ok_or_else(invalid)?))
+        Ok((volume.to_owned(), expected.ok_or_else(decode_error)?))
     };
     labels.map(decode).collect()
 }

@@ -311,8 +311,8 @@ mod by_hand {
         }
 
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-            let until = self.time.borrow().passed.saturating_add(duration);
-            self.wait_until(move |now| now.passed >= until)
+            let deadline = self.time.borrow().passed.saturating_add(duration);
+            self.wait_until(move |now| now.passed >= deadline)
         }
 
         fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {

@@ -91,9 +91,9 @@ impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let kind = error_kind_of_status(&status);
         // The status was generated locally for a broken connection, and tonic's message would mean nothing to a user.
-        let broken = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
+        let is_connection_error = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
             && is_local_connection_error(&status);
-        let message = match broken {
+        let message = match is_connection_error {
             true => "the agent stopped during the request; see its log and try again".to_owned(),
             false => status.message().to_owned(),
         };

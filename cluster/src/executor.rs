@@ -104,7 +104,7 @@ pub struct ContainerObservation {
     pub error: Option<String>,
     /// The container's processes are frozen.
     pub paused: bool,
-    /// What its last health check printed, as one short line.
+    /// The output of the container's last health check, as one short line.
     pub health_output: String,
     /// The container's `post_start` hooks have not run yet, or have failed.
     pub hooks_left: bool,
@@ -113,15 +113,15 @@ pub struct ContainerObservation {
 /// The resource usage of a task's container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// CPU time since it started, in nanoseconds.
+    /// CPU time since the container started, in nanoseconds.
     pub cpu_ns: u64,
     /// Unreclaimable memory, in bytes.
     pub memory_bytes: u64,
-    /// Network bytes received since it started.
+    /// Network bytes received since the container started.
     pub received_bytes: u64,
     /// Network bytes sent.
     pub sent_bytes: u64,
-    /// Bytes read from disk since it started.
+    /// Bytes read from disk since the container started.
     pub read_bytes: u64,
     /// Bytes written to disk.
     pub written_bytes: u64,
@@ -212,8 +212,8 @@ pub trait Executor: Send + Sync + 'static {
         std::future::pending().await
     }
 
-    /// Measures the host's disks, tunnels and routes; the agent fills in the rest. It is called every ten seconds, and
-    /// must return even if a disk hangs. After `None` it is not called again.
+    /// Measures the host's disks, tunnels and routes. The agent fills in the rest of the report. This is called every ten seconds, and must
+    /// return even if a disk hangs. Once it returns `None`, it is not called again.
     async fn measure_health(&self) -> Option<crate::api::NodeHealth> {
         None
     }
@@ -315,8 +315,8 @@ pub trait Controller: Send + Sync {
     /// With a `lease`, it stops by itself as after [`Controller::lease`].
     async fn start(&self, secrets: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
 
-    /// The cause of the error that [`Controller::prepare`] or [`Controller::start`] has just returned, if more is known than that
-    /// the container did not start.
+    /// The cause of the error that [`Controller::prepare`] or [`Controller::start`] has just returned. `None` if it is only known that the
+    /// container did not start.
     fn take_failure_cause(&self) -> Option<TaskCause> {
         None
     }

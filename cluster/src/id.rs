@@ -3,11 +3,11 @@
 const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 const LENGTH: usize = 25;
 
-/// Generates an ID (about 129 bits), calling `number` once per character.
-pub(crate) fn generate_id(mut number: impl FnMut() -> u64) -> String {
+/// Generates an ID (about 129 bits), calling `next_random` once per character.
+pub(crate) fn generate_id(mut next_random: impl FnMut() -> u64) -> String {
     let count = ALPHABET.len() as u64;
     (0..LENGTH)
-        .map(|_| usize::try_from(number() % count).ok().and_then(|index| ALPHABET.get(index)).copied())
+        .map(|_| usize::try_from(next_random() % count).ok().and_then(|index| ALPHABET.get(index)).copied())
         .map(|character| char::from(character.unwrap_or(b'0')))
         .collect()
 }

@@ -27,16 +27,16 @@ pub(crate) async fn run_leader(
 ) {
     // A reconciler that ends cancels the others, which the caller must not mistake for the end of the term.
     let cancel = cancel.child_token();
-    let pace = ReconcileTiming::default();
+    let reconcile_timing = ReconcileTiming::default();
     let orchestrator = Orchestrator::new(timing, env.clock.now_ns());
     tokio::join!(
-        run_reconciler(orchestrator, store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(Allocator::new(turn), store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(Scheduler::with_hints(hints), store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(Rebalancer, store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(VolumeReconciler::default(), store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(Reaper::default(), store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(OneOffReaper, store.clone(), env.clone(), pace, cancel.clone()),
-        run_reconciler(RootRotationReconciler, store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(orchestrator, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(Allocator::new(turn), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(Scheduler::with_hints(hints), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(Rebalancer, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(VolumeReconciler::default(), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(Reaper::default(), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(OneOffReaper, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(RootRotationReconciler, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
     );
 }

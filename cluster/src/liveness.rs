@@ -56,13 +56,13 @@ struct Wait {
 #[serde(default)]
 #[non_exhaustive]
 pub struct LoopReport {
-    /// The loop.
+    /// The name of the loop.
     pub name: String,
-    /// What it waits for.
+    /// The operation that the loop is waiting for.
     pub waits_for: String,
-    /// For how long it has waited.
+    /// How long the loop has been waiting.
     pub seconds: u64,
-    /// Whether that is too long.
+    /// Whether the wait has exceeded the stall limit.
     pub is_stalled: bool,
 }
 
@@ -73,11 +73,11 @@ impl std::fmt::Display for LoopReport {
 }
 
 impl Liveness {
-    /// Lets `elapsed` pass, and sets the time after which a loop is stalled.
+    /// Advances the registry's clock by `elapsed`, and sets the time after which a loop counts as stalled.
     pub fn advance(&self, elapsed: Duration, limit: Duration) {
-        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        self.0.limit_ms.store(millis(limit), SeqCst);
-        self.0.now_ms.fetch_add(millis(elapsed), SeqCst);
+        let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        self.0.limit_ms.store(to_millis(limit), SeqCst);
+        self.0.now_ms.fetch_add(to_millis(elapsed), SeqCst);
     }
 
     /// Registers `work` as a loop until it is dropped.
@@ -168,7 +168,7 @@ pub(crate) fn watch<F: Future>(name: &'static str, work: F) -> impl Future<Outpu
     CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, work)
 }
 
-/// Marks work of the calling loop that ends soon, whatever other machines do. If it does not, the agent is restarted.
+/// Marks work of the calling loop that must finish soon regardless of other hosts. If it does not, the agent is restarted.
 pub fn step<F: Future>(subject: &'static str, work: F) -> impl Future<Output = F::Output> {
     track(subject, true, work)
 }

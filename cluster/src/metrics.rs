@@ -101,14 +101,15 @@ impl AgentMetrics {
 
     /// Registers all metrics.
     pub fn register(&self, registry: &mut Registry) {
-        let decisions = "Time that the swarm's reconcilers take to decide, on the leader";
-        registry.register("skep_decision_seconds", decisions, self.decisions.clone());
-        let commits = "How long it takes until a change of the swarm's state is committed and applied, on the leader";
-        registry.register("skep_raft_commit_seconds", commits, self.commits.clone());
+        let decisions_help = "Time that the swarm's reconcilers take to decide, on the leader";
+        registry.register("skep_decision_seconds", decisions_help, self.decisions.clone());
+        let commits_help =
+            "How long it takes until a change of the swarm's state is committed and applied, on the leader";
+        registry.register("skep_raft_commit_seconds", commits_help, self.commits.clone());
         let networks = "Time to apply or check the networks and load balancers of this node";
         registry.register("skep_network_apply_seconds", networks, self.networks.clone());
-        let drift = "Outside changes to this node's networks and load balancers that were repaired";
-        registry.register("skep_network_repaired", drift, self.drift.clone());
+        let drift_help = "Outside changes to this node's networks and load balancers that were repaired";
+        registry.register("skep_network_repaired", drift_help, self.drift.clone());
         if let Some(services) = &self.containers {
             register_service_metrics(&services.lock().unwrap_or_else(PoisonError::into_inner), registry);
         }
@@ -117,12 +118,17 @@ impl AgentMetrics {
 
 fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
     let per_service = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
-    let running = "Containers of a service that run on this node";
-    register_gauges(registry, ("skep_service_containers", running), "service", per_service(|usage| usage.containers));
-    let memory = "Memory that the containers of a service use on this node";
+    let containers_help = "Containers of a service that run on this node";
     register_gauges(
         registry,
-        ("skep_service_memory_bytes", memory),
+        ("skep_service_containers", containers_help),
+        "service",
+        per_service(|usage| usage.containers),
+    );
+    let memory_help = "Memory that the containers of a service use on this node";
+    register_gauges(
+        registry,
+        ("skep_service_memory_bytes", memory_help),
         "service",
         per_service(|usage| usage.used.memory_bytes),
     );
@@ -133,7 +139,7 @@ fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry:
     }
     let help = "CPU time used by a service's containers on this node";
     registry.register("skep_service_cpu_seconds", help, cpu_seconds);
-    let counted: [(&str, &str, UsageGetter); 4] = [
+    let counters: [(&str, &str, UsageGetter); 4] = [
         (
             "skep_service_network_receive_bytes",
             "Network bytes received by a service's containers on this node",
@@ -149,7 +155,7 @@ fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry:
             usage.used.written_bytes
         }),
     ];
-    for (name, help, value) in counted {
+    for (name, help, value) in counters {
         let family = Family::<Label, Counter>::default();
         for (service, bytes) in per_service(value) {
             family.get_or_create(&[("service", service)]).inc_by(bytes);

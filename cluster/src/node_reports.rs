@@ -71,13 +71,14 @@ pub(crate) fn bounded_text(text: &str) -> String {
     text[..end].replace(char::is_control, " ") + suffix
 }
 
-/// Cuts a report to its limits. The node does so before it sends one, and the leader does not rely on that.
+/// Truncates a report to its size limits. The node does this before sending, and the leader does it again because it does not rely on the
+/// node.
 pub(crate) fn bounded(mut health: NodeHealth) -> NodeHealth {
     fn cut<T>(list: &mut Vec<T>, limit: usize) -> bool {
-        let is_longer = list.len() > limit;
+        let exceeds_limit = list.len() > limit;
         list.truncate(limit);
         list.shrink_to_fit();
-        is_longer
+        exceeds_limit
     }
     cut(&mut health.disks, ENTRIES_MAX);
     health.tunnels_incomplete |= cut(&mut health.dead_tunnels, FAILURES_MAX);

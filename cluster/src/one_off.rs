@@ -43,7 +43,7 @@ impl Reconciler for OneOffReaper {
         let jobs = view.services().values().filter(|service| service.spec.mode.is_job() && !service.pending_delete);
         for job in jobs.filter(|job| is_one_off(&job.spec.annotations)) {
             match removal_time_ns(view, job) {
-                // No grace period is that long, so a clock that was ahead has dated it.
+                // No grace period is that long, so a removal time that far in the future comes from a clock that was ahead.
                 Some(time_ns) if time_ns <= now_ns || time_ns > now_ns.saturating_add(CLOCK_ERROR_NS) => {
                     decision.push_action(update(Service { pending_delete: true, ..Service::clone(job) }));
                 }
@@ -55,7 +55,8 @@ impl Reconciler for OneOffReaper {
     }
 }
 
-/// `None` while a node is pulling the image or running the task: it ends the task if there is no client.
+/// When the job is to be removed. `None` while a node is pulling the image or running the task, because the node itself ends a task that
+/// has no client.
 fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
     let Some(task) = view.tasks_of_service(&job.id).max_by_key(|task| task.made_at_version) else {
         return Some(job.meta.created_at_ns.saturating_add(BLOCKED_GRACE_NS));

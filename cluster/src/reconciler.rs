@@ -39,7 +39,7 @@ pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 pub(crate) struct Decision {
     /// Groups of actions, each applied atomically. One that is longer than [`TRANSACTION_ACTIONS_MAX`] is committed alone.
     pub changes: Vec<Vec<StoreAction>>,
-    /// Nanoseconds since the epoch; `None`: only when something changes.
+    /// When to call the reconciler again, in nanoseconds since the epoch. If `None`, it is called only when the store changes.
     pub wake_at: Option<i64>,
 }
 
@@ -87,7 +87,7 @@ pub(crate) struct ReconcileTiming {
     pub debounce_max: Duration,
     /// Up to this many changes after an idle period, or a service change, bypass the debounce.
     pub at_once: usize,
-    /// Minimum length of such an idle period.
+    /// The minimum idle period after which changes bypass the debounce.
     pub pause: Duration,
     /// Pause after a conflict.
     pub conflict_pause: Duration,
@@ -136,7 +136,7 @@ async fn reconcile_loop(
 ) {
     let AgentEnv { clock, chance: rng, measures: metrics, .. } = &env;
     let mut watch = store.watch();
-    let mut last = (clock.instant(), clock.now_ns());
+    let mut last_decision_time = (clock.instant(), clock.now_ns());
     let mut actions_max = TRANSACTION_ACTIONS_MAX;
     let mut bypass = DebounceBypass::new(timing.at_once);
     loop {
@@ -155,19 +155,19 @@ async fn reconcile_loop(
         };
         watch.mark_unchanged();
         let (view, started, now_ns) = (store.view(), clock.instant(), clock.now_ns());
-        let passed = started.saturating_duration_since(last.0) + CLOCK_JUMP_THRESHOLD;
-        if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
+        let max_expected_elapsed = started.saturating_duration_since(last_decision_time.0) + CLOCK_JUMP_THRESHOLD;
+        if now_ns.saturating_sub(last_decision_time.1) > nanoseconds(max_expected_elapsed) {
             tracing::warn!("the system clock jumped forward, or the host was suspended");
             reconciler.clock_was_set(now_ns);
         }
-        last = (started, now_ns);
+        last_decision_time = (started, now_ns);
         let rng = rng.clone();
-        let decided = env.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || rng.id()), reconciler));
-        let Ok((decision, returned)) = decided.await else { return };
+        let decide_task = env.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || rng.id()), reconciler));
+        let Ok((decision, returned)) = decide_task.await else { return };
         reconciler = returned;
-        let took = clock.instant().saturating_duration_since(started);
-        metrics.record_reconcile_latency(reconciler.name(), took);
-        if took >= timing.debounce {
+        let elapsed = clock.instant().saturating_duration_since(started);
+        metrics.record_reconcile_latency(reconciler.name(), elapsed);
+        if elapsed >= timing.debounce {
             // In a large swarm, a decision takes longer than the debounce.
             bypass.discard_remaining_bypasses();
         }
@@ -226,10 +226,10 @@ async fn wait_for_commit_pause(
     clock: &dyn Clock,
     timing: ReconcileTiming,
 ) {
-    let latest = clock.instant() + timing.debounce_max;
+    let deadline = clock.instant() + timing.debounce_max;
     loop {
-        let quiet_period = timing.debounce.min(latest.saturating_duration_since(clock.instant()));
-        let next = async {
+        let quiet_period = timing.debounce.min(deadline.saturating_duration_since(clock.instant()));
+        let next_commit = async {
             clock.sleep(timing.debounce / POLLS_PER_DEBOUNCE).await;
             watch.changed().await
         };
@@ -237,7 +237,7 @@ async fn wait_for_commit_pause(
             biased;
             () = clock.sleep(quiet_period) => return,
             // The caller also notices that the store is gone.
-            changed = next => if changed.is_err() { return },
+            changed = next_commit => if changed.is_err() { return },
         }
         if bypass.poll_urgent_change(&watch.borrow(), clock.instant()) {
             return;
@@ -266,7 +266,7 @@ fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskStat
     actions.iter().filter_map(task).collect()
 }
 
-/// Resubmits until the outcome is known: deciding again before that could get both decisions applied.
+/// Resubmits a transaction until its outcome is known. Running the reconciler again before that could get both decisions applied.
 async fn submit_until_resolved(
     store: &dyn Store,
     transaction: StoreTransaction,

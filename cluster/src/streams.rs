@@ -26,18 +26,18 @@ impl StreamTasks {
 
     /// Spawns and tracks a task that feeds a streaming response.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        while running.try_join_next().is_some() {}
+        let mut tasks = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        while tasks.try_join_next().is_some() {}
         // Box the future, or tokio's task machinery would be monomorphized for each future type.
-        running.spawn(futures::FutureExt::boxed(task));
+        tasks.spawn(futures::FutureExt::boxed(task));
     }
 
     /// Returns when all tasks have ended. Those that do not do so by themselves are aborted.
     pub(crate) async fn wait_or_abort_all(&self) {
-        let mut running = std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
-        let ended = async { while running.join_next().await.is_some() {} };
-        if self.clock.timeout(SHUTDOWN_GRACE, ended).await.is_err() {
-            running.shutdown().await;
+        let mut tasks = std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
+        let join_all_tasks = async { while tasks.join_next().await.is_some() {} };
+        if self.clock.timeout(SHUTDOWN_GRACE, join_all_tasks).await.is_err() {
+            tasks.shutdown().await;
         }
     }
 }

@@ -20,8 +20,8 @@ impl Timing {
         Self { factor: if factor.is_finite() && factor > 0.0 { factor } else { 1.0 }, has_large_frames: false }
     }
 
-    /// The same for connections that carry images: a keepalive ping queues behind a frame or two, which take seconds on
-    /// a slow link.
+    /// The timing for connections that carry images. On them, a keepalive ping queues behind a frame or two, which take seconds on a slow
+    /// link.
     pub(crate) fn with_large_frames(self) -> Self {
         Self { has_large_frames: true, ..self }
     }
@@ -37,8 +37,8 @@ impl Timing {
         self.scaled_millis(1000)
     }
 
-    /// After hearing of a leader, a member votes for no other for this long. It has to be longer than
-    /// [`Timing::follower_response_timeout`], as openraft wants it.
+    /// After contact with a leader, a member votes for no other for this long. openraft requires it to be longer than
+    /// [`Timing::follower_response_timeout`].
     pub(crate) fn leader_lease_duration(self) -> Duration {
         self.scaled_millis(1300)
     }

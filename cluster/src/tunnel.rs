@@ -95,11 +95,11 @@ impl Tunnel {
     /// # Errors
     /// Same errors as [`Tunnel::relay_bytes`].
     pub async fn forward(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
-        let unread = Notify::new();
+        let reader_closed = Notify::new();
         // Cancel safe: cancelling the relay drops the whole tunnel.
         tokio::select! {
-            carried = relay_bytes(io, self.parts, self.sender, |_| ready(()), &unread, pending()) => carried,
-            () = unread.notified() => Ok(()),
+            carried = relay_bytes(io, self.parts, self.sender, |_| ready(()), &reader_closed, pending()) => carried,
+            () = reader_closed.notified() => Ok(()),
         }
     }
 }
@@ -134,30 +134,30 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     sender: &mpsc::Sender<TunnelPart>,
     signalled: impl Fn(i32) -> F + Send + Sync,
-    unread: &Notify,
+    reader_closed: &Notify,
     drain_timeout: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
     let (reader, writer) = tokio::io::split(io);
     let window = Window::new();
-    // Bounded by the window.
-    let (queue, queued) = mpsc::unbounded_channel();
+    // The flow control window bounds this channel.
+    let (data_sender, data_receiver) = mpsc::unbounded_channel();
     let mut sending = pin!(maybe_done(send(reader, sender, &window)));
-    let mut writing = pin!(maybe_done(write_remote_data(writer, queued, sender, &window, unread)));
+    let mut writing = pin!(maybe_done(write_remote_data(writer, data_receiver, sender, &window, reader_closed)));
     // Cancel safe: only finished work is dropped.
     let outcome = tokio::select! {
         _ = join(&mut sending, &mut writing) => return Ok(()),
-        outcome = receive_messages(parts, queue, &window, signalled) => outcome,
+        outcome = receive_messages(parts, data_sender, &window, signalled) => outcome,
     };
     outcome?;
     // The other side has sent all its data, which still has to be written.
-    let forgotten = async {
+    let drain_expired = async {
         sender.closed().await;
         drain_timeout.await;
     };
     // Cancel safe: the dropped data was for a process that does not read it and that no client waits for.
     tokio::select! {
         () = writing => {}
-        () = forgotten => {}
+        () = drain_expired => {}
     }
     Ok(())
 }
@@ -193,9 +193,9 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
             Ok(count) => count,
             // A failed operation is reported, unlike a broken stream, which simply ends.
             Err(error) if error.kind() == io::ErrorKind::Other => {
-                let failed = TunnelFailed { message: error.to_string(), exit_code: 1 };
+                let failure = TunnelFailed { message: error.to_string(), exit_code: 1 };
                 // If the other side is gone, there is no one to report to.
-                let _ = sender.send(tunnel_message(Part::Failed(failed))).await;
+                let _ = sender.send(tunnel_message(Part::Failed(failure))).await;
                 return;
             }
             Err(_) => 0,
@@ -216,14 +216,14 @@ async fn write_remote_data(
     mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
     sender: &mpsc::Sender<TunnelPart>,
     window: &Window,
-    unread: &Notify,
+    reader_closed: &Notify,
 ) {
     let mut is_writable = true;
     while let Some(data) = queued.recv().await.filter(|data| !data.is_empty()) {
         // Once the local side stops reading, the rest is discarded.
         if is_writable && writer.write_all(&data).await.is_err() {
             is_writable = false;
-            unread.notify_one();
+            reader_closed.notify_one();
         }
         window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
         // If the other side is gone, it needs no more credit.

@@ -36,8 +36,9 @@ impl Assigned {
     /// Restores the set that was stored on disk.
     pub(crate) fn from_stored(tasks: Vec<Task>, tables: NetworkTables) -> Self {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
-        let all = tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
-        let set = all.map(|assignment| (assignment.key(), assignment)).collect();
+        let assignments =
+            tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
+        let set = assignments.map(|assignment| (assignment.key(), assignment)).collect();
         Self { set, endpoints: tables.endpoints, services: tables.services, ..Self::default() }
     }
 

@@ -32,7 +32,7 @@ const WRITE_FAILURE_MS: u64 = 10_000;
 const WRITE_HANG_MS: u64 = 60_000;
 /// Roughly the space needed to create a container.
 const PROBE_BYTES: usize = 64 << 10;
-/// Twice the number of inodes needed to create one.
+/// Twice the number of inodes needed to create a container.
 const PROBE_FILES: usize = 32;
 
 /// The worker's directory. A dedicated thread does the writes in order, so that a slow disk does not block the async
@@ -61,11 +61,11 @@ struct State {
     is_urgent: bool,
     closed: bool,
     is_writing: bool,
-    /// A probe is due although no write has failed here.
+    /// A disk probe was requested although no write to this directory has failed.
     is_doubted: bool,
-    /// The first error since a probe was written.
+    /// The first write error since the last successful disk probe.
     refusal: Option<String>,
-    /// When that error, or the write in progress, was first observed.
+    /// When a health check first saw the write error, or the write that is in progress.
     noticed: Option<Instant>,
 }
 
@@ -73,7 +73,8 @@ struct State {
 #[derive(Debug)]
 enum Content {
     Bytes(Vec<u8>),
-    /// A write that a power cut may undo: the managers know the task, and its container shows its status.
+    /// A task's record. A power cut may undo this write, which is safe because the managers know the task and its container shows its
+    /// status.
     Task(Vec<u8>),
     /// Encoded only when written: the tables may be large, and change faster than the disk accepts them.
     Tables(Arc<NodeNetwork>),
@@ -135,11 +136,12 @@ impl Queue {
         }
     }
 
-    /// The next writes, after a delay of `rest` that closing or an urgent write ends early; `None` once closed and
-    /// empty.
-    fn wait_for_queued_writes(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
-        let rested = self.changed.wait_timeout_while(self.lock(), rest, |state| !state.closed && !state.is_urgent);
-        let (state, _) = rested.unwrap_or_else(PoisonError::into_inner);
+    /// Waits for `delay` and then for queued writes, and returns them. Closing the queue or an urgent write ends the delay early. Returns
+    /// `None` once the queue is closed and empty.
+    fn wait_for_queued_writes(&self, delay: Duration) -> Option<BTreeMap<PathBuf, Content>> {
+        let wait_result =
+            self.changed.wait_timeout_while(self.lock(), delay, |state| !state.closed && !state.is_urgent);
+        let (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
         let state = self.changed.wait_while(state, |state| state.files.is_empty() && !state.closed);
         let mut state = state.unwrap_or_else(PoisonError::into_inner);
         state.is_urgent = false;
@@ -157,13 +159,13 @@ impl WorkerStateDir {
     pub(super) fn open(root: &Path, run_dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(root.join("tasks"))?;
         let queue = Arc::new(Queue::default());
-        let work = queue.clone();
+        let writer_queue = queue.clone();
         let writer = std::thread::Builder::new().name("worker-state".into()).spawn(move || {
-            let mut rest = Duration::ZERO;
-            while let Some(files) = work.wait_for_queued_writes(rest) {
-                rest = files.values().map(Content::throttle_delay).sum();
+            let mut delay = Duration::ZERO;
+            while let Some(files) = writer_queue.wait_for_queued_writes(delay) {
+                delay = files.values().map(Content::throttle_delay).sum();
                 for (path, content) in files {
-                    work.write_state_file(&path, content);
+                    writer_queue.write_state_file(&path, content);
                 }
             }
         })?;
@@ -179,15 +181,15 @@ impl WorkerStateDir {
             self.queue.changed.notify_all();
         }
         let (reason, timeout_ms) = match state.refusal.clone() {
-            Some(refusal) => (refusal, WRITE_FAILURE_MS),
+            Some(write_error) => (write_error, WRITE_FAILURE_MS),
             None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), WRITE_HANG_MS),
             None => return None,
         };
-        let since = *state.noticed.get_or_insert(now);
-        (now.saturating_duration_since(since) >= timing.scaled_millis(timeout_ms)).then_some(reason)
+        let noticed_at = *state.noticed.get_or_insert(now);
+        (now.saturating_duration_since(noticed_at) >= timing.scaled_millis(timeout_ms)).then_some(reason)
     }
 
-    /// Probes the disk at the next health check: it may have space for these small files, but not for a container.
+    /// Requests a disk probe at the next health check. The disk may have space for the small state files, but not for a container.
     pub(super) fn request_free_space_probe(&self) {
         self.queue.lock().is_doubted = true;
     }
@@ -245,7 +247,7 @@ impl WorkerStateDir {
         }
     }
 
-    /// Stores the expiry of that lease.
+    /// Stores the expiry of this node's lease for `--single` tasks.
     pub(super) fn store_lease_expiry(&self, until_ns: i64) {
         self.queue.enqueue_write(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
         self.queue.flush_now();
@@ -266,10 +268,11 @@ impl WorkerStateDir {
 
     /// Stores the network tables; `before` is their previous value.
     pub(super) fn store_network_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
-        // Urgent, because the next agent would remove an overlay that it does not know from the containers on it.
-        let has_others = before.is_none_or(|before| before.tables.networks != network.tables.networks);
+        // A change of the networks is written urgently. Otherwise the next agent would not know a new overlay, and would remove it from the
+        // containers that use it.
+        let networks_changed = before.is_none_or(|before| before.tables.networks != network.tables.networks);
         self.queue.enqueue_write(self.root.join("tables"), Content::Tables(network));
-        if has_others {
+        if networks_changed {
             self.queue.flush_now();
         }
     }
@@ -304,14 +307,14 @@ fn write_state_file(path: &Path, content: &Content) -> Result<(), FileError> {
 }
 
 fn write_probe_files(path: &Path) -> Result<(), FileError> {
-    let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
-    let written =
-        empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
-    let written = written.and_then(|()| write_state_file(path, &Content::Bytes([0_u8].repeat(PROBE_BYTES))));
-    for file in empty {
+    let empty_files: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
+    let write_result =
+        empty_files.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
+    let write_result = write_result.and_then(|()| write_state_file(path, &Content::Bytes([0_u8].repeat(PROBE_BYTES))));
+    for file in empty_files {
         std::fs::remove_file(file).ok();
     }
-    written.and_then(|()| write_state_file(path, &Content::Nothing))
+    write_result.and_then(|()| write_state_file(path, &Content::Nothing))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionM
 pub(super) struct TaskDrainer {
     /// `None`: the managers are not queried.
     managers: Option<Session>,
-    /// The fixed delay to use if no manager can confirm.
+    /// The fixed delay to use if no manager can confirm that the task is drained.
     usually: Duration,
     /// The timeout for the managers' confirmation.
     longest: Duration,
@@ -52,7 +52,7 @@ impl TaskDrainer {
         }
     }
 
-    /// Whether the managers confirm this for every node.
+    /// Whether the managers confirm that no node sends new traffic to the task.
     async fn managers_confirm_drained(&self, task: &TaskId) -> bool {
         let Some((managers, session)) = &self.managers else { return false };
         let Some(session_id) = session.borrow().as_ref().map(|session| session.session_id.clone()) else {

@@ -16,7 +16,8 @@ use crate::timing::Timing;
 const NETWORK_FAILURE_MS: u64 = 5000;
 /// A network change that has not ended after this many milliseconds is reported. The first change in a large swarm is slow.
 const NETWORK_HANG_MS: u64 = 120_000;
-/// A failed renewal that is not repeated within this many is no longer needed, as after a clock was corrected.
+/// A certificate renewal error expires after this many milliseconds. A renewal that is not retried by then is no longer needed, for example
+/// because a clock was corrected.
 const RENEWAL_ERROR_MS: u64 = 120_000;
 /// The pause between two measurements of the host.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,9 +45,10 @@ struct NetworkState {
     /// When the change in progress started.
     started: Option<Instant>,
     has_succeeded: bool,
-    /// No network can be changed.
+    /// Failures that prevent any change to the networks.
     all: Failure,
-    /// Some part cannot. A network's definition may be the cause, on every node, so the node still takes tasks.
+    /// Failures that affect only part of the network configuration. A network's definition may cause them on every node, so this node still
+    /// accepts tasks.
     part: Failure,
     /// The ingress network is missing although clients need it.
     ingress: Failure,
@@ -56,7 +58,7 @@ struct NetworkState {
 #[derive(Debug, Default)]
 struct Failure {
     since: Option<Instant>,
-    /// The last error, once the series has lasted long enough.
+    /// The last error, set once the attempts have been failing for long enough to be reported.
     error: Option<String>,
 }
 
@@ -98,17 +100,17 @@ impl HealthState {
         self.lock().network.started = Some(started);
         let result = change.await;
         let (now, limit) = (clock.instant(), self.timing.scaled_millis(NETWORK_FAILURE_MS));
-        let update = |failure: &mut Failure, error: Option<String>| {
+        let update_failure = |failure: &mut Failure, error: Option<String>| {
             failure.since = error.is_some().then(|| failure.since.unwrap_or(started));
             failure.error = error.filter(|_| failure.since.is_some_and(|since| now >= since + limit));
         };
         let state = &mut self.lock().network;
         state.started = None;
-        update(&mut state.all, result.as_ref().err().map(ToString::to_string));
+        update_failure(&mut state.all, result.as_ref().err().map(ToString::to_string));
         if let Ok(applied) = &result {
             state.has_succeeded = true;
-            update(&mut state.part, applied.trouble.clone());
-            update(&mut state.ingress, ingress_error(network, applied));
+            update_failure(&mut state.part, applied.trouble.clone());
+            update_failure(&mut state.ingress, ingress_error(network, applied));
         }
         result
     }
@@ -125,9 +127,9 @@ impl HealthState {
 
     /// Why the node can start no task; empty if it can. The disk comes first, as it also makes network changes fail.
     pub(crate) fn unready_reason(&self, now: Instant) -> String {
-        let disk = self.lock().disk_error.clone();
-        let network = || Some(format!("{}{}", Node::NETWORK_ERROR_PREFIX, self.network_error(now)?));
-        bounded_text(&disk.or_else(network).unwrap_or_default())
+        let disk_error = self.lock().disk_error.clone();
+        let network_reason = || Some(format!("{}{}", Node::NETWORK_ERROR_PREFIX, self.network_error(now)?));
+        bounded_text(&disk_error.or_else(network_reason).unwrap_or_default())
     }
 
     /// Why a load balancer should send no clients to the node, even if it takes tasks.
@@ -144,23 +146,25 @@ impl HealthState {
         let network_error = self.network_error(env.clock.instant()).unwrap_or_default();
         let (failed_features, stalled_loops) = (env.liveness().failed_features(), env.liveness().stalled_loops());
         let state = self.lock();
-        let lifetime = self.timing.scaled_millis(RENEWAL_ERROR_MS);
-        let renewal_error = state.renewal_error.clone().filter(|(_, at)| env.clock.instant() < *at + lifetime);
-        let unmeasured = || NodeHealth { tunnels_incomplete: true, routes_incomplete: true, ..NodeHealth::default() };
+        let error_lifetime = self.timing.scaled_millis(RENEWAL_ERROR_MS);
+        let renewal_error =
+            state.renewal_error.clone().filter(|(_, failed_at)| env.clock.instant() < *failed_at + error_lifetime);
+        let default_health =
+            || NodeHealth { tunnels_incomplete: true, routes_incomplete: true, ..NodeHealth::default() };
         let mut health = NodeHealth {
             time_ns: env.clock.now_ns(),
             network_error,
             certificate_expires_ns: state.certificate_expires_ns,
             certificate_error: renewal_error.map(|(error, _)| error).unwrap_or_default(),
             stalled_loops,
-            ..state.host.clone().unwrap_or_else(unmeasured)
+            ..state.host.clone().unwrap_or_else(default_health)
         };
         health.failed_features.extend(failed_features);
         health.failed_features.extend(state.network.part.error.clone().map(|error| ("networks".to_owned(), error)));
         bounded(health)
     }
 
-    /// Measures the host until it is dropped. Returns at once if the executor measures nothing.
+    /// Measures the host periodically until this future is dropped. Returns at once if the executor measures nothing.
     pub(super) async fn measure_host_periodically(self, executor: Arc<dyn Executor>, clock: Arc<dyn Clock>) {
         while let Some(host) = executor.measure_health().await {
             self.lock().host = Some(host);

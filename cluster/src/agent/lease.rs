@@ -53,9 +53,9 @@ impl Lease {
     /// with a full lease.
     pub(super) fn resume_from_expiry(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
         let remaining =
-            until_ns.map(|until| Duration::from_nanos(until.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
-        let until = Moment::now(clock.as_ref()).plus_duration(remaining.unwrap_or(length).min(length));
-        Self { clock, length, until: Mutex::new(until), renewals: watch::Sender::default() }
+            until_ns.map(|expiry| Duration::from_nanos(expiry.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
+        let expiry = Moment::now(clock.as_ref()).plus_duration(remaining.unwrap_or(length).min(length));
+        Self { clock, length, until: Mutex::new(expiry), renewals: watch::Sender::default() }
     }
 
     /// The current time, to be taken just before sending a heartbeat.
@@ -83,9 +83,9 @@ impl Lease {
 
     /// The time remaining; zero once expired.
     pub(super) fn time_until_expiry(&self) -> Duration {
-        let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
-        let wall_ns = until.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
-        until.passed.saturating_duration_since(self.clock.instant()).min(Duration::from_nanos(wall_ns.unsigned_abs()))
+        let expiry = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
+        let wall_ns = expiry.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
+        expiry.passed.saturating_duration_since(self.clock.instant()).min(Duration::from_nanos(wall_ns.unsigned_abs()))
     }
 
     /// Waits until the lease expires.

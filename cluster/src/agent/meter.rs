@@ -32,24 +32,26 @@ impl UsageSampler {
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
     pub(super) async fn sample_task_usage(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
         let requested: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
-        self.last.retain(|task_id, _| requested.contains(task_id.as_str()));
-        let task_id: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
-        let (mut found, mut read) = (Vec::new(), Vec::new());
-        let reading = async {
-            for part in task_id.chunks(BATCH_SIZE) {
-                let used = self.executor.usage(part.to_vec()).await;
+        self.last.retain(|local_tasks, _| requested.contains(local_tasks.as_str()));
+        let local_tasks: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
+        let (mut samples, mut task_usages) = (Vec::new(), Vec::new());
+        let collect_samples = async {
+            for batch in local_tasks.chunks(BATCH_SIZE) {
+                let used = self.executor.usage(batch.to_vec()).await;
                 let now = self.clock.instant();
-                found.extend(used.into_iter().map(|(task, usage)| (task, usage, now)));
+                samples.extend(used.into_iter().map(|(task, usage)| (task, usage, now)));
             }
         };
-        if self.clock.timeout(SAMPLE_TIMEOUT, reading).await.is_err() {
+        if self.clock.timeout(SAMPLE_TIMEOUT, collect_samples).await.is_err() {
             tracing::debug!("not all tasks could be measured in time");
         }
-        for (task, usage, now) in found {
-            let Some((then, cpu_ns)) = self.last.insert(task.id.clone(), (now, usage.cpu_ns)) else { continue };
-            let passed = now.saturating_duration_since(then).as_millis().max(1);
-            let used = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / passed;
-            read.push(TaskUsage {
+        for (task, usage, now) in samples {
+            let Some((previous_time, cpu_ns)) = self.last.insert(task.id.clone(), (now, usage.cpu_ns)) else {
+                continue;
+            };
+            let elapsed_ms = now.saturating_duration_since(previous_time).as_millis().max(1);
+            let used = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / elapsed_ms;
+            task_usages.push(TaskUsage {
                 task_id: task.id.to_string(),
                 nano_cpus: u64::try_from(used).unwrap_or(u64::MAX),
                 memory_bytes: usage.memory_bytes,
@@ -59,6 +61,6 @@ impl UsageSampler {
                 written_bytes: usage.written_bytes,
             });
         }
-        read
+        task_usages
     }
 }

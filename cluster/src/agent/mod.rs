@@ -167,19 +167,20 @@ impl Agent {
         let mut lost_at = None;
         loop {
             let mut registered = false;
-            let taken_in = || {
+            let on_registered = || {
                 registered = true;
                 self.config.session_error.send_replace(None);
             };
             crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
-            let error = session::run_leader_session(&self.config, worker, taken_in).await;
+            let error = session::run_leader_session(&self.config, worker, on_registered).await;
             if registered {
                 backoff = BACKOFF_MIN;
                 lost_at = None;
             }
             // The threshold is longer than an election takes.
-            let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
-            if error.is_forbidden() || lost >= self.config.timing.scaled_millis(SESSION_LOSS_REPORT_MS) {
+            let lost_duration =
+                clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
+            if error.is_forbidden() || lost_duration >= self.config.timing.scaled_millis(SESSION_LOSS_REPORT_MS) {
                 self.config.session_error.send_replace(Some(format!("no session with a manager: {error}")));
             }
             match &error {

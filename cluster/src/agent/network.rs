@@ -59,44 +59,44 @@ struct ResyncSchedule {
     last_desired: Option<DesiredNetwork>,
     /// When the next resync is due; `None` during one.
     due: Option<Instant>,
-    /// A change finished after that time.
+    /// A change finished after the resync was due.
     is_overdue: bool,
 }
 
 impl ResyncSchedule {
     /// The state to pass to the executor in this iteration.
-    fn next_desired_state(&mut self, newest: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
-        let next = if std::mem::take(&mut self.is_overdue) { self.last_desired.clone() } else { newest() };
+    fn next_desired_state(&mut self, latest_state: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
+        let next_state = if std::mem::take(&mut self.is_overdue) { self.last_desired.clone() } else { latest_state() };
         let is_same = self
             .last_desired
             .iter()
-            .zip(&next)
-            .all(|(last_desired, next)| Arc::ptr_eq(&last_desired.network, &next.network));
+            .zip(&next_state)
+            .all(|(last_desired, next_state)| Arc::ptr_eq(&last_desired.network, &next_state.network));
         if is_same {
             self.due = None;
         }
-        self.last_desired.clone_from(&next);
-        next
+        self.last_desired.clone_from(&next_state);
+        next_state
     }
 
     /// The time from the end of an iteration to the next resync.
-    fn time_until_resync(&mut self, ended: Instant) -> Duration {
-        let pause = self.due.get_or_insert(ended + RESYNC_INTERVAL).saturating_duration_since(ended);
+    fn time_until_resync(&mut self, ended_at: Instant) -> Duration {
+        let pause = self.due.get_or_insert(ended_at + RESYNC_INTERVAL).saturating_duration_since(ended_at);
         self.is_overdue = pause.is_zero();
         pause
     }
 }
 
-/// Applies each state from `desired` until `stop`, and publishes the result in `carried`.
+/// Applies each state from `desired` until `stop`, and publishes the result in `data_plane`.
 pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
     AgentEnv { clock, measures: metrics, .. }: AgentEnv,
     health: HealthState,
     mut desired: watch::Receiver<Option<DesiredNetwork>>,
-    carried: watch::Sender<DataPlaneStatus>,
+    data_plane: watch::Sender<DataPlaneStatus>,
     stop: CancellationToken,
 ) {
-    let mut retry = RETRY_MIN;
+    let mut retry_delay = RETRY_MIN;
     // The tables that were fully applied at the last check.
     let mut configured: Option<Arc<NodeNetwork>> = None;
     // The previous attempt's error.
@@ -116,70 +116,71 @@ pub(super) async fn reconcile_data_plane(
     };
     loop {
         let started = clock.instant();
-        let newest = resync.next_desired_state(|| desired.borrow_and_update().clone());
-        let is_configured = |newest: &DesiredNetwork| {
-            configured.as_ref().is_some_and(|configured| Arc::ptr_eq(configured, &newest.network))
+        let latest_state = resync.next_desired_state(|| desired.borrow_and_update().clone());
+        let is_configured = |latest_state: &DesiredNetwork| {
+            configured.as_ref().is_some_and(|configured| Arc::ptr_eq(configured, &latest_state.network))
         };
-        let is_change = newest.as_ref().is_some_and(|newest| !is_configured(newest));
-        if let Some(newest) = newest.as_ref().filter(|_| is_change) {
+        let is_change = latest_state.as_ref().is_some_and(|latest_state| !is_configured(latest_state));
+        if let Some(latest_state) = latest_state.as_ref().filter(|_| is_change) {
             // No task may join a network that is about to be removed.
-            let staying: BTreeSet<&NetworkId> = newest.network.tables.networks.iter().map(|it| &it.id).collect();
-            carried.send_if_modified(|carried| {
-                carried.networks.retain(|id| staying.contains(id));
+            let retained_networks: BTreeSet<&NetworkId> =
+                latest_state.network.tables.networks.iter().map(|it| &it.id).collect();
+            data_plane.send_if_modified(|data_plane| {
+                data_plane.networks.retain(|id| retained_networks.contains(id));
                 // Do not notify: no task waits for a network's removal.
                 false
             });
         }
         let span = network_apply_span(is_change);
-        let pause = match newest {
+        let pause = match latest_state {
             None => Duration::MAX,
             // Do not interrupt a change in progress, or the kernel and the plan would differ until the next change.
             Some(DesiredNetwork { network, set }) => match traced(span, configure(network.clone())).await {
                 Ok(NetworkConfigResult { missing, trouble: failure, changes }) => {
-                    let took = clock.instant().saturating_duration_since(started);
-                    metrics.observe_network_apply(took, if is_change { 0 } else { changes });
+                    let elapsed = clock.instant().saturating_duration_since(started);
+                    metrics.observe_network_apply(elapsed, if is_change { 0 } else { changes });
                     configured = failure.is_none().then(|| network.clone());
                     if let Some(error) = &failure {
                         tracing::warn!(error, "not all of the node's networks could be configured");
                     }
-                    let present = network.tables.networks.iter().filter(|n| !missing.contains_key(&n.id));
-                    let networks = present.map(|n| n.id.clone()).collect();
+                    let ready_networks = network.tables.networks.iter().filter(|n| !missing.contains_key(&n.id));
+                    let networks = ready_networks.map(|n| n.id.clone()).collect();
                     // If a retry fails the same way, count the set as applied: a task drain that waits for this node
                     // would otherwise wait in vain.
                     let is_applied = failure.is_none() || failure == previous_error;
-                    let now = DataPlaneStatus { networks, missing, error: None, applied: set };
-                    carried.send_if_modified(|carried| {
-                        let applied = if is_applied { now.applied.clone() } else { carried.applied.clone() };
-                        let now = DataPlaneStatus { applied, ..now.clone() };
-                        std::mem::replace(carried, now.clone()) != now
+                    let new_status = DataPlaneStatus { networks, missing, error: None, applied: set };
+                    data_plane.send_if_modified(|data_plane| {
+                        let applied = if is_applied { new_status.applied.clone() } else { data_plane.applied.clone() };
+                        let new_status = DataPlaneStatus { applied, ..new_status.clone() };
+                        std::mem::replace(data_plane, new_status.clone()) != new_status
                     });
-                    retry = if failure.is_some() { (retry * 2).min(RETRY_MAX) } else { RETRY_MIN };
+                    retry_delay = if failure.is_some() { (retry_delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
                     previous_error = failure;
-                    if previous_error.is_some() { retry } else { Duration::MAX }
+                    if previous_error.is_some() { retry_delay } else { Duration::MAX }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the node's networks could not be configured");
                     let failure = Some(error.to_string());
-                    carried.send_if_modified(|carried| {
-                        let is_modified = carried.error != failure;
-                        carried.error = failure;
+                    data_plane.send_if_modified(|data_plane| {
+                        let is_modified = data_plane.error != failure;
+                        data_plane.error = failure;
                         is_modified
                     });
-                    retry = (retry * 2).min(RETRY_MAX);
-                    retry
+                    retry_delay = (retry_delay * 2).min(RETRY_MAX);
+                    retry_delay
                 }
             },
         };
-        let ended = clock.instant();
-        let pause = resync.time_until_resync(ended).min(pause);
+        let ended_at = clock.instant();
+        let pause = resync.time_until_resync(ended_at).min(pause);
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
             // A pending change is left for the iteration after the resync.
             changed = desired.changed(), if !resync.is_overdue => if changed.is_err() { return },
         }
-        if let Some(rest) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended)) {
-            clock.sleep(rest).await;
+        if let Some(remaining_debounce) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended_at)) {
+            clock.sleep(remaining_debounce).await;
         }
     }
 }

@@ -69,45 +69,46 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
     let mut client = publisher.client.clone();
     let mut subscriptions = client.listen_subscriptions(ListenSubscriptionsRequest {}).await?.into_inner();
     // Dropped on return, which aborts all transfers.
-    let mut sending = JoinSet::new();
-    let mut open: BTreeMap<String, CancellationToken> = BTreeMap::new();
+    let mut transfers = JoinSet::new();
+    let mut cancel_tokens: BTreeMap<String, CancellationToken> = BTreeMap::new();
     while let Some(order) = subscriptions.message().await? {
-        while let Some(sent) = sending.try_join_next() {
-            if let Ok(id) = sent {
-                open.remove(&id);
+        while let Some(transfer) = transfers.try_join_next() {
+            if let Ok(id) = transfer {
+                cancel_tokens.remove(&id);
             }
         }
         match BrokerRequest::from(order) {
             BrokerRequest::Close { id } => {
-                if let Some(token) = open.remove(&id) {
+                if let Some(token) = cancel_tokens.remove(&id) {
                     token.cancel();
                 }
             }
             BrokerRequest::Read { id, task_ids, options, search } => {
-                let token = open.entry(id.clone()).or_default().clone();
+                let token = cancel_tokens.entry(id.clone()).or_default().clone();
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("logs", subscription.id = id);
-                let sent = async move {
+                let transfer = async move {
                     let batches = read_logs(&publisher, &task_ids, &options, search);
                     token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, batches)).await;
                     id
                 };
-                sending.spawn(sent.instrument(span));
+                transfers.spawn(transfer.instrument(span));
             }
             BrokerRequest::Tunnel { id, task_id, end } => {
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("tunnel", subscription.id = id, task.id = %task_id);
-                let served = async move {
+                let serve_tunnel = async move {
                     let _open = publisher.tunnels.subscribe();
                     let container = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
-                    let opened = tunnel::open_tunnel_target(&*publisher.executor, container, end.as_ref()).await;
-                    if let Err(status) = tunnel::relay_tunnel_to_leader(managers, clock, opened, id.clone()).await {
+                    let open_result = tunnel::open_tunnel_target(&*publisher.executor, container, end.as_ref()).await;
+                    if let Err(status) = tunnel::relay_tunnel_to_leader(managers, clock, open_result, id.clone()).await
+                    {
                         tracing::debug!(error = %status.message(), "cannot hand the tunnel to a manager");
                     }
                     id
                 };
-                sending.spawn(served.instrument(span));
+                transfers.spawn(serve_tunnel.instrument(span));
             }
         }
     }
@@ -117,13 +118,13 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
 async fn publish_task_logs(publisher: &Publisher, id: &str, batches: Batches) {
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     let mut client = publisher.client.clone();
-    let mut sending = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
+    let mut publish_call = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
     // Stop reading as soon as the leader ends the call, even if the containers print nothing more.
-    let sent = tokio::select! {
-        sent = &mut sending => sent,
-        () = send_batches(id, batches, sender) => sending.await,
+    let publish_result = tokio::select! {
+        publish_result = &mut publish_call => publish_result,
+        () = send_batches(id, batches, sender) => publish_call.await,
     };
-    if let Err(status) = sent {
+    if let Err(status) = publish_result {
         tracing::debug!(error = %status.message(), "cannot send task logs to the leader");
     }
 }
@@ -135,7 +136,7 @@ type Lines = BoxStream<'static, Result<TaskLine, ExecutorError>>;
 fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, ExecutorError>> + Send {
     let streams: Vec<_> = streams.into_iter().map(StreamExt::peekable).collect();
     stream::unfold(streams, async |mut streams| {
-        let mut first = None;
+        let mut earliest_stream = None;
         for (index, stream) in streams.iter_mut().enumerate() {
             let time = match Pin::new(stream).peek().await {
                 Some(Ok(line)) => line.line.timestamp_ns,
@@ -143,19 +144,19 @@ fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, Exe
                 Some(Err(_)) => i64::MIN,
                 None => continue,
             };
-            if first.is_none_or(|(earliest, _)| time < earliest) {
-                first = Some((time, index));
+            if earliest_stream.is_none_or(|(earliest, _)| time < earliest) {
+                earliest_stream = Some((time, index));
             }
         }
-        let next = streams.get_mut(first?.1)?.next().await?;
+        let next = streams.get_mut(earliest_stream?.1)?.next().await?;
         Some((next, streams))
     })
 }
 
 fn read_logs(publisher: &Publisher, task_ids: &[TaskId], options: &LogOptions, search: Option<LogSearch>) -> Batches {
     let tasks: Vec<_> = task_ids.iter().filter_map(|id| publisher.tasks.get(id)).collect();
-    if let Some(found) = search.and_then(|search| publisher.executor.search_logs(&search, &tasks, options)) {
-        let batches = found.map(|batch| match batch {
+    if let Some(search_results) = search.and_then(|search| publisher.executor.search_logs(&search, &tasks, options)) {
+        let batches = search_results.map(|batch| match batch {
             Ok(messages) => messages.into_iter().map(|message| Ok(message.into())).collect(),
             Err(error) => vec![Err(error)],
         });

@@ -47,8 +47,8 @@ impl Reporter {
     /// The statuses that the leader has not acknowledged yet.
     pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskReport)> {
         self.with_locked_statuses(|tasks| {
-            let waiting = tasks.iter().filter(|(_, entry)| !entry.acknowledged);
-            waiting.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
+            let unacknowledged = tasks.iter().filter(|(_, entry)| !entry.acknowledged);
+            unacknowledged.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
         })
     }
 
@@ -76,11 +76,11 @@ impl Reporter {
     /// Waits until the leader has acknowledged the task's latest status.
     pub(super) async fn wait_until_acknowledged(&self, task_id: &str) {
         loop {
-            let took = self.took.notified();
+            let ack_notification = self.took.notified();
             if self.with_locked_statuses(|tasks| tasks.get(task_id).is_none_or(|entry| entry.acknowledged)) {
                 return;
             }
-            took.await;
+            ack_notification.await;
         }
     }
 }

@@ -6,21 +6,21 @@ use crate::data_guard;
 use crate::model::{RestartCondition, Task, TaskState};
 
 const RETRY_TIME: Duration = Duration::from_secs(300);
-/// A slow pull that is interrupted once or twice goes on.
+/// The minimum number of attempts before a task fails, so that a slow pull that is interrupted once or twice can continue.
 const ATTEMPTS_MIN: u32 = 5;
 
-/// The state in which a task's attempts fail, since when, and how often.
+/// The task state in which the attempts fail, the time of the first failure, and the number of failed attempts.
 #[derive(Debug, Default)]
 pub(super) struct RetryLimit(Option<(TaskState, Instant, u32)>);
 
 impl RetryLimit {
     /// Counts a failed attempt. Returns whether the task should fail, so that the managers replace it.
     pub(super) fn is_exceeded(&mut self, task: &Task, now: Instant) -> bool {
-        let series = self.0.filter(|(state, ..)| *state == task.state());
-        let (state, since, attempts) = series.unwrap_or((task.state(), now, 0));
+        let current_failures = self.0.filter(|(state, ..)| *state == task.state());
+        let (state, first_failure_at, attempts) = current_failures.unwrap_or((task.state(), now, 0));
         let attempts = attempts.saturating_add(1);
-        self.0 = Some((state, since, attempts));
-        attempts >= ATTEMPTS_MIN && now >= since + RETRY_TIME && state < TaskState::Running && can_move(task)
+        self.0 = Some((state, first_failure_at, attempts));
+        attempts >= ATTEMPTS_MIN && now >= first_failure_at + RETRY_TIME && state < TaskState::Running && can_move(task)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
 #[derive(Debug, Clone, Default)]
 pub(super) struct SecretCache(BTreeMap<(String, u64), Arc<AssignedBlob>>);
 
-/// A secret or config has not arrived yet. It was assigned with the task, so it will shortly, if it still exists.
+/// A secret or config has not arrived yet. It was assigned with the task, so it will arrive shortly if it still exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} {name} has not reached this node yet")]
 pub(super) struct MissingBlob {
@@ -23,12 +23,12 @@ impl SecretCache {
     /// Replaces the contents; returns false if nothing changed.
     pub(super) fn replace_contents<'a>(&mut self, desired: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
         let desired: BTreeMap<_, _> = desired.map(|item| ((item.id.clone(), item.version), item.clone())).collect();
-        let numbers = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
+        let list_versions = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
             blobs.values().map(|item| (item.id.clone(), item.version, item.number)).collect()
         };
-        let differs = numbers(&desired) != numbers(&self.0);
+        let has_changed = list_versions(&desired) != list_versions(&self.0);
         self.0 = desired;
-        differs
+        has_changed
     }
 
     /// The registry credentials for a container's image: Docker's `X-Registry-Auth`, or empty.
@@ -38,25 +38,25 @@ impl SecretCache {
     pub(super) fn registry_credentials_for(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
         let id = &container.registry_login;
         if id.is_empty() {
-            // Older releases store them in the spec.
+            // Older releases store the credentials in the spec.
             return Ok(container.registry_auth.clone());
         }
-        let found = self.0.get(&(id.clone(), 0)).map(|login| String::from_utf8_lossy(&login.data).into_owned());
-        found.ok_or_else(|| MissingBlob { kind: BlobKind::Login, name: id.clone() })
+        let credentials = self.0.get(&(id.clone(), 0)).map(|login| String::from_utf8_lossy(&login.data).into_owned());
+        credentials.ok_or_else(|| MissingBlob { kind: BlobKind::Login, name: id.clone() })
     }
 
     /// The secrets and configs that a container mounts, in the order of [`blob_references`].
     ///
     /// # Errors
-    /// The first one that has not arrived yet.
+    /// Names the first secret or config that has not arrived yet.
     pub(super) fn mounted_by_container(
         &self,
         container: &ContainerSpec,
     ) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
-        let found = blob_references(container).map(|(kind, reference)| {
-            let found = self.0.get(&(reference.blob_id.clone(), reference.version));
-            found.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
+        let cached = blob_references(container).map(|(kind, reference)| {
+            let cached = self.0.get(&(reference.blob_id.clone(), reference.version));
+            cached.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
         });
-        found.collect()
+        cached.collect()
     }
 }

@@ -28,7 +28,8 @@ use crate::store::LEVEL;
 use crate::timing::usage_sample_intervals;
 use crate::transport::ConnectionKind;
 
-/// Tables of a large swarm come in one message. So do all routes and certificates: a proxy must never serve only some routes.
+/// The message size limit. The network tables of a large swarm come in one message. So do all routes and certificates, because a proxy must
+/// never serve only some routes.
 const MESSAGE_MAX: usize = 1 << 30;
 /// How often the host is polled for changes to the node description.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(20);
@@ -48,7 +49,7 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
 /// Longest time a heartbeat waits for the network report that it carries.
 const NETWORK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Statuses in one call.
+/// The maximum number of task statuses in one report call.
 const REPORT_MAX: usize = 200;
 
 /// Why a session ended.
@@ -144,39 +145,50 @@ async fn register_and_run_session(
         disk_trouble: check_readiness(config, worker.shared()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
-    let first = config.env.clock.timeout(config.timing.scaled_millis(RESPONSE_TIMEOUT_MS), session.message()).await;
-    let first = first.map_err(|_| SessionError::Timeout("the registration"))??.ok_or(SessionError::Ended)?;
-    let session_id = first.session_id.clone();
+    let first_message =
+        config.env.clock.timeout(config.timing.scaled_millis(RESPONSE_TIMEOUT_MS), session.message()).await;
+    let first_message =
+        first_message.map_err(|_| SessionError::Timeout("the registration"))??.ok_or(SessionError::Ended)?;
+    let session_id = first_message.session_id.clone();
     tracing::info!(session.id = session_id, "registered with the leader");
-    worker.apply_session_message(&first);
-    config.session.send_replace(Some(first));
+    worker.apply_session_message(&first_message);
+    config.session.send_replace(Some(first_message));
     registered();
     let shared = worker.shared().clone();
     shared.reporter.mark_all_unacknowledged();
     let request = AssignmentsRequest { session_id: session_id.clone() };
     let mut assignments = call_with_timeout(config, "the request for assignments", client.assignments(request)).await?;
-    let meter = UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.env.clock.clone());
-    let beating =
-        send_heartbeats(config, client.clone(), session_id.clone(), meter, (&shared, worker.local_tasks().clone()));
+    let sampler = UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.env.clock.clone());
+    let heartbeat_loop =
+        send_heartbeats(config, client.clone(), session_id.clone(), sampler, (&shared, worker.local_tasks().clone()));
     let usage_reporting = report_usage(config, client.clone(), &session_id, worker.local_tasks().clone());
-    let reporting = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
-    let acknowledging = acknowledge_applied_assignments(config, client.clone(), &session_id, shared.carried.clone());
-    let describing = wait_for_description_change(config, description);
+    let status_loop = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
+    let ack_loop = acknowledge_applied_assignments(config, client.clone(), &session_id, shared.carried.clone());
+    let description_change = wait_for_description_change(config, description);
     let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
-    let publishing = publisher::serve_log_subscriptions(config, output, worker.local_tasks().clone(), tunnels.clone());
-    let moving = wait_for_better_manager(&*config.managers, &config.env, &session_id, &tunnels);
-    tokio::pin!(beating, usage_reporting, reporting, acknowledging, describing, publishing, moving);
+    let log_publisher =
+        publisher::serve_log_subscriptions(config, output, worker.local_tasks().clone(), tunnels.clone());
+    let better_manager = wait_for_better_manager(&*config.managers, &config.env, &session_id, &tunnels);
+    tokio::pin!(
+        heartbeat_loop,
+        usage_reporting,
+        status_loop,
+        ack_loop,
+        description_change,
+        log_publisher,
+        better_manager
+    );
     loop {
         tokio::select! {
-            error = &mut beating => return Err(error),
+            error = &mut heartbeat_loop => return Err(error),
             never = &mut usage_reporting => match never {},
-            error = &mut reporting => return Err(error),
-            error = &mut acknowledging => return Err(error),
-            error = &mut describing => return Err(error),
-            error = &mut moving => return Err(error),
+            error = &mut status_loop => return Err(error),
+            error = &mut ack_loop => return Err(error),
+            error = &mut description_change => return Err(error),
+            error = &mut better_manager => return Err(error),
             // Cancel safe: it only waits. The sender is in `config`.
             _ = authority.changed() => return Err(SessionError::Described),
-            () = &mut publishing => return Err(SessionError::Ended),
+            () = &mut log_publisher => return Err(SessionError::Ended),
             message = next_message(&mut session) => {
                 let message = message?;
                 worker.apply_session_message(&message);
@@ -203,15 +215,16 @@ async fn send_heartbeats(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: String,
-    mut meter: UsageSampler,
-    (shared, local): (&Shared, LocalTasks),
+    mut sampler: UsageSampler,
+    (shared, local_tasks): (&Shared, LocalTasks),
 ) -> SessionError {
     let clock = config.env.clock.as_ref();
-    let mut measured = Vec::new();
+    let mut measured_tasks = Vec::new();
     loop {
-        let usage = crate::liveness::step("the tasks' resource usage", meter.sample_task_usage(&measured)).await;
-        let reading = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
-        let network_report = reading.await.ok();
+        let usage =
+            crate::liveness::step("the tasks' resource usage", sampler.sample_task_usage(&measured_tasks)).await;
+        let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
+        let network_report = read_network_report.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
         let disk_error = check_readiness(config, shared);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
@@ -225,12 +238,12 @@ async fn send_heartbeats(
             restart_pending,
             health: Some(config.health.report(&config.env)),
         };
-        let sent = shared.lease.current_time();
+        let sent_at = shared.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(response) => {
-                measured = response.measured_tasks;
-                let until_ns = shared.lease.renew(sent);
-                if local.has_single_instance_task() {
+                measured_tasks = response.measured_tasks;
+                let until_ns = shared.lease.renew(sent_at);
+                if local_tasks.has_single_instance_task() {
                     shared.disk.store_lease_expiry(until_ns);
                 }
                 let mut period = Duration::from_nanos(response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
@@ -238,7 +251,7 @@ async fn send_heartbeats(
                     let pause = period.min(shared.lease.renewal_interval());
                     let network_changed = clock.timeout(pause, config.executor.network_news()).await.is_ok();
                     // A `--single` task, which depends on the lease, may have been assigned meanwhile.
-                    period = if network_changed || local.has_single_instance_task() {
+                    period = if network_changed || local_tasks.has_single_instance_task() {
                         Duration::ZERO
                     } else {
                         period - pause
@@ -256,21 +269,21 @@ async fn report_usage(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: &str,
-    local: LocalTasks,
+    local_tasks: LocalTasks,
 ) -> Infallible {
     let is_watched = |message: &Option<SessionMessage>| message.as_ref().is_some_and(|message| message.is_looked_at);
     let (mut session, clock) = (config.session.subscribe(), &config.env.clock);
     loop {
         // Cannot fail: `config` holds the sender.
         let _ = session.wait_for(is_watched).await;
-        let mut meter = UsageSampler::new(config.executor.clone(), local.clone(), clock.clone());
+        let mut sampler = UsageSampler::new(config.executor.clone(), local_tasks.clone(), clock.clone());
         for pause in usage_sample_intervals() {
             if !is_watched(&session.borrow()) {
                 break;
             }
-            let tasks: Vec<String> = local.all_assigned_tasks().iter().map(|task| task.id.to_string()).collect();
+            let tasks: Vec<String> = local_tasks.all_assigned_tasks().iter().map(|task| task.id.to_string()).collect();
             let request =
-                TellUsageRequest { session_id: session_id.to_owned(), usage: meter.sample_task_usage(&tasks).await };
+                TellUsageRequest { session_id: session_id.to_owned(), usage: sampler.sample_task_usage(&tasks).await };
             if let Err(error) = call_with_timeout(config, "a usage report", client.tell_usage(request)).await {
                 tracing::debug!(%error, "cannot report task resource usage");
             }
@@ -301,13 +314,13 @@ async fn report_statuses(
 ) -> SessionError {
     let clock = &config.env.clock;
     loop {
-        let waiting = reporter.unacknowledged_statuses();
-        if waiting.is_empty() {
+        let unacknowledged = reporter.unacknowledged_statuses();
+        if unacknowledged.is_empty() {
             reporter.arrived.notified().await;
             continue;
         }
-        let next = clock.instant() + REPORT_PAUSE;
-        for reports in waiting.chunks(REPORT_MAX) {
+        let next_report_at = clock.instant() + REPORT_PAUSE;
+        for reports in unacknowledged.chunks(REPORT_MAX) {
             let updates = reports.iter().map(to_status_update).collect();
             let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates };
             match call_with_timeout_ms(COMMIT_TIMEOUT_MS, config, "a report", client.update_task_status(request)).await
@@ -316,8 +329,9 @@ async fn report_statuses(
                 Err(error) => return error,
             }
         }
-        let _ =
-            clock.timeout(next.saturating_duration_since(clock.instant()), reporter.wait_until_none_starting()).await;
+        let _ = clock
+            .timeout(next_report_at.saturating_duration_since(clock.instant()), reporter.wait_until_none_starting())
+            .await;
     }
 }
 
@@ -326,23 +340,23 @@ async fn acknowledge_applied_assignments(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: &str,
-    mut carried: watch::Receiver<DataPlaneStatus>,
+    mut data_plane: watch::Receiver<DataPlaneStatus>,
 ) -> SessionError {
-    let mut acknowledged = None;
+    let mut acknowledged_set = None;
     loop {
-        let applied = carried.borrow_and_update().applied.clone();
+        let applied = data_plane.borrow_and_update().applied.clone();
         if let Some(set) =
-            applied.filter(|set| set.session_id == session_id && acknowledged.as_ref() != Some(&set.name))
+            applied.filter(|set| set.session_id == session_id && acknowledged_set.as_ref() != Some(&set.name))
         {
             let request = AppliedRequest { session_id: session_id.to_owned(), set: set.name.clone() };
             match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
-                Ok(_) => acknowledged = Some(set.name),
+                Ok(_) => acknowledged_set = Some(set.name),
                 // A leader of an earlier release does not use acknowledgements.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
                 Err(error) => return error,
             }
         }
-        if carried.changed().await.is_err() {
+        if data_plane.changed().await.is_err() {
             break;
         }
     }

@@ -22,10 +22,10 @@ pub(super) async fn sample_service_usage_periodically(
     if !metrics.has_container_metrics() {
         return;
     }
-    let mut tally = UsageTotals::default();
+    let mut totals = UsageTotals::default();
     loop {
-        let found = executor.usage(local.all_assigned_tasks()).await;
-        metrics.set_service_usage(tally.add_sample(&found));
+        let samples = executor.usage(local.all_assigned_tasks()).await;
+        metrics.set_service_usage(totals.add_sample(&samples));
         clock.sleep(SAMPLE_INTERVAL).await;
     }
 }
@@ -40,21 +40,23 @@ struct UsageTotals {
 
 impl UsageTotals {
     /// Adds the latest container samples and returns the usage by service name.
-    fn add_sample(&mut self, found: &[(Arc<Task>, Usage)]) -> BTreeMap<String, ServiceUsage> {
-        let last = self.last.take();
+    fn add_sample(&mut self, samples: &[(Arc<Task>, Usage)]) -> BTreeMap<String, ServiceUsage> {
+        let last_samples = self.last.take();
         let mut services: BTreeMap<String, ServiceUsage> = BTreeMap::new();
-        for (task, usage) in found {
+        for (task, usage) in samples {
             // Usage from before the first sample is not counted: it would show as a spike after each agent start.
-            let before = last.as_ref().map_or(*usage, |last| last.get(&task.id).copied().unwrap_or_default());
+            let previous_usage = last_samples
+                .as_ref()
+                .map_or(*usage, |last_samples| last_samples.get(&task.id).copied().unwrap_or_default());
             let name = &task.service_annotations.name;
             let service = services.entry(name.clone()).or_insert_with(|| {
                 let used = self.services.get(name).map(|previous| previous.used).unwrap_or_default();
                 ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..used } }
             });
             service.containers += 1;
-            service.used = service.used.saturating_sum(&usage.usage_since(&before));
+            service.used = service.used.saturating_sum(&usage.usage_since(&previous_usage));
         }
-        self.last = Some(found.iter().map(|(task, usage)| (task.id.clone(), *usage)).collect());
+        self.last = Some(samples.iter().map(|(task, usage)| (task.id.clone(), *usage)).collect());
         self.services = services;
         self.services.clone()
     }

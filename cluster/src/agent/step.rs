@@ -43,7 +43,7 @@ pub(crate) fn decide_next_action(
 ) -> Action {
     let state = task.state();
     let (desired, is_paused) = (task.desired_state, task.status.message == PAUSED);
-    let to = |state, message: &str, err: String| {
+    let advance_to = |state, message: &str, err: String| {
         advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
     };
     if state > TaskState::Running {
@@ -54,7 +54,7 @@ pub(crate) fn decide_next_action(
         return if observed.running {
             Action::Stop { drain: state == TaskState::Running }
         } else {
-            to(TaskState::Shutdown, "shutdown", String::new())
+            advance_to(TaskState::Shutdown, "shutdown", String::new())
         };
     }
     match state {
@@ -62,7 +62,7 @@ pub(crate) fn decide_next_action(
             action_after_container_exit(task, observed, now_ns)
         }
         TaskState::Running if !observed.exists => {
-            to(TaskState::Failed, "failed", "task: its container no longer exists".into())
+            advance_to(TaskState::Failed, "failed", "task: its container no longer exists".into())
         }
         // The task was already reported as draining, so a recovery no longer matters.
         TaskState::Running if observed.healthy == Some(false) || task.status.draining && !is_paused => {
@@ -85,16 +85,16 @@ pub(crate) fn decide_next_action(
         TaskState::Starting => match observed.healthy {
             Some(false) => Action::StopUnhealthy,
             None if observed.has_health_check => Action::Wait,
-            _ => to(TaskState::Running, "started", String::new()),
+            _ => advance_to(TaskState::Running, "started", String::new()),
         },
         TaskState::Ready if desired < TaskState::Running => Action::Wait,
         TaskState::Ready if !network_ready => Action::WaitNetwork,
-        TaskState::Ready => to(TaskState::Starting, "starting", String::new()),
+        TaskState::Ready => advance_to(TaskState::Starting, "starting", String::new()),
         // The container can be created only once its networks exist on this node.
         TaskState::Preparing if !network_ready => Action::WaitNetwork,
         TaskState::Preparing => Action::Prepare,
-        TaskState::Accepted => to(TaskState::Preparing, "preparing", String::new()),
-        _ => to(TaskState::Accepted, "accepted", String::new()),
+        TaskState::Accepted => advance_to(TaskState::Preparing, "preparing", String::new()),
+        _ => advance_to(TaskState::Accepted, "accepted", String::new()),
     }
 }
 
@@ -112,7 +112,8 @@ fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now
 
 /// Why a container that was not asked to stop has failed.
 pub(super) fn exit_reason(observed: &ContainerObservation) -> TaskReason {
-    // The two constants are part of the format of a container's state, which shims of earlier releases write too.
+    // The error strings `MACHINE_WENT_DOWN` and `LEASE_EXPIRED` are part of the container state format, which shims of earlier releases
+    // write too.
     match observed.error.as_deref() {
         _ if !observed.exists => TaskReason::ContainerLost,
         _ if observed.container.oom_killed => TaskReason::OutOfMemory,
@@ -132,19 +133,19 @@ pub(crate) fn advanced_task_status(
     err: String,
     now_ns: i64,
 ) -> Option<TaskStatus> {
-    let mut next = task.status.with_later_state(state, message, now_ns)?;
-    next.err = err;
-    next.draining = false;
+    let mut next_status = task.status.with_later_state(state, message, now_ns)?;
+    next_status.err = err;
+    next_status.draining = false;
     if observed.container != ContainerStatus::default() {
-        next.container = Some(observed.container.clone());
+        next_status.container = Some(observed.container.clone());
     }
     if !observed.ports.is_empty() {
-        next.port_status = Some(PortStatus { ports: observed.ports.clone() });
+        next_status.port_status = Some(PortStatus { ports: observed.ports.clone() });
     }
-    Some(next)
+    Some(next_status)
 }
 
-/// The status of a starting task, with its container once that runs: some clients wait only for that, not for the
+/// The status of a starting task, including its container once the container runs. Some clients wait only for the container, not for the
 /// health check.
 pub(crate) fn status_with_started_container(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
     let is_reported = task.status.container.as_ref().is_some_and(|reported| reported.pid == observed.container.pid);

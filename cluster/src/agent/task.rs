@@ -148,9 +148,9 @@ impl TaskManager {
     /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
     fn apply_assignment(&mut self, assigned: &Task) {
         let local_report = self.task.to_report();
-        let differs = self.task.spec != assigned.spec || self.task.endpoint != assigned.endpoint;
-        let changed = differs || self.task.desired_state != assigned.desired_state;
-        self.adjusted &= !differs;
+        let config_changed = self.task.spec != assigned.spec || self.task.endpoint != assigned.endpoint;
+        let changed = config_changed || self.task.desired_state != assigned.desired_state;
+        self.adjusted &= !config_changed;
         if !assigned.spec.single || self.task.single_since != assigned.single_since {
             self.leased = None;
         }
@@ -168,9 +168,9 @@ impl TaskManager {
     }
 
     fn are_task_networks_ready(&self) -> bool {
-        let carried = self.shared.carried.borrow();
+        let data_plane = self.shared.carried.borrow();
         let networks = self.task.networks.iter().map(|n| n.network_id.as_str());
-        networks.filter(|id| !PREDEFINED_NETWORKS.contains(id)).all(|id| carried.networks.contains(id))
+        networks.filter(|id| !PREDEFINED_NETWORKS.contains(id)).all(|id| data_plane.networks.contains(id))
     }
 
     /// Runs one step. Returns false when the agent shuts down.
@@ -179,7 +179,7 @@ impl TaskManager {
         let observed = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
-            // This may wait behind calls that wait for the disk.
+            // Keep forwarding the lease, because this call may be queued behind calls that wait for the disk.
             self.run_while_forwarding_lease(self.controller.observe()).await
         };
         let observed = match observed {
@@ -197,9 +197,9 @@ impl TaskManager {
             self.task.status = status;
             self.queue_report();
         }
-        let is_alone = self.task.desired_state == TaskState::Running
+        let has_lost_lease = self.task.desired_state == TaskState::Running
             && (self.is_let_go || self.remaining_lease_time() == Some(Duration::ZERO));
-        let effective_task = match is_alone {
+        let effective_task = match has_lost_lease {
             true => Cow::Owned(Task { desired_state: TaskState::Shutdown, ..self.task.clone() }),
             false => Cow::Borrowed(&self.task),
         };
@@ -207,7 +207,7 @@ impl TaskManager {
             decide_next_action(&effective_task, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
         match action {
             Action::Advance(mut status) => {
-                let reason = if is_alone {
+                let reason = if has_lost_lease {
                     LEASE_EXPIRED_MESSAGE.clone_into(&mut status.err);
                     Some(TaskReason::LeaseExpired)
                 } else {
@@ -220,7 +220,7 @@ impl TaskManager {
             Action::Start => self.start_container(&observed).await,
             Action::PostStart => self.run_post_start_hooks(&observed).await,
             Action::Stop { drain } => {
-                self.is_let_go |= is_alone;
+                self.is_let_go |= has_lost_lease;
                 self.drain_and_stop_container(drain).await
             }
             Action::StopUnhealthy => self.stop_unhealthy_container(&observed).await,
@@ -230,8 +230,8 @@ impl TaskManager {
                     self.wait_for_task_change(true).await
                 }
                 Err(error) => {
-                    // Forget the versions, so that the next ones are delivered whichever they are, which clears this
-                    // error.
+                    // Forget the mounted versions, so that the next secrets and configs are delivered regardless of their versions. That
+                    // delivery clears this error.
                     self.mounted_versions = None;
                     self.forward_lease_to_shim().await;
                     self.report_error_and_back_off(
@@ -251,8 +251,8 @@ impl TaskManager {
         }
     }
 
-    /// Removes a container that was never started: it has no output, and a prune would take it for one that is about to
-    /// start. One that is not observed may still be being created.
+    /// Removes a container that was never started. It has no output, and a prune would mistake it for a container that is about to start.
+    /// Removal is attempted even if no container was observed, because it may still be being created.
     async fn remove_never_started_container(&self, observed: &ContainerObservation) {
         let is_used = self.task.has_started() || observed.started || observed.error.is_some();
         if !is_used && let Err(error) = self.controller.remove().await {
@@ -267,8 +267,9 @@ impl TaskManager {
 
     /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
     async fn forward_lease_to_shim(&mut self) {
-        let renewals = *self.renewals.borrow_and_update();
-        if self.remaining_lease_time().is_none_or(|remaining| remaining.is_zero()) || self.leased == Some(renewals) {
+        let renewal_count = *self.renewals.borrow_and_update();
+        if self.remaining_lease_time().is_none_or(|remaining| remaining.is_zero()) || self.leased == Some(renewal_count)
+        {
             return;
         }
         let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
@@ -277,14 +278,14 @@ impl TaskManager {
             .unwrap_or_else(|_| Err(ExecutorError::Temporary("the container's shim does not answer".to_owned())))
         {
             Ok(()) => {
-                self.leased = Some(renewals);
+                self.leased = Some(renewal_count);
                 if self.task.status.single_since != self.task.single_since {
                     self.task.status.single_since = self.task.single_since;
                     self.shared.disk.store_task(&self.task);
                     self.queue_report();
                 }
             }
-            // A shim of an earlier release always rejects it, and is retried at every renewal.
+            // Log only once, because a shim of an earlier release rejects every lease update and is retried at each renewal.
             Err(error) if !std::mem::replace(&mut self.is_lease_refused, true) => {
                 tracing::warn!(%error, "cannot forward the lease to the container; it will not stop by itself if the \
                          agent dies");
@@ -296,7 +297,7 @@ impl TaskManager {
     /// Forwards every lease renewal during `work`: draining and hooks may take longer than one lease.
     async fn run_while_forwarding_lease<T>(&self, work: impl Future<Output = T>) -> T {
         let mut renewals = self.renewals.clone();
-        let renewing = async {
+        let forward_renewals = async {
             while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
                 if !self.shared.lease.time_until_expiry().is_zero() {
                     let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
@@ -309,11 +310,12 @@ impl TaskManager {
         tokio::select! {
             biased;
             done = work => done,
-            never = renewing => match never {},
+            never = forward_renewals => match never {},
         }
     }
 
-    /// Updates the container in place. A failure does not stop it: it is reported, and retried at the next poll.
+    /// Updates the container in place. A failure does not stop the container. The failure is reported, and the update is retried at the
+    /// next poll.
     async fn update_container(&mut self) {
         self.adjusted_early = !self.are_task_networks_ready();
         match self.controller.adjust(&self.task).await {
@@ -364,9 +366,9 @@ impl TaskManager {
 
     /// A pull can be slow, so it is cancelled if the task should no longer run.
     async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.secrets.borrow_and_update().registry_credentials_for(&self.task.spec.container);
-        let registry_auth = match found {
-            Ok(found) => found,
+        let credentials = self.secrets.borrow_and_update().registry_credentials_for(&self.task.spec.container);
+        let registry_auth = match credentials {
+            Ok(credentials) => credentials,
             Err(missing) => return self.wait_for_secrets(&missing).await,
         };
         let controller = self.controller.clone();
@@ -376,8 +378,8 @@ impl TaskManager {
             unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
         };
         if outcome.is_ok() {
-            let latest = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-            self.advance_task_state(&latest, TaskState::Ready, "prepared", None);
+            let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+            self.advance_task_state(&latest_observation, TaskState::Ready, "prepared", None);
             return true;
         }
         self.handle_executor_result(outcome, observed).await
@@ -385,9 +387,9 @@ impl TaskManager {
 
     /// Passes the container its secrets and configs, which this node holds only in memory.
     async fn start_container(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container);
-        let mounted_secrets = match found {
-            Ok(found) => found,
+        let cached_secrets = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container);
+        let mounted_secrets = match cached_secrets {
+            Ok(cached_secrets) => cached_secrets,
             Err(missing) => return self.wait_for_secrets(&missing).await,
         };
         let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
@@ -408,13 +410,13 @@ impl TaskManager {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
         let mut hooks = pin!(traced(span, controller.post_start()));
-        let (mut report_timer, mut is_held_up) = (self.shared.clock.sleep(POLL_INTERVAL), false);
+        let (mut report_timer, mut is_delay_reported) = (self.shared.clock.sleep(POLL_INTERVAL), false);
         let outcome = loop {
             let has_lease = self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
             tokio::select! {
                 outcome = &mut hooks => break outcome,
-                () = &mut report_timer, if !is_held_up => {
-                    is_held_up = true;
+                () = &mut report_timer, if !is_delay_reported => {
+                    is_delay_reported = true;
                     self.report_error(TaskReason::HookRunning.into(), HOOKS_PENDING_MESSAGE.to_owned());
                 }
                 unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
@@ -425,7 +427,7 @@ impl TaskManager {
                 },
             }
         };
-        if is_held_up {
+        if is_delay_reported {
             self.clear_error();
         }
         match outcome {
@@ -465,10 +467,10 @@ impl TaskManager {
         let Ok(mounted) = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container) else {
             return Ok(());
         };
-        let numbers: Vec<u64> = mounted.iter().map(|secret| secret.number).collect();
-        if self.mounted_versions.as_ref() != Some(&numbers) {
+        let versions: Vec<u64> = mounted.iter().map(|secret| secret.number).collect();
+        if self.mounted_versions.as_ref() != Some(&versions) {
             self.controller.refresh(&mounted).await?;
-            self.mounted_versions = Some(numbers);
+            self.mounted_versions = Some(versions);
             if self.task.error_reason() != Some(TaskReason::SettingsNotUpdated) {
                 self.clear_error();
             }
@@ -495,7 +497,7 @@ impl TaskManager {
         }
     }
 
-    /// Counts a failed attempt to start the task.
+    /// Counts a failed attempt to start the task, and returns whether the start may be retried.
     fn may_retry_start(&mut self) -> bool {
         !self.retry_limit.is_exceeded(&self.task, self.shared.clock.instant())
     }
@@ -584,10 +586,10 @@ impl TaskManager {
         self.task.networks.iter().any(|n| !n.address.is_empty())
     }
 
-    /// Whether clients reach it through published host ports. With host networking there is no forwarding in between.
+    /// Whether clients reach the task through published host ports. With host networking there is no port forwarding.
     fn has_host_ports(&self) -> bool {
-        let is_hosts = self.task.networks.iter().any(|network| network.network_id == *"host");
-        !is_hosts && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
+        let uses_host_network = self.task.networks.iter().any(|network| network.network_id == *"host");
+        !uses_host_network && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
     }
 
     async fn stop_unhealthy_container(&mut self, observed: &ContainerObservation) -> bool {
@@ -621,8 +623,8 @@ impl TaskManager {
                 )
                 .await;
         }
-        let latest = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-        self.advance_task_state(&latest, TaskState::Failed, message, Some((reason.into(), err)));
+        let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+        self.advance_task_state(&latest_observation, TaskState::Failed, message, Some((reason.into(), err)));
         true
     }
 
@@ -653,13 +655,13 @@ impl TaskManager {
         if self.has_overlay_address() {
             self.shared.drains.wait_until_unrouted(&self.task.id).await;
         }
-        let longest = Duration::from_nanos(self.task.spec.connection_drain_timeout_ns().unsigned_abs());
-        self.shared.drains.wait_for_connections_to_close(self.controller.as_ref(), longest).await;
+        let drain_timeout = Duration::from_nanos(self.task.spec.connection_drain_timeout_ns().unsigned_abs());
+        self.shared.drains.wait_for_connections_to_close(self.controller.as_ref(), drain_timeout).await;
     }
 
     async fn wait_for_task_change(&mut self, for_container: bool) -> bool {
-        let mut carried = self.shared.carried.clone();
-        carried.mark_unchanged();
+        let mut data_plane = self.shared.carried.clone();
+        data_plane.mark_unchanged();
         if self.adjusted_early && self.are_task_networks_ready() {
             (self.adjusted, self.adjusted_early) = (false, false);
             return true;
@@ -672,7 +674,7 @@ impl TaskManager {
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.desired.changed() => changed.is_ok(),
             changed = self.secrets.changed(), if has_files => changed.is_ok(),
-            Ok(()) = carried.changed(), if for_container && self.adjusted_early => true,
+            Ok(()) = data_plane.changed(), if for_container && self.adjusted_early => true,
             () = controller.changed(), if for_container => {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
@@ -708,13 +710,13 @@ impl TaskManager {
 
     async fn remove_container_and_state(mut self) {
         loop {
-            let removing = async {
+            let removal = async {
                 match self.controller.shutdown().await {
                     Ok(()) => self.controller.remove().await,
                     Err(error) => Err(error),
                 }
             };
-            match traced(tracing::info_span!(target: TRACED, "remove", error = Empty), removing).await {
+            match traced(tracing::info_span!(target: TRACED, "remove", error = Empty), removal).await {
                 Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the container could not be removed");

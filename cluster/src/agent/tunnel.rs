@@ -33,9 +33,9 @@ pub(super) async fn open_tunnel_target(
     match (container, end) {
         (_, None) => Err(tunnel_open_error("the node's skep release does not support this operation: upgrade it")),
         (_, Some(TunnelEnd::Examination { repair })) => {
-            let found =
+            let findings =
                 executor.examine_network(*repair).await.map_err(|error| tunnel_open_error(&error.to_string()))?;
-            let stream = Box::new(tokio::io::join(std::io::Cursor::new(found), tokio::io::sink()));
+            let stream = Box::new(tokio::io::join(std::io::Cursor::new(findings), tokio::io::sink()));
             Ok(OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() })
         }
         (Some(container), Some(end)) => container.open(end).await,
@@ -53,7 +53,7 @@ pub(super) async fn relay_tunnel_to_leader(
     opened: Result<OpenedTunnel, TunnelOpenError>,
     id: String,
 ) -> Result<(), Status> {
-    let first = match &opened {
+    let opening_part = match &opened {
         Ok(opened) => Part::Opened(TunnelOpened {
             terminal: opened.terminal,
             takes_input: opened.takes_input,
@@ -64,21 +64,21 @@ pub(super) async fn relay_tunnel_to_leader(
         }
     };
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
-    for first in [Part::Serves(id), first] {
+    for opening_part in [Part::Serves(id), opening_part] {
         // The channel has capacity for both messages.
-        let _ = sender.try_send(tunnel_message(first));
+        let _ = sender.try_send(tunnel_message(opening_part));
     }
     let channel =
         managers.channel(ConnectionKind::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let response = LogBrokerClient::new(channel).serve_tunnel(ReceiverStream::new(receiver)).await?;
-    let mut parts = response.into_inner();
+    let mut inbound_parts = response.into_inner();
     let Ok(OpenedTunnel { stream, program, .. }) = opened else {
         drop(sender);
         // Closing the stream before the leader has read the error would drop the error.
-        while parts.next().await.is_some_and(|part| part.is_ok()) {}
+        while inbound_parts.next().await.is_some_and(|part| part.is_ok()) {}
         return Ok(());
     };
-    let signalled = |number| {
+    let forward_signal = |number| {
         let program = program.clone();
         async move {
             if let Some(program) = program {
@@ -87,7 +87,9 @@ pub(super) async fn relay_tunnel_to_leader(
         }
     };
     let drain_timeout = async { clock.sleep(DRAIN_TIMEOUT).await };
-    if let Err(error) = tunnel::relay_bytes(stream, parts, sender, signalled, &Notify::new(), drain_timeout).await {
+    if let Err(error) =
+        tunnel::relay_bytes(stream, inbound_parts, sender, forward_signal, &Notify::new(), drain_timeout).await
+    {
         tracing::debug!(%error, "the tunnel was cut");
     }
     Ok(())

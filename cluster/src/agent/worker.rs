@@ -97,32 +97,32 @@ impl Worker {
     /// # Errors
     /// If the worker's directory cannot be used.
     pub(super) fn start(config: AgentConfig, stop: CancellationToken) -> io::Result<Self> {
-        let disk = WorkerStateDir::open(&config.state_dir, &config.run_dir)?;
-        let tasks = disk.load_tasks()?;
-        let tables = disk.load_network_tables()?;
-        let (carried, carried_receiver) = watch::channel(DataPlaneStatus::default());
+        let state_store = WorkerStateDir::open(&config.state_dir, &config.run_dir)?;
+        let tasks = state_store.load_tasks()?;
+        let tables = state_store.load_network_tables()?;
+        let (data_plane_status, data_plane_status_receiver) = watch::channel(DataPlaneStatus::default());
         let network = watch::Sender::new(None);
         let secrets = watch::Sender::new(SecretCache::default());
-        let mut running = JoinSet::new();
-        running.spawn(crate::liveness::watch(
+        let mut background_tasks = JoinSet::new();
+        background_tasks.spawn(crate::liveness::watch(
             "network reconciler",
             network::reconcile_data_plane(
                 config.executor.clone(),
                 config.env.clone(),
                 config.health.clone(),
                 network.subscribe(),
-                carried,
+                data_plane_status,
                 stop.clone(),
             ),
         ));
         let local = LocalTasks::default();
         let (clock, length) = (config.env.clock.clone(), config.timing.self_fence_timeout());
-        let lease = Lease::resume_from_expiry(clock, length, disk.load_lease_expiry()?);
+        let lease = Lease::resume_from_expiry(clock, length, state_store.load_lease_expiry()?);
         let shared = Arc::new(Shared {
-            disk,
+            disk: state_store,
             lease,
             reporter: Reporter::default(),
-            carried: carried_receiver,
+            carried: data_plane_status_receiver,
             secrets: secrets.subscribe(),
             drains: TaskDrainer::new(
                 Some((config.managers.clone(), config.session.subscribe())),
@@ -135,7 +135,7 @@ impl Worker {
         let mut worker = Self {
             assigned: Assigned::from_stored(tasks, tables.clone().unwrap_or_default()),
             managed: BTreeMap::new(),
-            running,
+            running: background_tasks,
             shared,
             network,
             set: None,
@@ -160,7 +160,7 @@ impl Worker {
             worker.reconcile_network();
         }
         worker.reconcile_tasks();
-        // Started last, so that its first sample covers the adopted tasks.
+        // Start the sampler last, so that its first sample covers the adopted tasks.
         let (executor, env) = (worker.config.executor.clone(), worker.config.env.clone());
         worker.running.spawn(statistics::sample_service_usage_periodically(executor, worker.local.clone(), env));
         let AgentConfig { health, executor, env, .. } = worker.config.clone();
@@ -201,23 +201,23 @@ impl Worker {
         }
     }
 
-    /// New assignments of this session.
+    /// Applies a batch of assignments from this session.
     ///
     /// # Errors
     /// If it is an incremental update for a set other than the current one.
     pub(super) fn apply_assignment_batch(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
-        let complete = batch.complete;
-        let set = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };
-        let networks_differ = complete || batch.changes.iter().any(Change::affects_networks);
+        let is_complete = batch.complete;
+        let set_id = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };
+        let networks_differ = is_complete || batch.changes.iter().any(Change::affects_networks);
         self.assigned.apply_assignment_batch(batch)?;
-        self.set = Some(set);
+        self.set = Some(set_id);
         // Reconcile networks first, because starting tasks wait for them.
         if networks_differ {
             self.reconcile_network();
         }
-        self.secrets.send_if_modified(|present| present.replace_contents(self.assigned.secrets_and_configs()));
+        self.secrets.send_if_modified(|cache| cache.replace_contents(self.assigned.secrets_and_configs()));
         self.reconcile_tasks();
-        if complete {
+        if is_complete {
             self.remove_orphan_containers();
         }
         Ok(())
@@ -234,16 +234,16 @@ impl Worker {
         let current = self.network.borrow().as_ref().map(|desired| desired.network.clone());
         let network = match current {
             Some(current) if *current == network => current,
-            before => {
+            previous_network => {
                 let network = Arc::new(network);
-                self.shared.disk.store_network_tables(network.clone(), before.as_deref());
+                self.shared.disk.store_network_tables(network.clone(), previous_network.as_deref());
                 network
             }
         };
         let desired = network::DesiredNetwork { network, set: self.set.clone() };
-        self.network.send_if_modified(|present| {
-            let has_changed = present.as_ref() != Some(&desired);
-            *present = Some(desired);
+        self.network.send_if_modified(|published| {
+            let has_changed = published.as_ref() != Some(&desired);
+            *published = Some(desired);
             has_changed
         });
     }
@@ -253,18 +253,18 @@ impl Worker {
         self.managed.retain(|_, managed| !managed.task.is_finished());
         let tasks: BTreeMap<TaskId, Arc<Task>> =
             self.assigned.tasks().map(|task| (task.id.clone(), task.clone())).collect();
-        let leaving = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
+        let unassigned = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
         // Register tasks before their containers are created: a container of an unknown task is removed.
-        self.local.replace_tasks(Local { assigned: tasks.clone(), leaving });
+        self.local.replace_tasks(Local { assigned: tasks.clone(), leaving: unassigned });
         for (id, managed) in &self.managed {
             let desired = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
-            managed.desired.send_if_modified(|present| {
+            managed.desired.send_if_modified(|current| {
                 // Equal pointers need no deep comparison.
-                let differs = match (&*present, &desired) {
+                let differs = match (&*current, &desired) {
                     (DesiredTask::Assigned(old), DesiredTask::Assigned(new)) if Arc::ptr_eq(old, new) => false,
-                    _ => *present != desired,
+                    _ => *current != desired,
                 };
-                *present = desired;
+                *current = desired;
                 differs
             });
         }
@@ -289,22 +289,22 @@ impl Worker {
 
     /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.
     fn remove_orphan_containers(&mut self) {
-        let cleaning = remove_orphan_containers(self.config.clone(), self.local.clone(), self.stop.clone());
-        if let Some(earlier) = self.cleaner.replace(self.running.spawn(cleaning)) {
-            earlier.abort();
+        let cleanup = remove_orphan_containers(self.config.clone(), self.local.clone(), self.stop.clone());
+        if let Some(previous_cleanup) = self.cleaner.replace(self.running.spawn(cleanup)) {
+            previous_cleanup.abort();
         }
     }
 }
 
 async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
-    let mut pause = Duration::from_secs(1);
+    let mut retry_delay = Duration::from_secs(1);
     while !stop.is_cancelled() {
         match try_remove_orphan_containers(config.executor.as_ref(), &local).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(%error, "containers of unknown tasks could not be removed"),
         }
-        config.env.clock.sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_secs(60));
+        config.env.clock.sleep(retry_delay).await;
+        retry_delay = (retry_delay * 2).min(Duration::from_secs(60));
     }
 }
 

@@ -75,11 +75,12 @@ fn refusal(status: u16) -> Option<String> {
     Some(format!("HTTP status {status} ({}){advice}", reason.unwrap_or("unknown")))
 }
 
-/// Whether every target of alerts has failed for longer than that problem's delay. Only a missing heartbeat can report this.
+/// Whether every alert target has been failing for long enough to have an open alert about itself. Only a missing heartbeat can report
+/// this.
 pub(crate) fn are_alerts_undeliverable(view: &View) -> bool {
     let has_alert = |target: &AlertTarget| {
-        let open = view.records::<Alert>().filter(|(_, alert)| alert.ended_ns.is_none());
-        open.filter_map(|(_, alert)| alert.problem.as_ref()).any(|problem| problem.object_id == target.id)
+        let open_alerts = view.records::<Alert>().filter(|(_, alert)| alert.ended_ns.is_none());
+        open_alerts.filter_map(|(_, alert)| alert.problem.as_ref()).any(|problem| problem.object_id == target.id)
     };
     let mut targets = view.alert_targets().filter(|target| !is_heartbeat(target)).peekable();
     targets.peek().is_some() && targets.all(|it| (it.is_paused || !it.error.is_empty()) && has_alert(it))

@@ -16,16 +16,17 @@ pub(crate) const FORMATS: [(&str, AlertFormat); 4] = [
     ("discord", AlertFormat::Discord),
     ("ntfy", AlertFormat::Ntfy),
 ];
-/// A program needs every alert, so further ones wait for the next message. The other formats only count them.
+/// The maximum number of alerts in a JSON message. A program needs every alert, so the excess waits for the next message. The other formats
+/// only give the number of omitted alerts.
 pub(crate) const JSON_NOTICES_MAX: usize = 200;
-// These limits count bytes, of which a text has at least as many as it has characters or UTF-16 units.
+// These limits count bytes. That is safe because a text has at least as many bytes as characters or UTF-16 units.
 /// Slack splits a longer text into several messages.
 const SLACK_BYTES_MAX: usize = 4000;
 /// Discord refuses longer content.
 const DISCORD_BYTES_MAX: usize = 2000;
 /// ntfy turns a body of 4,096 bytes into an attachment.
 const NTFY_BYTES_MAX: usize = 4000;
-/// Room for the title, the count of omitted alerts and a code fence.
+/// Bytes reserved for the title, the count of omitted alerts and a code fence.
 const FRAME_BYTES: usize = 250;
 const DISCORD_SUPPRESS_EMBEDS: u32 = 1 << 2;
 const AFFECTED_NAMES_MAX: usize = 10;
@@ -45,7 +46,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
         Message::Alerts(notices) => ("alerts", *notices, summary(notices)),
     };
     let title = format!("skep swarm {swarm}: {summary}");
-    let text = |bytes_max: usize, escape: fn(&str) -> String| match message {
+    let render_text = |bytes_max: usize, escape: fn(&str) -> String| match message {
         Message::Test => "Alerts from this swarm will arrive here.".to_owned(),
         Message::Alerts(notices) => list(notices, bytes_max - FRAME_BYTES, escape),
     };
@@ -63,15 +64,17 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
             )
         }
         AlertFormat::Slack => {
-            let text = format!("{title}\n\n{}", text(SLACK_BYTES_MAX, escape_for_slack));
+            let render_text = format!("{title}\n\n{}", render_text(SLACK_BYTES_MAX, escape_for_slack));
             // Without `link_names`, Slack finds mentions only between angle brackets.
-            let body =
-                json!({ "text": text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
+            let body = json!({ "text": render_text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
             post_json(url, body)
         }
         AlertFormat::Discord => {
             // Markdown cannot be turned off, and a backtick cannot be escaped in a code block.
-            let content = format!("```\n{title}\n\n{}\n```", text(DISCORD_BYTES_MAX, |text| text.replace('`', "'")));
+            let content = format!(
+                "```\n{title}\n\n{}\n```",
+                render_text(DISCORD_BYTES_MAX, |render_text| render_text.replace('`', "'"))
+            );
             let body =
                 json!({ "content": content, "allowed_mentions": { "parse": [] }, "flags": DISCORD_SUPPRESS_EMBEDS });
             post_json(&with_wait(url), body)
@@ -83,7 +86,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
                 ("x-title", title),
                 ("x-priority", priority.into()),
             ];
-            WebhookRequest { url: url.to_owned(), headers, body: Some(text(NTFY_BYTES_MAX, str::to_owned)) }
+            WebhookRequest { url: url.to_owned(), headers, body: Some(render_text(NTFY_BYTES_MAX, str::to_owned)) }
         }
     }
 }
@@ -91,8 +94,8 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
 /// Without `wait`, Discord reports success for a message that it does not save.
 fn with_wait(url: &str) -> String {
     let (base, query) = url.split_once('?').unwrap_or((url, ""));
-    let others = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait="));
-    format!("{base}?{}", others.chain(["wait=true"]).join("&"))
+    let other_params = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait="));
+    format!("{base}?{}", other_params.chain(["wait=true"]).join("&"))
 }
 
 fn escape_for_slack(text: &str) -> String {
@@ -101,14 +104,14 @@ fn escape_for_slack(text: &str) -> String {
 
 fn summary(notices: &[Notice]) -> String {
     let counts = notices.iter().map(|notice| notice.state).sorted().dedup_with_count();
-    let mut parts = counts
+    let mut state_summaries = counts
         .map(|(count, state)| format!("{count} {} {}", if count == 1 { "problem" } else { "problems" }, state.name()));
-    parts.join(", ")
+    state_summaries.join(", ")
 }
 
 /// Describes the notices in full if they all fit, and else as many as fit on a line each.
 fn list(notices: &[Notice], bytes_max: usize, escape: fn(&str) -> String) -> String {
-    let fitting = |describe: fn(&Notice) -> String| {
+    let entries_that_fit = |describe: fn(&Notice) -> String| {
         let mut bytes = 0;
         let entries = notices.iter().map(|notice| escape(&describe(notice)));
         Vec::from_iter(entries.take_while(|entry| {
@@ -116,11 +119,11 @@ fn list(notices: &[Notice], bytes_max: usize, escape: fn(&str) -> String) -> Str
             bytes <= bytes_max
         }))
     };
-    let full = fitting(describe);
-    if full.len() == notices.len() {
-        return full.join("\n\n");
+    let full_entries = entries_that_fit(describe);
+    if full_entries.len() == notices.len() {
+        return full_entries.join("\n\n");
     }
-    let mut lines = fitting(|notice| ellipsis(&headline(notice), 160));
+    let mut lines = entries_that_fit(|notice| ellipsis(&headline(notice), 160));
     lines.push(match notices.len() - lines.len() {
         0 => "See skep status for details.".to_owned(),
         omitted => format!("And {omitted} more: see skep status."),
@@ -147,7 +150,7 @@ fn describe(notice: &Notice) -> String {
     lines.iter().map(|line| single_line(line)).join("\n")
 }
 
-/// Replaces the characters that could forge a line or reverse its direction.
+/// Replaces the characters that could forge a new line or reverse the text direction.
 fn single_line(text: &str) -> String {
     text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), " ")
 }

@@ -5,7 +5,7 @@ use skep_common::duration::{SECOND_NS, nanoseconds};
 use super::delivery::Outcome;
 
 const BACKOFF_MAX_NS: i64 = 300 * SECOND_NS;
-/// A wrong `Retry-After` must not turn alerts off.
+/// The cap on `Retry-After`, so that a wrong value cannot suspend alerts indefinitely.
 const RETRY_AFTER_MAX_NS: i64 = 3600 * SECOND_NS;
 
 #[derive(Default)]
@@ -48,7 +48,8 @@ impl Schedule {
         (self.is_sending, self.started_ns) = (true, Some(now_ns));
     }
 
-    /// A failed heartbeat is retried no later than the next is due, unless the target asks for more time.
+    /// Records a request's outcome and updates the backoff. A failed heartbeat is retried no later than the next one is due, unless the
+    /// target's `Retry-After` is longer.
     pub(crate) fn finish(&mut self, outcome: &Outcome, heartbeat_ns: Option<i64>, now_ns: i64) {
         let doubled_ns = 2 * self.backoff.as_ref().map_or(SECOND_NS, |backoff| backoff.delay_ns);
         let delay_ns = doubled_ns.min(BACKOFF_MAX_NS).min(heartbeat_ns.unwrap_or(i64::MAX));

@@ -45,7 +45,7 @@ impl From<Settings> for AlertSettings {
     }
 }
 
-/// The action that stores the fields that `change` has.
+/// Returns the store action that updates the settings with the fields that are set in `change`.
 pub(crate) fn update(view: &View, change: &AlertSettings) -> Result<StoreAction, Error> {
     // Slack accepts one message a second.
     check_duration("group interval", change.group_interval_ns, SECOND_NS..=HOUR_NS)?;

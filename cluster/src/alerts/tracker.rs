@@ -14,16 +14,16 @@ use crate::problems::Kind;
 use crate::store::alerts::{alert_key, is_heartbeat};
 use crate::store::{View, remove_record};
 
-/// How many ended alerts wait for a failing target. The oldest are dropped.
+/// The maximum number of ended alerts that are kept for a failing target. The oldest are dropped.
 const ENDED_MAX: usize = 1000;
 const NAME_CHARS_MAX: usize = 200;
 const TEXT_CHARS_MAX: usize = 600;
-/// Of a longer gap between two observations, only this much counts.
+/// The most time that a gap between two observations adds to the timers.
 const GAP_MAX_NS: i64 = 30 * SECOND_NS;
-/// How long a new leader watches a problem whose delay began before the election.
+/// How long a new leader observes a problem whose alert delay began before the election.
 const TAKEOVER_NS: i64 = 30 * SECOND_NS;
 
-/// In the order in which a message lists them.
+/// The state of an alert. Variants are in the order in which a message lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
     Opened,
@@ -47,7 +47,7 @@ pub(crate) struct Notice {
     pub(crate) state: State,
     pub(crate) problem: Problem,
     pub(crate) ended_ns: Option<i64>,
-    /// The objects whose problems this node causes.
+    /// For a node's alert, the objects whose problems the node causes.
     pub(crate) affected: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Notice {
 pub(crate) struct Time {
     /// For timestamps that are stored or displayed.
     pub(crate) wall_ns: i64,
-    /// For delays.
+    /// The monotonic time, used to measure delays.
     pub(crate) monotonic_ns: i64,
 }
 
@@ -63,17 +63,17 @@ pub(crate) struct Time {
 struct Timers {
     /// The problem as this leader first observed it.
     problem: Option<Problem>,
-    /// How long the problem has been listed in all, so that one that flaps is alerted too.
+    /// The total time for which the problem has been observed, so that a flapping problem also raises an alert.
     present_ns: i64,
-    /// How long it has been gone without interruption.
+    /// How long the problem has been absent without interruption.
     absent_ns: Option<i64>,
-    /// How long it has been listed without interruption.
+    /// How long the problem has been observed without interruption.
     unbroken_ns: i64,
-    /// It began after the alert of the node that causes it was sent, so that alert does not name it.
+    /// Whether the problem began after the alert for the node that causes it was sent, so that the node's alert does not name it.
     is_late: bool,
 }
 
-/// All maps are by the alert's key.
+/// Tracks problems and their alerts. All maps are keyed by the alert's key.
 pub(crate) struct Tracker {
     alerts: BTreeMap<String, Alert>,
     /// The problems of the last observation.
@@ -90,7 +90,7 @@ impl Tracker {
         Self { alerts, listed: BTreeMap::new(), timers: BTreeMap::new(), started: now, observed_ns: now.monotonic_ns }
     }
 
-    /// `is_unknown` says that a problem may be absent only for lack of evidence.
+    /// Updates the alerts from the current problems. `is_unknown` returns true for a problem that may be absent only for lack of evidence.
     pub(crate) fn observe(
         &mut self,
         view: &View,
@@ -120,8 +120,8 @@ impl Tracker {
         self.forget_delivered(view);
     }
 
-    /// The IDs of the nodes whose outage has been sent. After an election or a short return, the problems that the
-    /// message has named get a group interval to be listed again.
+    /// The IDs of the nodes whose outage alert has been sent. After an election or a node's brief recovery, the problems that the alert
+    /// named get one group interval to be observed again.
     fn reported_nodes(&self, view: &View) -> BTreeSet<String> {
         let group_interval_ns = Settings::of(view).group_interval_ns;
         let reported = self.listed.iter().filter(|(key, problem)| {
@@ -156,7 +156,7 @@ impl Tracker {
                 if timers.present_ns < delay_ns(view, problem) {
                     continue;
                 }
-                // For a target that has missed an earlier end, the alert stays open.
+                // If a target was never notified that this alert had ended, the alert simply stays open for that target.
                 let alert = self.alerts.entry(key.clone()).or_default();
                 alert.notified_ns.retain(|_, notified_ns| *notified_ns != 0);
                 (alert.problem, alert.ended_ns) = (Some(problem.clone()), None);
@@ -185,7 +185,7 @@ impl Tracker {
             let is_silenced = problem.is_none_or(|problem| view.is_silenced(problem, now.wall_ns));
             if let Some(alert) = alert {
                 alert.ended_ns = Some(now.wall_ns - absent_ns);
-                // A target that has missed the opening still learns what happened.
+                // Also notify the targets that never received the opening of this alert.
                 for target in view.alert_targets().filter(|it| !is_silenced && !is_heartbeat(it) && !it.is_paused) {
                     alert.notified_ns.entry(target.id.clone()).or_default();
                 }
@@ -206,10 +206,10 @@ impl Tracker {
         }
     }
 
-    /// What the target has yet to hear, most important first.
+    /// The notices that have yet to be sent to the target, most important first.
     pub(crate) fn notices(&self, view: &View, target_id: &str, now_ns: i64) -> Vec<Notice> {
         let repeat_ns = Settings::of(view).repeat_interval_ns.unsigned_abs();
-        // A time from the future is as overdue as one from the past.
+        // Use the absolute difference, so that a notification time in the future counts as overdue too.
         let age_ns = |alert: &Alert| alert.notified_ns.get(target_id).map(|notified_ns| now_ns.abs_diff(*notified_ns));
         let affected = self.listed.values().into_group_map_by(|problem| problem.caused_by_node.as_str());
         let (mut notices, mut is_reminder_due) = (Vec::new(), false);
@@ -219,7 +219,7 @@ impl Tracker {
             let state = match (alert.ended_ns, age_ns(alert)) {
                 (Some(_), Some(_)) => State::Resolved,
                 (None, None) => State::Opened,
-                // Reminders that are half due go along, so that they do not trickle in one by one.
+                // Include reminders that are at least half due, so that they are sent together instead of one by one.
                 (None, Some(age_ns)) if repeat_ns > 0 && age_ns >= repeat_ns / 2 && current.is_some() => State::Ongoing,
                 _ => continue,
             };
@@ -264,8 +264,8 @@ fn delay_ns(view: &View, problem: &Problem) -> i64 {
     problem.kind.parse::<Kind>().map_or(0, |kind| kind.delay_ns(view))
 }
 
-/// A health check may print credentials, which must not leave the swarm. The errors of updates and releases quote a
-/// task's error, so only the text shows where the output begins.
+/// Strips health check output, which may contain credentials that must not leave the swarm. The errors of updates and releases quote a
+/// task's error, so the output can only be found by searching the text.
 fn without_health_output(cause: &str) -> &str {
     cause.split_inclusive("unhealthy container").next().unwrap_or_default()
 }

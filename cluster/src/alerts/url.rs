@@ -52,8 +52,8 @@ fn users<'a>(view: &'a View, secret: &'a Blob) -> impl Iterator<Item = &'a Alert
 /// Refuses a version of a secret that a target could not use.
 pub(crate) fn check_fits_targets(view: &View, secret: &Blob) -> Result<(), Error> {
     users(view, secret).try_for_each(|target| {
-        let refuse = |reason| Error::bad_argument(format!("alert target {}: {reason}", target.name));
-        read(secret, target.format()).map(drop).map_err(refuse)
+        let target_error = |reason| Error::bad_argument(format!("alert target {}: {reason}", target.name));
+        read(secret, target.format()).map(drop).map_err(target_error)
     })
 }
 

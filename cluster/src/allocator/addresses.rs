@@ -44,7 +44,7 @@ struct SubnetPool {
     first: u32,
     last: u32,
     used: BTreeSet<u32>,
-    /// Addresses requested by standalone containers: others get them last.
+    /// Addresses requested by standalone containers. Automatic allocation uses them last.
     requested: BTreeSet<u32>,
     /// The number of free addresses between `first` and `last`.
     free_count: usize,
@@ -119,8 +119,8 @@ impl AddressSpaces {
     /// # Errors
     /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_successor_task_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
-        let is_bare = node.attachments.iter().all(|attachment| attachment.network_id != *network);
-        self.allocate_for_unscheduled_task(network, |_| usize::from(is_bare))
+        let node_lacks_address = node.attachments.iter().all(|attachment| attachment.network_id != *network);
+        self.allocate_for_unscheduled_task(network, |_| usize::from(node_lacks_address))
     }
 
     /// Whether some nodes have no address, and too few are free for `tasks` more tasks if they were placed on those
@@ -168,9 +168,9 @@ impl AddressSpaces {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
         if space.free_address_count() > reserve(space)
-            && let Some(free) = space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
+            && let Some(free_address) = space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
         {
-            return Ok(free);
+            return Ok(free_address);
         }
         Err(format!(
             "no free address in {} of network {name}: remove tasks or use a larger subnet",
@@ -215,12 +215,13 @@ impl AddressSpaces {
         address: &str,
         service: &str,
     ) -> Result<String, String> {
-        let is_it = |other: &String| parse_address_without_prefix(other) == parse_address_without_prefix(address);
+        let is_same_address =
+            |other: &String| parse_address_without_prefix(other) == parse_address_without_prefix(address);
         let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
-        let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_it));
+        let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_same_address));
         // A service of the same name that is being removed may still hold the address.
-        let mut allocated = self.view.services().values().flat_map(|service| service.virtual_ips());
-        if is_reserved && !allocated.any(|vip| vip.network_id == network && is_it(&vip.address)) {
+        let mut allocated_vips = self.view.services().values().flat_map(|service| service.virtual_ips());
+        if is_reserved && !allocated_vips.any(|vip| vip.network_id == network && is_same_address(&vip.address)) {
             self.release_uncommitted_address(network, address);
         }
         self.allocate_requested_address(network, address)
@@ -230,9 +231,9 @@ impl AddressSpaces {
     /// committed: otherwise it could be allocated twice if that change failed.
     pub(crate) fn release_uncommitted_address(&mut self, network: &str, address: &str) {
         if let Some(address) = parse_address_without_prefix(address)
-            && let Some(part) = self.load_address_space(network).and_then(|space| space.pool_containing(address))
+            && let Some(pool) = self.load_address_space(network).and_then(|space| space.pool_containing(address))
         {
-            part.mark_address_free(u32::from(address));
+            pool.mark_address_free(u32::from(address));
         }
     }
 
@@ -256,10 +257,10 @@ fn subnet_of(ipam: &IpamConfig) -> Option<Ipv4Net> {
 impl AddressSpace {
     /// The network's address space with all allocations in `view`.
     fn from_committed_state(view: &View, network: &Network) -> Option<Self> {
-        let parts: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
-        (!parts.is_empty()).then_some(())?;
+        let pools: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
+        (!pools.is_empty()).then_some(())?;
         let bare_nodes = view.nodes().len() - view.nodes_in_group(&NodeGroup::Unavailable).count();
-        let mut space = Self { parts, unplaced: 0, bare_nodes };
+        let mut space = Self { parts: pools, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             space.bare_nodes -= usize::from(node.may_take_tasks());
             let on_network = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
@@ -282,9 +283,9 @@ impl AddressSpace {
             if attachment.is_allocated() {
                 space.record_address_use(&attachment.address, attachment.meta.created_at_ns, true);
             } else if let Some(address) = parse_address_without_prefix(&attachment.address)
-                && let Some(part) = space.pool_containing(address)
+                && let Some(pool) = space.pool_containing(address)
             {
-                part.requested.insert(u32::from(address));
+                pool.requested.insert(u32::from(address));
             }
         }
         Some(space)
@@ -292,29 +293,29 @@ impl AddressSpace {
 
     /// How many addresses are free.
     fn free_address_count(&self) -> usize {
-        self.parts.iter().map(|part| part.free_count).sum()
+        self.parts.iter().map(|pool| pool.free_count).sum()
     }
 
     fn record_address_use(&mut self, address: &str, time: i64, alive: bool) {
         let Some(address) = parse_address_without_prefix(address) else { return };
-        let Some(part) = self.pool_containing(address) else { return };
+        let Some(pool) = self.pool_containing(address) else { return };
         let address = u32::from(address);
         if alive {
-            part.mark_address_used(address);
+            pool.mark_address_used(address);
         }
-        if (time, address) > (part.cursor_time, part.cursor) && (part.first..=part.last).contains(&address) {
-            (part.cursor_time, part.cursor) = (time, address);
+        if (time, address) > (pool.cursor_time, pool.cursor) && (pool.first..=pool.last).contains(&address) {
+            (pool.cursor_time, pool.cursor) = (time, address);
         }
     }
 
     /// The subnet that contains an address.
     fn pool_containing(&mut self, address: Ipv4Addr) -> Option<&mut SubnetPool> {
-        self.parts.iter_mut().find(|part| part.subnet.contains(&address))
+        self.parts.iter_mut().find(|pool| pool.subnet.contains(&address))
     }
 
     /// The subnets as a comma-separated list.
     fn format_subnet_list(&self) -> String {
-        self.parts.iter().map(|part| part.subnet.to_string()).collect::<Vec<_>>().join(", ")
+        self.parts.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -325,7 +326,7 @@ impl SubnetPool {
         let (lowest, highest) = (u32::from(subnet.network()), u32::from(subnet.broadcast()));
         let first = u32::from(range.network()).max(lowest.saturating_add(1));
         let last = u32::from(range.broadcast()).min(highest.saturating_sub(1));
-        let mut part = Self {
+        let mut pool = Self {
             subnet,
             first,
             last,
@@ -339,29 +340,30 @@ impl SubnetPool {
             .chain(ipam.reserved.values())
             .filter_map(|address| parse_address_without_prefix(address))
         {
-            part.mark_address_used(u32::from(reserved_address));
+            pool.mark_address_used(u32::from(reserved_address));
         }
-        Some(part)
+        Some(pool)
     }
 
     /// Allocates the next free address, with prefix length.
     fn allocate_next_address(&mut self) -> Option<String> {
         (self.free_count > 0).then_some(())?;
-        let after = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
-        let mut unused = after.filter(|address| !self.used.contains(address));
-        let free = unused.clone().find(|address| !self.requested.contains(address)).or_else(|| unused.next())?;
-        self.mark_address_used(free);
-        self.cursor = free;
-        Some(format!("{}/{}", Ipv4Addr::from(free), self.subnet.prefix_len()))
+        let from_cursor = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
+        let mut unused = from_cursor.filter(|address| !self.used.contains(address));
+        let free_address =
+            unused.clone().find(|address| !self.requested.contains(address)).or_else(|| unused.next())?;
+        self.mark_address_used(free_address);
+        self.cursor = free_address;
+        Some(format!("{}/{}", Ipv4Addr::from(free_address), self.subnet.prefix_len()))
     }
 
-    /// Whether the address was free.
+    /// Marks the address as used, and returns whether it was free.
     fn mark_address_used(&mut self, address: u32) -> bool {
-        let new = self.used.insert(address);
-        if new && (self.first..=self.last).contains(&address) {
+        let was_free = self.used.insert(address);
+        if was_free && (self.first..=self.last).contains(&address) {
             self.free_count = self.free_count.saturating_sub(1);
         }
-        new
+        was_free
     }
 
     fn mark_address_free(&mut self, address: u32) {

@@ -61,14 +61,14 @@ impl EndpointAllocator {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
             };
-            let is_new = service.endpoint.as_ref() != allocated || service.allocation_error != error;
-            if is_new {
+            let has_changed = service.endpoint.as_ref() != allocated || service.allocation_error != error;
+            if has_changed {
                 let (endpoint, allocation_error) = (allocated.cloned(), error.to_owned());
-                let mut changed = Service { endpoint, allocation_error, ..service.clone() };
-                start_update_to_join_ingress(view, service, &mut changed);
-                decision.push_action(update(changed));
+                let mut updated_service = Service { endpoint, allocation_error, ..service.clone() };
+                start_update_to_join_ingress(view, service, &mut updated_service);
+                decision.push_action(update(updated_service));
             }
-            if is_new || outcome.is_err() {
+            if has_changed || outcome.is_err() {
                 self.open.insert(service.id.clone());
             }
             self.found.insert(service.id.clone(), outcome);
@@ -77,16 +77,16 @@ impl EndpointAllocator {
 
     /// A service's route ports also depend on other services' routes and on the swarm's settings.
     fn reopen_changed_route_targets(&mut self, view: &View) {
-        let before = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
+        let previous_routes = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
         let settings = (view.enabled_proxy().is_some(), view.reads_traefik_labels());
         if std::mem::replace(&mut self.proxy_settings, settings) != settings {
             self.open.extend(self.routes.ports.keys().map(|id| ServiceId::from(id.as_str())));
         }
-        if !Arc::ptr_eq(&before, &self.routes) {
-            let (old, new) = (&before.ports, &self.routes.ports);
+        if !Arc::ptr_eq(&previous_routes, &self.routes) {
+            let (old, new) = (&previous_routes.ports, &self.routes.ports);
             let changed = old.keys().chain(new.keys()).filter(|id| old.get(*id) != new.get(*id));
-            let served = self.routes.served_targets.difference(&before.served_targets);
-            self.open.extend(changed.chain(served).map(|id| ServiceId::from(id.as_str())));
+            let newly_served = self.routes.served_targets.difference(&previous_routes.served_targets);
+            self.open.extend(changed.chain(newly_served).map(|id| ServiceId::from(id.as_str())));
         }
     }
 
@@ -96,27 +96,28 @@ impl EndpointAllocator {
         changes: Option<&ViewChanges>,
         ingress: Option<&NetworkId>,
     ) -> Vec<&'a Service> {
-        let is_mesh = |network: &NetworkId| ingress == Some(network);
+        let is_ingress = |network: &NetworkId| ingress == Some(network);
         let changes =
-            changes.filter(|changes| self.ingress.as_ref() == ingress && !changes.networks.iter().any(is_mesh));
+            changes.filter(|changes| self.ingress.as_ref() == ingress && !changes.networks.iter().any(is_ingress));
         let Some(changes) = changes else { return live_services(view).collect() };
         if changes.networks.is_empty() {
             let ids: BTreeSet<&ServiceId> = changes.services.iter().chain(&self.open).collect();
             let services = ids.into_iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref);
             return services.filter(|service| !service.pending_delete).collect();
         }
-        let is_concerned = |service: &&Service| {
+        let is_affected = |service: &&Service| {
             changes.services.contains(&service.id)
                 || self.open.contains(&service.id)
                 || changes.networks.iter().any(|network| service.is_attached_to_network(network))
         };
-        live_services(view).filter(is_concerned).collect()
+        live_services(view).filter(is_affected).collect()
     }
 
     /// A service's endpoint or allocation error; `None` if it is being deleted.
     pub(super) fn service_endpoint_or_error(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
-        let committed = || view.services().get(id).filter(|service| !service.pending_delete)?.endpoint.clone().map(Ok);
-        self.found.get(id).cloned().or_else(committed)
+        let committed_endpoint =
+            || view.services().get(id).filter(|service| !service.pending_delete)?.endpoint.clone().map(Ok);
+        self.found.get(id).cloned().or_else(committed_endpoint)
     }
 }
 
@@ -166,15 +167,18 @@ pub(crate) fn preview_endpoint(
     cache: &mut AddressCache,
 ) -> Result<Option<Endpoint>, String> {
     let networks = networks::live_networks(view);
-    let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();
-    let meshed = !route_ports.is_empty() || service.ingress_ports().next().is_some();
-    if networks.values().any(|n| is_bare(n) && (service.is_attached_to_network(&n.id) || meshed && n.spec.ingress)) {
+    let lacks_subnet = |network: &Network| network.ipam.is_empty() && network.is_overlay();
+    let needs_ingress = !route_ports.is_empty() || service.ingress_ports().next().is_some();
+    if networks
+        .values()
+        .any(|n| lacks_subnet(n) && (service.is_attached_to_network(&n.id) || needs_ingress && n.spec.ingress))
+    {
         return Ok(None);
     }
     let ingress = networks::ingress_network(&networks);
     let mut spaces = AddressSpaces::new(view, networks);
-    let others = services_holding_ports(view, &[service]).filter(|other| other.id != service.id);
-    let mut ports = PortAllocator::new(view, others.chain([service]));
+    let port_holders = services_holding_ports(view, &[service]).filter(|other| other.id != service.id);
+    let mut ports = PortAllocator::new(view, port_holders.chain([service]));
     spaces.swap_with_cache(cache);
     let endpoint = allocate_endpoint(view, service, route_ports, ingress.as_ref(), &mut spaces, &mut ports);
     spaces.swap_with_cache(cache);
@@ -183,13 +187,14 @@ pub(crate) fn preview_endpoint(
 
 /// Networks removed from a service's spec on which it still has a virtual IP and tasks that are not yet updated.
 fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
-    let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
-    let serves = |id: &NetworkId| {
+    let is_live_non_ingress =
+        |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
+    let has_active_tasks = |id: &NetworkId| {
         let active = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
         active.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
     };
     let networks = service.virtual_ips().iter().map(|vip| &vip.network_id);
-    networks.filter(move |id| !service.is_attached_to_network(id) && is_plain(id) && serves(id))
+    networks.filter(move |id| !service.is_attached_to_network(id) && is_live_non_ingress(id) && has_active_tasks(id))
 }
 
 fn allocate_endpoint(
@@ -202,28 +207,28 @@ fn allocate_endpoint(
 ) -> Result<Endpoint, String> {
     let mode = service.spec.endpoint.mode;
     let ports = ports.allocate_published_ports(service)?;
-    let mut needed: Vec<&NetworkId> = Vec::new();
+    let mut needed_networks: Vec<&NetworkId> = Vec::new();
     if mode == EndpointMode::Vip {
         if service.ingress_ports().next().is_some() {
-            needed.push(ingress.ok_or("there is no ingress network: create one to publish ports")?);
+            needed_networks.push(ingress.ok_or("there is no ingress network: create one to publish ports")?);
         }
         for network in &service.spec.task.networks {
             let target = &network.target;
             let is_local = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_node_local(target);
-            if !is_local && !needed.contains(&target) {
-                needed.push(target);
+            if !is_local && !needed_networks.contains(&target) {
+                needed_networks.push(target);
             }
         }
-        needed.extend(networks_being_left(view, service));
+        needed_networks.extend(networks_being_left(view, service));
     }
-    let present = service.virtual_ips();
+    let current_vips = service.virtual_ips();
     let mut virtual_ips: Vec<VirtualIp> = Vec::new();
     let requested_address = |network: &NetworkId| {
         let attachment = service.spec.task.networks.iter().find(|attachment| attachment.target == *network)?;
         Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
     };
-    for network in needed {
-        let existing = present.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
+    for network in needed_networks {
+        let existing = current_vips.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
         let existing = existing.filter(|vip| {
             requested_address(network).is_none_or(|address| {
                 parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
@@ -238,8 +243,9 @@ fn allocate_endpoint(
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
                 // The addresses just allocated will not be committed: release them, except requested ones, which may be reserved.
-                for vip in
-                    virtual_ips.iter().filter(|v| !present.contains(v) && requested_address(&v.network_id).is_none())
+                for vip in virtual_ips
+                    .iter()
+                    .filter(|v| !current_vips.contains(v) && requested_address(&v.network_id).is_none())
                 {
                     spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }

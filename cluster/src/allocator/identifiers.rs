@@ -10,8 +10,8 @@ const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;
 /// The base-2 logarithm of the largest step between VNIs.
 const STEP_MAX: usize = 12;
-/// A node that reports more foreign VNIs than this shares its host with another skep node, which would take the next
-/// ones too.
+/// A node that reports more foreign VNIs than this is assumed to share its host with another skep node, which would take the next VNIs too.
+/// Its report is ignored.
 const FOREIGN_MAX: usize = 8;
 
 /// The VNIs that other software uses on the nodes.
@@ -21,7 +21,7 @@ pub(super) fn foreign_vnis(view: &View) -> BTreeSet<u32> {
     reported.filter(|vnis| vnis.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 
-/// Whether a network needs another VNI. One that the user chose stays, and the nodes report the conflict.
+/// Whether a network needs another VNI. A VNI that the user chose is never replaced, and the nodes report the conflict instead.
 pub(super) fn has_vni_conflict(network: &Network, foreign: &BTreeSet<u32>) -> bool {
     foreign.contains(&network.vni) && !network.pending_delete && !has_user_chosen_vni(network)
 }
@@ -40,13 +40,14 @@ pub(super) struct VniAllocator<'a> {
 impl<'a> VniAllocator<'a> {
     /// Resumes allocation after the VNIs of these networks.
     pub(super) fn new(networks: &'a [Arc<Network>], foreign: BTreeSet<u32>) -> Self {
-        let allocated = || networks.iter().filter(|network| network.vni != 0);
-        let last =
-            allocated().filter(|network| !has_user_chosen_vni(network)).max_by_key(|n| (n.meta.created_at_ns, n.vni));
+        let networks_with_vni = || networks.iter().filter(|network| network.vni != 0);
+        let newest_network = networks_with_vni()
+            .filter(|network| !has_user_chosen_vni(network))
+            .max_by_key(|n| (n.meta.created_at_ns, n.vni));
         Self {
-            used: allocated().map(|network| (network.vni, network.name())).collect(),
+            used: networks_with_vni().map(|network| (network.vni, network.name())).collect(),
             foreign,
-            last: last.map_or(0, |network| network.vni).max(VNI_MIN - 1),
+            last: newest_network.map_or(0, |network| network.vni).max(VNI_MIN - 1),
         }
     }
 
@@ -69,9 +70,9 @@ impl<'a> VniAllocator<'a> {
     pub(super) fn allocate_next_free_vni(&mut self, network: &'a Network) -> Result<u32, String> {
         let step = 1_u32 << self.foreign.len().min(STEP_MAX);
         let start = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
-        let mut next = (start..=VNI_MAX).chain(VNI_MIN..start);
-        let free = next.find(|vni| !self.used.contains_key(vni) && !self.foreign.contains(vni));
-        self.last = free.ok_or("all VXLAN identifiers are in use: remove networks")?;
+        let mut candidates = (start..=VNI_MAX).chain(VNI_MIN..start);
+        let free_vni = candidates.find(|vni| !self.used.contains_key(vni) && !self.foreign.contains(vni));
+        self.last = free_vni.ok_or("all VXLAN identifiers are in use: remove networks")?;
         self.used.insert(self.last, network.name());
         Ok(self.last)
     }

@@ -25,17 +25,18 @@ pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, d
         return;
     }
     let mut keys = cluster.network_keys.clone();
-    // A timestamp from a clock that was ahead would extend the key's use by as much.
-    if let Some(last) = keys.last_mut().filter(|last| last.made_at_ns > now_ns) {
-        last.made_at_ns = now_ns;
+    // Clamp a creation time from a clock that was ahead, which would otherwise extend the key's lifetime by the clock's error.
+    if let Some(newest_key) = keys.last_mut().filter(|newest_key| newest_key.made_at_ns > now_ns) {
+        newest_key.made_at_ns = now_ns;
         return decision.push_action(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
     }
-    let due = keys.last().map_or(now_ns, |last| last.made_at_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
-    if due > now_ns {
-        return decision.schedule_wakeup(due);
+    let due_ns =
+        keys.last().map_or(now_ns, |newest_key| newest_key.made_at_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
+    if due_ns > now_ns {
+        return decision.schedule_wakeup(due_ns);
     }
-    while keys.len() < 2 || keys.last().is_some_and(|last| last.made_at_ns != now_ns) {
-        let number = keys.last().map_or(0, |last| last.number).wrapping_add(1);
+    while keys.len() < 2 || keys.last().is_some_and(|newest_key| newest_key.made_at_ns != now_ns) {
+        let number = keys.last().map_or(0, |newest_key| newest_key.number).wrapping_add(1);
         // Two IDs together have more than 256 bits.
         keys.push(NetworkKey { number, secret: format!("{}{}", ids(), ids()), made_at_ns: now_ns });
     }

@@ -32,8 +32,8 @@ pub(super) fn ingress_network(networks: &BTreeMap<NetworkId, Arc<Network>>) -> O
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
-/// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node
-/// only a file, and no address allocation announces a container that is about to join one.
+/// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node only a file. They
+/// must exist in advance, because a container joins them without requesting an address from the managers.
 pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
     let node_local = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
     node_local.map(|network| network.id.clone()).chain(ingress_network(networks)).collect()
@@ -44,26 +44,28 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
     let mut networks = live_networks(view);
     let mut pending: Vec<Arc<Network>> =
         networks.values().filter(|n| n.ipam.is_empty() && n.is_overlay()).cloned().collect();
-    let foreign = identifiers::foreign_vnis(view);
-    let is_taken = |network: &&Arc<Network>| identifiers::has_vni_conflict(network, &foreign);
-    let displaced: Vec<Arc<Network>> = networks.values().filter(is_taken).cloned().collect();
-    if pending.is_empty() && displaced.is_empty() {
+    let foreign_ids = identifiers::foreign_vnis(view);
+    let has_conflict = |network: &&Arc<Network>| identifiers::has_vni_conflict(network, &foreign_ids);
+    let conflicting_networks: Vec<Arc<Network>> = networks.values().filter(has_conflict).cloned().collect();
+    if pending.is_empty() && conflicting_networks.is_empty() {
         return networks;
     }
     pending.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
-    let all: Vec<Arc<Network>> = networks.values().cloned().collect();
-    let mut used =
-        UsedSubnets::new(view, subnet::subnets_with_network_names(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
-    let mut identifiers = VniAllocator::new(&all, foreign);
+    let all_networks: Vec<Arc<Network>> = networks.values().cloned().collect();
+    let mut used_subnets = UsedSubnets::new(
+        view,
+        subnet::subnets_with_network_names(all_networks.iter().map(|n| (n.ipam.as_slice(), n.name()))),
+    );
+    let mut identifiers = VniAllocator::new(&all_networks, foreign_ids);
     let mut changed: Vec<Network> = Vec::new();
     for network in &pending {
-        let allocated = choose_subnets(view, network, &used)
+        let allocated = choose_subnets(view, network, &used_subnets)
             .and_then(|ipam| Ok((ipam, identifiers.allocate_network_vni(network)?)));
         let mut now = Network::clone(network);
         match allocated {
             Ok((ipam, vni)) => {
                 let allocated = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
-                allocated.for_each(|subnet| used.mark_subnet_used(subnet, network.name()));
+                allocated.for_each(|subnet| used_subnets.mark_subnet_used(subnet, network.name()));
                 (now.ipam, now.vni) = (ipam, vni);
                 now.allocation_error.clear();
             }
@@ -71,7 +73,7 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
         }
         changed.extend(Some(now).filter(|now| *now != **network));
     }
-    for network in &displaced {
+    for network in &conflicting_networks {
         // If no other VNI is free, the network keeps its current one, which works on most nodes.
         changed.extend(
             identifiers.allocate_next_free_vni(network).ok().map(|vni| Network { vni, ..Network::clone(network) }),
@@ -109,10 +111,11 @@ fn resolve_requested_size(
     let Some(size) = subnet::requested_size(ipam) else { return Ok(ipam.clone()) };
     let (mut pools, _) = default_address_pools(view.cluster().map(AsRef::as_ref));
     pools.retain(|pool| pool.prefix_len() <= size);
-    let find = |used: &AddressRanges| pools.iter().find_map(|pool| used.find_free_subnet(pool, size, false));
-    let free = find(&used_subnets.reached).or_else(|| find(&used_subnets.needed));
-    let free = free.ok_or_else(|| format!("no default address pool has a free subnet of size /{size}"))?;
-    Ok(IpamConfig { subnet: free.to_string(), ..ipam.clone() })
+    let find_in_pools = |used: &AddressRanges| pools.iter().find_map(|pool| used.find_free_subnet(pool, size, false));
+    let free_subnet = find_in_pools(&used_subnets.reached).or_else(|| find_in_pools(&used_subnets.needed));
+    let free_subnet =
+        free_subnet.ok_or_else(|| format!("no default address pool has a free subnet of size /{size}"))?;
+    Ok(IpamConfig { subnet: free_subnet.to_string(), ..ipam.clone() })
 }
 
 /// The prefix length within which hosts are likely to be behind the same router as a node: clouds allocate networks of
@@ -124,7 +127,8 @@ const NODE_VICINITY_PREFIX_LEN: u8 = 16;
 struct UsedSubnets<'a> {
     /// The subnets that networks use.
     subnets: Vec<(Ipv4Net, &'a str)>,
-    /// Also the nodes' own addresses: containers on an overlay that contains one could not reach that node.
+    /// The networks' subnets plus the nodes' own addresses. Containers on an overlay that contains a node's address could not reach that
+    /// node.
     needed: AddressRanges,
     /// `needed` plus the ranges that nodes are in or have routes to, which an overlapping overlay would also make unreachable.
     reached: AddressRanges,
@@ -165,12 +169,18 @@ fn find_free_subnet(view: &View, used: &UsedSubnets<'_>, ingress: bool) -> Resul
         false if size != SUBNET_SIZE_DEFAULT => size,
         false => prefix_len_for_nodes(view.nodes().len()),
     };
-    let large = |pool: &Ipv4Net| size.min(desired_size.max(pool.prefix_len().saturating_add(POOL_SHARE)));
+    let preferred_prefix_len =
+        |pool: &Ipv4Net| size.min(desired_size.max(pool.prefix_len().saturating_add(POOL_SHARE)));
     // If no large subnet is free, fall back to the default size.
-    let tries = pools.iter().map(|pool| (pool, large(pool))).chain(pools.iter().map(|pool| (pool, size)));
-    let tries = tries.clone().map(|found| (found, &used.reached)).chain(tries.map(|found| (found, &used.needed)));
-    let free = tries.into_iter().find_map(|((pool, size), used)| used.find_free_subnet(pool, size, ingress));
-    free.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
+    let candidates =
+        pools.iter().map(|pool| (pool, preferred_prefix_len(pool))).chain(pools.iter().map(|pool| (pool, size)));
+    let candidates = candidates
+        .clone()
+        .map(|candidate| (candidate, &used.reached))
+        .chain(candidates.map(|candidate| (candidate, &used.needed)));
+    let free_subnet =
+        candidates.into_iter().find_map(|((pool, size), used)| used.find_free_subnet(pool, size, ingress));
+    free_subnet.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 
 /// The prefix length that fits this many nodes.

@@ -44,8 +44,8 @@ impl NodeAddressAllocator {
     fn affected_nodes(&self, view: &View, changes: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().chain(&self.open).cloned().collect();
         // Nodes that wait for a new network are already in `open`.
-        let gone = changes.networks.iter().filter(|network| !spaces.is_network_ready(network));
-        nodes.extend(gone.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
+        let removed_networks = changes.networks.iter().filter(|network| !spaces.is_network_ready(network));
+        nodes.extend(removed_networks.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
     }
 }
@@ -59,14 +59,15 @@ fn allocate_balancer_addresses(
     decision: &mut Decision,
 ) -> bool {
     let registered = node.description.is_some();
-    let needed = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
+    let needed_networks = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
     let is_retained = |attachment: &&NodeAttachment| {
-        needed.contains(&attachment.network_id) && spaces.is_network_ready(&attachment.network_id)
+        needed_networks.contains(&attachment.network_id) && spaces.is_network_ready(&attachment.network_id)
     };
     let mut attachments: Vec<NodeAttachment> = node.attachments.iter().filter(is_retained).cloned().collect();
-    let present: BTreeSet<NetworkId> = attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
+    let attached_networks: BTreeSet<NetworkId> =
+        attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
     let mut has_all = true;
-    for network in needed.into_iter().filter(|network| !present.contains(*network)) {
+    for network in needed_networks.into_iter().filter(|network| !attached_networks.contains(*network)) {
         match spaces.allocate_node_balancer_address(network, node) {
             Ok(address) => attachments.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
@@ -86,12 +87,12 @@ fn allocate_balancer_addresses(
 /// but it does not know this reason.
 fn report_missing_address(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &mut Decision) {
     let reason = format!("its node has no address for its load balancer: {reason}");
-    let waits = |task: &&Arc<Task>| {
+    let is_waiting = |task: &&Arc<Task>| {
         task.is_desired_to_run()
             && task.is_attached_to_network(network)
             && (TaskState::Assigned..TaskState::Running).contains(&task.state())
     };
-    for task in view.tasks_of_node(&node.id).filter(waits).filter(|task| task.status.err != reason) {
+    for task in view.tasks_of_node(&node.id).filter(is_waiting).filter(|task| task.status.err != reason) {
         decision.push_action(update(Task::clone(task).with_error(TaskReason::NoAddress, &reason)));
     }
 }

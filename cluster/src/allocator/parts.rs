@@ -11,28 +11,36 @@ pub(super) struct AddressRanges(BTreeMap<u64, u64>);
 
 impl AddressRanges {
     /// Marks a subnet as used.
-    pub(super) fn insert_subnet(&mut self, part: &Ipv4Net) {
-        let (mut first, mut end) = subnet_address_bounds(part);
-        while let Some((from, to)) = self.last_range_starting_by(end).filter(|(_, to)| *to >= first) {
-            self.0.remove(&from);
-            (first, end) = (first.min(from), end.max(to));
+    pub(super) fn insert_subnet(&mut self, subnet: &Ipv4Net) {
+        let (mut first, mut end) = subnet_address_bounds(subnet);
+        while let Some((range_start, range_end)) =
+            self.last_range_starting_by(end).filter(|(_, range_end)| *range_end >= first)
+        {
+            self.0.remove(&range_start);
+            (first, end) = (first.min(range_start), end.max(range_end));
         }
         self.0.insert(first, end);
     }
 
     /// The pool's first, or optionally last, free subnet with this prefix length.
-    pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
+    pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, size: u8, from_end: bool) -> Option<Ipv4Net> {
         let (first, end) = subnet_address_bounds(pool);
         let size = size.max(pool.prefix_len());
         let step = 1_u64 << (32 - size);
-        let mut at = if is_last { end - step } else { first };
-        while let Some((from, to)) = self.last_range_starting_by(at + step - 1).filter(|(_, to)| *to > at) {
-            at = if is_last { (from / step * step).checked_sub(step)? } else { to.next_multiple_of(step) };
-            if at < first || at >= end {
+        let mut candidate = if from_end { end - step } else { first };
+        while let Some((range_start, range_end)) =
+            self.last_range_starting_by(candidate + step - 1).filter(|(_, range_end)| *range_end > candidate)
+        {
+            candidate = if from_end {
+                (range_start / step * step).checked_sub(step)?
+            } else {
+                range_end.next_multiple_of(step)
+            };
+            if candidate < first || candidate >= end {
                 return None;
             }
         }
-        Ipv4Net::new(u32::try_from(at).ok()?.into(), size).ok()
+        Ipv4Net::new(u32::try_from(candidate).ok()?.into(), size).ok()
     }
 
     /// The last range that starts at or before this address.

@@ -11,7 +11,7 @@ pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 /// A protocol and a number.
 type Port = (PortProtocol, u32);
 
-/// Which service has which port: (id, name).
+/// Tracks the ID and name of the service that owns each published port.
 #[derive(Debug)]
 pub(crate) struct PortAllocator<'a> {
     owners: BTreeMap<Port, (ServiceId, String)>,
@@ -34,8 +34,8 @@ impl<'a> PortAllocator<'a> {
     /// Starts with the ports that `services` already hold, ignoring services that are being deleted.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
-        let of_proxy = view.enabled_proxy().into_iter().flat_map(|proxy| proxy.ports());
-        ports.of_hosts.extend(of_proxy.map(|port| (PortProtocol::Tcp, port)));
+        let proxy_ports = view.enabled_proxy().into_iter().flat_map(|proxy| proxy.ports());
+        ports.of_hosts.extend(proxy_ports.map(|port| (PortProtocol::Tcp, port)));
         for service in services {
             // Includes ports that the service no longer requests: the nodes publish them until new ones are allocated.
             for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {
@@ -56,14 +56,15 @@ impl<'a> PortAllocator<'a> {
     pub(crate) fn allocate_published_ports(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
         let mut resolved = Vec::new();
         let requested = &service.spec.endpoint.ports;
-        // A number that the user specifies is never given to a port without one.
+        // Reserve the port numbers that the user specified, so that they are not assigned dynamically to another port.
         let mut claimed: BTreeSet<Port> = requested.iter().map(|port| (port.protocol, port.published_port)).collect();
         for port in requested {
             let mut port = port.clone();
             if port.is_ingress() {
                 let previous = matching_allocated_ports(&port, service)
                     .filter(|number| !claimed.contains(&(port.protocol, *number)));
-                // If two match, the other is one that the user once specified and has since dropped.
+                // If two allocated ports match, prefer the dynamic one. The other was once specified by the user and has since been
+                // dropped.
                 let number = match previous.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
@@ -86,13 +87,13 @@ impl<'a> PortAllocator<'a> {
 
     fn find_free_port(&self, protocol: PortProtocol, claimed: &BTreeSet<Port>) -> Result<u32, String> {
         // Skip ports that a host process listens on: the service would be unreachable on that node.
-        let is_listened_at =
+        let has_host_listener =
             |number| self.view.nodes().values().any(|node| node.has_host_listener_on_port(protocol, number));
         let is_taken =
             |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || claimed.contains(&port);
         let mut range = DYNAMIC_PORTS;
         range
-            .find(|number| !is_taken((protocol, *number)) && !is_listened_at(*number))
+            .find(|number| !is_taken((protocol, *number)) && !has_host_listener(*number))
             .ok_or_else(|| "all dynamic ports (30000-32767) are in use: specify a published port".to_owned())
     }
 }

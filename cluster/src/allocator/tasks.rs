@@ -23,42 +23,46 @@ pub(super) fn allocate_new_tasks(
     let is_new = |t: &&Task| t.state() == TaskState::New && t.is_desired_to_run();
     let mut tasks: Vec<&Task> = view.unassigned_tasks().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
-    let short = networks_low_on_addresses(&tasks, ingress, spaces);
+    let nearly_full_networks = networks_low_on_addresses(&tasks, ingress, spaces);
     let mut predecessors = Predecessors::new();
-    if !short.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
+    if !nearly_full_networks.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
         predecessors = find_slot_predecessors(view, &tasks);
         // An address that a task releases goes to its successor in the slot, however long other tasks have waited.
         tasks.sort_by_cached_key(|task| {
-            let before = predecessors.get(&(task.service_id.clone(), task.task_slot()));
-            (before.is_none(), before.is_some_and(|before| !has_task_ended(before)))
+            let predecessor = predecessors.get(&(task.service_id.clone(), task.task_slot()));
+            (predecessor.is_none(), predecessor.is_some_and(|predecessor| !has_task_ended(predecessor)))
         });
     }
     for task in tasks {
-        let before = predecessors.get(&(task.service_id.clone(), task.task_slot())).copied();
-        let before =
-            before.filter(|before| before.networks.iter().any(|attachment| short.contains(&attachment.network_id)));
-        let follows = before.and_then(|before| Some((before, node_for_replacement_task(view, task, before)?)));
+        let predecessor = predecessors.get(&(task.service_id.clone(), task.task_slot())).copied();
+        let predecessor = predecessor.filter(|predecessor| {
+            predecessor.networks.iter().any(|attachment| nearly_full_networks.contains(&attachment.network_id))
+        });
+        let predecessor_and_node = predecessor
+            .and_then(|predecessor| Some((predecessor, node_for_replacement_task(view, task, predecessor)?)));
         let Some(endpoint) = endpoints.service_endpoint_or_error(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
-            let current = view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
-            let endpoint = if current { endpoint } else { task.endpoint.clone() };
-            Ok((allocate_task_addresses(task, follows, &endpoint, ingress, spaces)?, endpoint))
+            let has_current_spec =
+                view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
+            let endpoint = if has_current_spec { endpoint } else { task.endpoint.clone() };
+            Ok((allocate_task_addresses(task, predecessor_and_node, &endpoint, ingress, spaces)?, endpoint))
         });
-        let changed = match outcome {
+        let updated_task = match outcome {
             Ok((networks, endpoint)) => {
                 let pending = task.with_later_state(TaskState::Pending, "pending task scheduling", now_ns);
-                let preferred_node = follows.map_or(&task.preferred_node, |(before, _)| &before.node_id).clone();
+                let preferred_node =
+                    predecessor_and_node.map_or(&task.preferred_node, |(predecessor, _)| &predecessor.node_id).clone();
                 pending.map(|pending| Task { networks, endpoint, preferred_node, ..pending })
             }
             Err(reason) if task.status.err == reason => None,
             Err(reason) => {
-                let mut refused = task.clone();
-                refused.status.err = reason;
-                Some(refused)
+                let mut unallocated_task = task.clone();
+                unallocated_task.status.err = reason;
+                Some(unallocated_task)
             }
         };
-        if let Some(changed) = changed {
-            decision.push_action(update(changed));
+        if let Some(updated_task) = updated_task {
+            decision.push_action(update(updated_task));
         }
     }
 }
@@ -81,16 +85,17 @@ fn networks_low_on_addresses(
     demand.into_keys().cloned().collect()
 }
 
-/// For each slot, a task that was given addresses: one that still has them, else the last that ran, else the last.
+/// The predecessor of each slot, among the tasks that were given addresses. It is a task that still holds them, or else the latest that
+/// ran, or else the latest.
 type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
 /// Finds the slot predecessors in the services of `tasks`.
 fn find_slot_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
-    let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
+    let service_tasks = services.into_iter().flat_map(|service| view.tasks_of_service(service));
     let rank = |task: &'a Task| (!has_task_ended(task), task.has_started(), task.creation_order_key());
     let mut predecessors = Predecessors::new();
-    for task in all.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
+    for task in service_tasks.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
         let slot = (task.service_id.clone(), task.task_slot());
         if predecessors.get(&slot).copied().is_none_or(|other| rank(other) < rank(task)) {
             predecessors.insert(slot, task);
@@ -103,53 +108,55 @@ fn has_task_ended(task: &Task) -> bool {
     task.state() > TaskState::Running
 }
 
-/// The node of `before`, if `task` may run there: it then needs only the addresses that `before` released. Otherwise
-/// another node that already has the load balancers, as the scheduler looks for one after rejecting the first.
-fn node_for_replacement_task<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
-    let node = view.node_of(before).filter(|_| has_task_ended(before) && !before.has_completed())?;
-    let of_volumes = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
+/// Returns the node of `predecessor` if `task` may run there, where it needs only the addresses that `predecessor` released. Otherwise
+/// returns another node that already has the load balancers, because the scheduler looks for such a node after rejecting the first.
+fn node_for_replacement_task<'a>(view: &'a View, task: &Task, predecessor: &Task) -> Option<&'a Node> {
+    let node = view.node_of(predecessor).filter(|_| has_task_ended(predecessor) && !predecessor.has_completed())?;
+    let volume_node = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
     let rules = constraints::parse_stored_constraints(&task.spec.placement.constraints);
     let is_eligible = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if is_eligible(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
+    if is_eligible(node) && volume_node.is_none_or(|id| id == node.id.as_str()) {
         return Some(node);
     }
     // A task that does not fit on the nodes with load balancers would hold the address that another node's load balancer needs.
     let needs_capacity = task.spec.resources.reservations != Resources::default()
         || task.spec.placement.max_replicas_per_node > 0
         || task.host_ports().next().is_some();
-    if needs_capacity || of_volumes.is_some() || !task.node_id.is_empty() {
+    if needs_capacity || volume_node.is_some() || !task.node_id.is_empty() {
         return None;
     }
-    view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && is_eligible(other))
+    view.nodes()
+        .values()
+        .map(|other| &**other)
+        .find(|other| predecessor.has_load_balancers_on(other) && is_eligible(other))
 }
 
-/// Allocates all of a task's addresses, or none. `follows` is its predecessor and the node from
-/// [`node_for_replacement_task`].
+/// Allocates all of a task's addresses, or none. `predecessor_and_node` is its predecessor and the node from [`node_for_replacement_task`].
 fn allocate_task_addresses(
     task: &Task,
-    follows: Option<(&Task, &Node)>,
+    predecessor_and_node: Option<(&Task, &Node)>,
     endpoint: &Endpoint,
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
 ) -> Result<Vec<NetworkAttachment>, String> {
-    let mut needed: Vec<(NetworkId, Vec<String>)> = Vec::new();
+    let mut needed_networks: Vec<(NetworkId, Vec<String>)> = Vec::new();
     for network in &task.spec.networks {
-        if !needed.iter().any(|(id, _)| id == &network.target) {
-            needed.push((network.target.clone(), network.aliases.clone()));
+        if !needed_networks.iter().any(|(id, _)| id == &network.target) {
+            needed_networks.push((network.target.clone(), network.aliases.clone()));
         }
     }
     if endpoint.needs_ingress_network() {
         let ingress = ingress.ok_or("there is no ingress network: create one to publish ports")?;
-        needed.push((ingress.clone(), Vec::new()));
+        needed_networks.push((ingress.clone(), Vec::new()));
     }
     let mut allocated: Vec<NetworkAttachment> = Vec::new();
-    for (network_id, aliases) in needed {
+    for (network_id, aliases) in needed_networks {
         if PREDEFINED_NETWORKS.contains(&network_id.as_str()) {
             allocated.push(NetworkAttachment { network_id, address: String::new(), aliases });
             continue;
         }
-        let address = match follows {
-            Some((before, node)) if before.is_attached_to_network(&network_id) => {
+        let address = match predecessor_and_node {
+            Some((predecessor, node)) if predecessor.is_attached_to_network(&network_id) => {
                 spaces.allocate_successor_task_address(&network_id, node)
             }
             _ => spaces.allocate_task_address(&network_id),

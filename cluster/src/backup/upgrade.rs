@@ -1,7 +1,7 @@
 //! `ROOT/upgrade-snapshots`: the snapshots that `swarm upgrade` saves, as `TIME` and `TIME.key`.
 //!
-//! They are a second copy of the Raft state, so they have its protection and its lifetime. Files with other names belong to
-//! the user, and are never changed.
+//! The snapshots are a second copy of the Raft state, so they are protected like that state and removed with it. Files with other names
+//! belong to the user, and are never changed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -47,18 +47,19 @@ impl UpgradeSnapshots {
         let description = describe(snapshot, None)?;
         let key_content = key_file::encode(key, parse_unlock_key(unlock_key)?.as_slice())?;
         let saved_at = Timestamp::from_nanosecond(description.saved_at_ns.into()).unwrap_or_default();
-        let earlier = self.list()?;
+        let existing_times = self.list()?;
         // Names ascend even if the clock was set back.
-        let next = earlier.last().map_or(DateTime::MIN, |last| last.saturating_add(SignedDuration::from_secs(1)));
-        let time = TimeZone::UTC.to_datetime(saved_at).max(next);
+        let earliest_time =
+            existing_times.last().map_or(DateTime::MIN, |last| last.saturating_add(SignedDuration::from_secs(1)));
+        let time = TimeZone::UTC.to_datetime(saved_at).max(earliest_time);
         files::make_directory(&self.directory).map_err(file_error)?;
         write(&self.key_path(time), &key_content)?;
         write(&self.path(time), snapshot)?;
-        self.prune(earlier, &description.release)?;
+        self.prune(existing_times, &description.release)?;
         Ok(self.path(time))
     }
 
-    /// Encrypts the keys that are raw or encrypted with `old` with `new` instead. Without `new`, they become raw.
+    /// Re-encrypts with `new` the snapshot keys that are unencrypted or encrypted with `old`. Without `new`, they are stored unencrypted.
     ///
     /// # Errors
     /// If an unlock key is invalid, or a file cannot be read or written.
@@ -66,8 +67,8 @@ impl UpgradeSnapshots {
         self.encrypt_keys(parse_unlock_key(old)?.as_slice(), parse_unlock_key(new)?.as_slice())
     }
 
-    /// Makes exactly the unlock keys in `new` open the key files. A file that neither `old` nor `new` opens is left as it
-    /// is, and a failure with one file does not keep the others unprotected.
+    /// Re-encrypts the key files for exactly the unlock keys in `new`. A file that neither `old` nor `new` decrypts is left unchanged. If
+    /// one file fails, the others are still processed.
     pub(crate) fn encrypt_keys(&self, old: &[UnlockKey], new: &[UnlockKey]) -> Result<(), Error> {
         let known = [old, new].concat();
         self.for_each(|time| {
@@ -93,14 +94,14 @@ impl UpgradeSnapshots {
 
     /// Keeps the latest snapshots, and the last one from another release than `release`: a downgrade needs that one,
     /// however often the upgrade was repeated.
-    fn prune(&self, earlier: BTreeSet<DateTime>, release: &str) -> Result<(), Error> {
-        let (mut retained, mut has_other_release) = (1, false);
-        for time in earlier.into_iter().rev() {
+    fn prune(&self, existing_times: BTreeSet<DateTime>, release: &str) -> Result<(), Error> {
+        let (mut retained_count, mut has_other_release) = (1, false);
+        for time in existing_times.into_iter().rev() {
             let content = read(&self.path(time))?;
             let description = content.as_ref().and_then(|content| describe(content, None).ok());
             let is_other_release = description.is_some_and(|description| description.release != release);
-            if content.is_some() && (retained < LATEST_KEPT || is_other_release && !has_other_release) {
-                retained += 1;
+            if content.is_some() && (retained_count < LATEST_KEPT || is_other_release && !has_other_release) {
+                retained_count += 1;
                 has_other_release |= is_other_release;
             } else {
                 self.remove(time)?;

@@ -138,18 +138,18 @@ pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String>
 }
 
 /// Sets the current root on CAs that have no certificate, so that they are not mistaken for CAs of a later root.
-pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, present: &RootCa) {
+pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, current_root: &RootCa) {
     for authority in spec.external_cas.iter_mut().filter(|authority| authority.ca_cert.is_empty()) {
-        authority.ca_cert.clone_from(&present.cert_pem);
+        authority.ca_cert.clone_from(&current_root.cert_pem);
     }
 }
 
 /// The URLs of the external CAs that sign with the key of `root`.
 pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
-    let is_its = |authority: &&ExternalCa| {
+    let signs_for_root = |authority: &&ExternalCa| {
         root_certificate_digest(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest)
     };
-    spec.external_cas.iter().filter(is_its).map(|authority| authority.url.as_str()).collect()
+    spec.external_cas.iter().filter(signs_for_root).map(|authority| authority.url.as_str()).collect()
 }
 
 impl ExternalCaClient {
@@ -157,7 +157,7 @@ impl ExternalCaClient {
     /// TLS certificates must chain to `trusted_pem`.
     ///
     /// # Errors
-    /// The failure of each CA.
+    /// No CA signed the certificate. The message lists the failure of each.
     pub(super) async fn sign_node_certificate(
         &self,
         urls: &[&str],
@@ -217,17 +217,18 @@ impl ExternalCaClient {
     async fn post_sign_request(&self, url: &str, trusted_pem: &[u8], request: &SignRequest) -> Result<String, String> {
         let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
         let host = https::host_of(&uri);
-        let found: Vec<IpAddr> = match host.parse() {
+        let resolved_addresses: Vec<IpAddr> = match host.parse() {
             Ok(address) => vec![address],
             Err(_) => self.executor.look_up(host).await.map_err(|error| error.to_string())?,
         };
-        let address = found.first().ok_or_else(|| format!("{host} has no address"))?;
+        let address = resolved_addresses.first().ok_or_else(|| format!("{host} has no address"))?;
         let tls = transport::external_client_config(self.tls.as_deref(), trusted_pem, &self.clock);
         let tls = tls.map_err(|error| crate::error::format_error_chain(&error))?;
         let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        let to = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
-        let (status, body) =
-            https::post_json(to, &uri, tls, json).await.map_err(|error| crate::error::format_error_chain(&error))?;
+        let server_address = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
+        let (status, body) = https::post_json(server_address, &uri, tls, json)
+            .await
+            .map_err(|error| crate::error::format_error_chain(&error))?;
         parse_sign_response(status, &body)
     }
 }
@@ -249,17 +250,17 @@ fn parse_sign_response(status: StatusCode, body: &[u8]) -> Result<String, String
 /// Checks a certificate (PEM) against the request.
 ///
 /// # Errors
-/// How it differs from the request.
+/// The certificate does not match the request. The message says how it differs.
 fn verify_signed_certificate(
-    signed: &str,
+    signed_pem: &str,
     root_pem: &[u8],
     csr: &str,
     node: &Caller,
     now: SystemTime,
 ) -> Result<(), String> {
-    let unreadable = || "it answered with what is not a certificate".to_owned();
-    let der = CertificateDer::from_pem_slice(signed.as_bytes()).map_err(|_| unreadable())?;
-    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
+    let parse_error = || "it answered with what is not a certificate".to_owned();
+    let der = CertificateDer::from_pem_slice(signed_pem.as_bytes()).map_err(|_| parse_error())?;
+    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| parse_error())?;
     let identity = transport::parse_certificate_identity(&der).map_err(|error| error.to_string())?;
     if identity != (Caller { addr: None, ..node.clone() }) {
         let (id, role) = (identity.node_id, identity.role.as_str_name());
@@ -280,7 +281,7 @@ fn verify_signed_certificate(
         return Err(format!("its certificate lacks the name {missing}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
-    match transport::is_signed_by(&root, signed.as_bytes(), now) {
+    match transport::is_signed_by(&root, signed_pem.as_bytes(), now) {
         Ok(true) => Ok(()),
         Ok(false) => Err("its certificate is not signed by the swarm's root, or not valid for TLS now".to_owned()),
         Err(error) => Err(crate::error::format_error_chain(&error)),

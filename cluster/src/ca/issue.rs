@@ -38,43 +38,45 @@ pub struct RootKey {
 /// # Errors
 /// If the library cannot generate it.
 pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
-    let error = |source| CaError::Make { what: "the root certificate", source };
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(error)?;
+    let to_ca_error = |source| CaError::Make { what: "the root certificate", source };
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(to_ca_error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     // PrintableString is also what external CAs write when they certify this name.
-    params.distinguished_name.push(DnType::CommonName, DnValue::PrintableString(ROOT_NAME.try_into().map_err(error)?));
+    params
+        .distinguished_name
+        .push(DnType::CommonName, DnValue::PrintableString(ROOT_NAME.try_into().map_err(to_ca_error)?));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(random_serial_number());
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + ROOT_VALIDITY).into();
-    let certificate = params.self_signed(&key).map_err(error)?;
+    let certificate = params.self_signed(&key).map_err(to_ca_error)?;
     Ok(RootKey { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
 }
 
-/// Cross-signs another root (PEM) with this one, so that a node that trusts only `present` accepts what the other
-/// signs.
+/// Cross-signs the root `next_pem` with `current_root`, so that a node that trusts only `current_root` accepts certificates signed by the
+/// next root.
 ///
 /// # Errors
 /// If either root is invalid, or has a name that cannot be re-encoded exactly.
-pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTime) -> Result<String, CaError> {
+pub(super) fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: SystemTime) -> Result<String, CaError> {
     let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
-    let error = |source| CaError::Make { what: "the cross-signed certificate", source };
+    let to_ca_error = |source| CaError::Make { what: "the cross-signed certificate", source };
     let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
     let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(invalid_root)?;
-    let key = KeyPair::from_pem(&present.key_pem).map_err(error)?;
-    let issuer = Issuer::from_ca_cert_pem(&present.cert_pem, key).map_err(error)?;
+    let key = KeyPair::from_pem(&current_root.key_pem).map_err(to_ca_error)?;
+    let issuer = Issuer::from_ca_cert_pem(&current_root.cert_pem, key).map_err(to_ca_error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = parse_subject_name(next_pem)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
     params.serial_number = Some(random_serial_number());
-    // It is part of every chain until the rotation ends, also after a clock that was ahead is corrected.
+    // This certificate is part of every chain until the rotation ends, so it must stay valid even if a clock that was ahead is corrected.
     params.not_before = SystemTime::UNIX_EPOCH.into();
     params.not_after = (now + ROOT_VALIDITY).into();
-    Ok(params.signed_by(&next_key, &issuer).map_err(error)?.pem())
+    Ok(params.signed_by(&next_key, &issuer).map_err(to_ca_error)?.pem())
 }
 
 /// The signing request (PEM) with which an external CA certifies a root.
@@ -94,26 +96,26 @@ fn unreadable_root_error() -> CaError {
 }
 
 fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
-    let refused = unreadable_root_error;
-    let der = CertificateDer::from_pem_slice(root_pem).map_err(|_| refused())?;
-    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| refused())?;
+    let parse_error = unreadable_root_error;
+    let der = CertificateDer::from_pem_slice(root_pem).map_err(|_| parse_error())?;
+    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| parse_error())?;
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
-        let text = attribute.as_str().map_err(|_| refused())?;
+        let text = attribute.as_str().map_err(|_| parse_error())?;
         // Names are compared byte by byte, including their ASN.1 string type.
         let value = match attribute.attr_value().tag() {
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| refused())?),
-            Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(|_| refused())?),
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| parse_error())?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(|_| parse_error())?),
             Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
-            _ => return Err(refused()),
+            _ => return Err(parse_error()),
         };
-        let numbers: Vec<u64> = attribute.attr_type().iter().ok_or_else(refused)?.collect();
-        name.push(DnType::from_oid(&numbers), value);
+        let oid_arcs: Vec<u64> = attribute.attr_type().iter().ok_or_else(parse_error)?.collect();
+        name.push(DnType::from_oid(&oid_arcs), value);
     }
     Ok(name)
 }
 
-/// Signs the public key of a request for `node`; all the rest of the request is ignored. PEM.
+/// Signs the public key of a CSR for `node`, and returns the certificate as PEM. The rest of the CSR is ignored.
 ///
 /// # Errors
 /// If the CSR or the root is invalid.
@@ -124,12 +126,12 @@ pub fn sign_node(
     validity: Duration,
     now: SystemTime,
 ) -> Result<String, CaError> {
-    let error = |source| CaError::Make { what: "the node's certificate", source };
-    let request = CertificateSigningRequestParams::from_pem(request_pem).map_err(error)?;
-    let key = KeyPair::from_pem(&root.key_pem).map_err(error)?;
-    let issuer = Issuer::from_ca_cert_pem(&root.cert_pem, key).map_err(error)?;
+    let to_ca_error = |source| CaError::Make { what: "the node's certificate", source };
+    let request = CertificateSigningRequestParams::from_pem(request_pem).map_err(to_ca_error)?;
+    let key = KeyPair::from_pem(&root.key_pem).map_err(to_ca_error)?;
+    let issuer = Issuer::from_ca_cert_pem(&root.cert_pem, key).map_err(to_ca_error)?;
 
-    let mut params = CertificateParams::new(subject_alt_names(node)).map_err(error)?;
+    let mut params = CertificateParams::new(subject_alt_names(node)).map_err(to_ca_error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, node.cluster_id.clone());
     params.distinguished_name.push(DnType::OrganizationalUnitName, crate::transport::organizational_unit(node.role));
@@ -140,15 +142,15 @@ pub fn sign_node(
     params.serial_number = Some(random_serial_number());
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + validity.max(super::NODE_VALIDITY_MIN)).into();
-    let certificate = params.signed_by(&request.public_key, &issuer).map_err(error)?;
+    let certificate = params.signed_by(&request.public_key, &issuer).map_err(to_ca_error)?;
     Ok(certificate.pem())
 }
 
 /// The subject alternative names of a node's certificate.
 pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
-    let unit = |role| crate::transport::organizational_unit(role).to_owned();
-    let manager = (node.role == NodeRole::Manager).then(|| unit(NodeRole::Manager));
-    [node.node_id.to_string(), unit(NodeRole::Worker)].into_iter().chain(manager).collect()
+    let unit_for_role = |role| crate::transport::organizational_unit(role).to_owned();
+    let manager = (node.role == NodeRole::Manager).then(|| unit_for_role(NodeRole::Manager));
+    [node.node_id.to_string(), unit_for_role(NodeRole::Worker)].into_iter().chain(manager).collect()
 }
 
 fn random_serial_number() -> SerialNumber {

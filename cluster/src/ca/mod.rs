@@ -104,9 +104,9 @@ pub enum CaError {
          set the clocks of both machines right"
     )]
     Clock {
-        /// The start of its validity period.
+        /// The start of the certificate's validity period.
         from: String,
-        /// End of its validity.
+        /// The end of the certificate's validity period.
         until: String,
         /// This node's current time.
         now: String,

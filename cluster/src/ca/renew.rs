@@ -18,18 +18,18 @@ use crate::transport::{Caller, Credentials, WireError};
 /// The validity period of the first certificate in a chain (PEM).
 ///
 /// # Errors
-/// If it is not a certificate.
+/// If `chain_pem` does not contain a certificate.
 pub(crate) fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
-    let malformed = || CaError::Malformed { what: "the node's certificate" };
-    let der = CertificateDer::from_pem_slice(chain_pem).map_err(|_| malformed())?;
-    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| malformed())?;
-    let at = |seconds: i64| {
+    let malformed_error = || CaError::Malformed { what: "the node's certificate" };
+    let der = CertificateDer::from_pem_slice(chain_pem).map_err(|_| malformed_error())?;
+    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| malformed_error())?;
+    let to_system_time = |seconds: i64| {
         u64::try_from(seconds).ok().and_then(|s| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(s)))
     };
     let validity = certificate.validity();
-    let from = at(validity.not_before.timestamp()).ok_or_else(malformed)?;
-    let until = at(validity.not_after.timestamp()).ok_or_else(malformed)?;
-    Ok(from..until)
+    let valid_from = to_system_time(validity.not_before.timestamp()).ok_or_else(malformed_error)?;
+    let valid_until = to_system_time(validity.not_after.timestamp()).ok_or_else(malformed_error)?;
+    Ok(valid_from..valid_until)
 }
 
 /// A user-facing reason why a certificate with this validity cannot be used at `now`, if any.
@@ -71,7 +71,7 @@ pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> 
 /// does not replace a working one.
 ///
 /// # Errors
-/// If it is another node's, does not chain to a root in `root_pem`, or is not valid at `now`.
+/// If the certificate belongs to another node, does not chain to a root in `root_pem`, or is not valid at `now`.
 pub(crate) fn verify_issued_certificate(
     root_pem: &[u8],
     chain_pem: &[u8],
@@ -80,15 +80,15 @@ pub(crate) fn verify_issued_certificate(
     clock: &Arc<dyn Clock>,
 ) -> Result<(), CaError> {
     check_certificate_valid_now(chain_pem, clock.now())?;
-    let refused = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
-    let issued = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(refused)?.identity;
-    if (&issued.node_id, &issued.cluster_id) != (&identity.node_id, &identity.cluster_id) {
+    let to_ca_error = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
+    let issued_identity = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(to_ca_error)?.identity;
+    if (&issued_identity.node_id, &issued_identity.cluster_id) != (&identity.node_id, &identity.cluster_id) {
         return Err(CaError::NotOurs(format!(
             "the certificate was issued to node {} of swarm {}",
-            issued.node_id, issued.cluster_id
+            issued_identity.node_id, issued_identity.cluster_id
         )));
     }
-    transport::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(refused)
+    transport::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(to_ca_error)
 }
 
 fn format_rfc3339(time: SystemTime) -> String {

@@ -30,14 +30,14 @@ impl NodeKey {
     /// A new EC P-256 key.
     ///
     /// # Errors
-    /// If the library cannot generate it.
+    /// If the key or its CSR cannot be generated.
     pub fn generate() -> Result<Self, CaError> {
-        let error = |source| CaError::Make { what: "the node's key", source };
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(error)?;
+        let generation_error = |source| CaError::Make { what: "the node's key", source };
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = params.serialize_request(&key).map_err(error)?;
-        Ok(Self { key_pem: key.serialize_pem(), request_pem: request.pem().map_err(error)? })
+        let request = params.serialize_request(&key).map_err(generation_error)?;
+        Ok(Self { key_pem: key.serialize_pem(), request_pem: request.pem().map_err(generation_error)? })
     }
 }
 
@@ -65,11 +65,11 @@ pub(crate) async fn fetch_root_certificate(
     clock: &Arc<dyn Clock>,
 ) -> Result<Vec<u8>, CaError> {
     let channel = channel_with_tls_config(addr, timing, clock, bootstrap_client_config(clock)?)?;
-    let call = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
-    let root = call.map_err(|status| to_ca_error(addr, &status))?.into_inner().cert_pem;
+    let result = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
+    let root = result.map_err(|status| to_ca_error(addr, &status))?.into_inner().cert_pem;
     // Any additional certificate would be trusted too, although the token does not cover it.
-    let is_one = CertificateDer::pem_slice_iter(&root).count() == 1;
-    if !is_one || root_certificate_digest(&root)? != token.digest {
+    let is_single_certificate = CertificateDer::pem_slice_iter(&root).count() == 1;
+    if !is_single_certificate || root_certificate_digest(&root)? != token.digest {
         return Err(CaError::Fingerprint { expected: token.digest.clone() });
     }
     Ok(root)
@@ -104,8 +104,8 @@ pub(crate) async fn request_certificate(
         unable_to_manage: application.unable_to_manage,
     });
     request.set_timeout(timing.request_timeout() + timing.leader_wait_timeout());
-    let call = CaClient::new(channel).issue_certificate(request).await;
-    let response = call.map_err(|status| to_ca_error(addr, &status))?.into_inner();
+    let result = CaClient::new(channel).issue_certificate(request).await;
+    let response = result.map_err(|status| to_ca_error(addr, &status))?.into_inner();
     let role = response.role();
     Ok(IssuedCertificate {
         node_id: response.node_id,

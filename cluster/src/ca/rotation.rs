@@ -26,8 +26,8 @@ use crate::transport::Caller;
 /// If the certificate cannot be read.
 pub(super) fn root_ca_from_key(root: RootKey) -> Result<RootCa, CaError> {
     let cert_digest = root_certificate_digest(root.cert_pem.as_bytes())?;
-    let token = || JoinToken { digest: cert_digest.clone(), secret: generate_token_secret() }.to_string();
-    let join_tokens = Some(JoinTokens { worker: token(), manager: token() });
+    let new_token = || JoinToken { digest: cert_digest.clone(), secret: generate_token_secret() }.to_string();
+    let join_tokens = Some(JoinTokens { worker: new_token(), manager: new_token() });
     let (cert_pem, key_pem) = (root.cert_pem.into_bytes(), root.key_pem.into_bytes());
     Ok(RootCa { cert_pem, key_pem, cert_digest, join_tokens, rotation: None })
 }
@@ -69,40 +69,46 @@ pub(crate) struct ExternalSignatures {
 pub(crate) async fn request_external_signatures(
     cluster: &Cluster,
     next: &RootCa,
-    outside: Option<&ExternalCaClient>,
+    external_ca: Option<&ExternalCaClient>,
 ) -> Result<ExternalSignatures, CaError> {
-    let Some(present) = &cluster.root_ca else { return Ok(ExternalSignatures::default()) };
-    let trusted = [present.cert_pem.as_slice(), &next.cert_pem].concat();
-    let trial = match next.key_pem.is_empty() {
+    let Some(current_root) = &cluster.root_ca else { return Ok(ExternalSignatures::default()) };
+    let trusted_pem = [current_root.cert_pem.as_slice(), &next.cert_pem].concat();
+    let test_certificate = match next.key_pem.is_empty() {
         true => {
-            let (urls, outside) = (external_ca_urls(&cluster.spec, next), outside.ok_or(CaError::NoSigner)?);
+            let (urls, external_ca) = (external_ca_urls(&cluster.spec, next), external_ca.ok_or(CaError::NoSigner)?);
             if urls.is_empty() {
                 return Err(CaError::GivenRoot("its key is not given, and no external CA is named that has it".into()));
             }
             let csr = NodeKey::generate()?.request_pem;
-            Some(outside.sign_node_certificate(&urls, &trusted, next, &csr, &test_certificate_identity()).await?)
+            Some(
+                external_ca
+                    .sign_node_certificate(&urls, &trusted_pem, next, &csr, &test_certificate_identity())
+                    .await?,
+            )
         }
         false => None,
     };
-    let is_another = present.cert_digest != next.cert_digest;
-    let next = match present.key_pem.is_empty() && is_another {
+    let is_different_root = current_root.cert_digest != next.cert_digest;
+    let next = match current_root.key_pem.is_empty() && is_different_root {
         // The message matches Docker's.
         true if next.key_pem.is_empty() => {
             let message = "rotating from one external CA to a different external CA is not supported";
             return Err(CaError::GivenRoot(message.into()));
         }
         true => {
-            let (urls, outside) = (external_ca_urls(&cluster.spec, present), outside.ok_or(CaError::NoSigner)?);
+            let (urls, external_ca) =
+                (external_ca_urls(&cluster.spec, current_root), external_ca.ok_or(CaError::NoSigner)?);
             if urls.is_empty() {
                 return Err(CaError::NoSigner);
             }
-            let signed =
-                outside.cross_sign_root_certificate(&urls, &trusted, &create_root_csr(&to_root_key(next)?)?).await?;
-            Some((present.cert_digest.clone(), format!("{}\n", signed.trim())))
+            let signed = external_ca
+                .cross_sign_root_certificate(&urls, &trusted_pem, &create_root_csr(&to_root_key(next)?)?)
+                .await?;
+            Some((current_root.cert_digest.clone(), format!("{}\n", signed.trim())))
         }
         false => None,
     };
-    Ok(ExternalSignatures { trial, next })
+    Ok(ExternalSignatures { trial: test_certificate, next })
 }
 
 /// The swarm's CA state during a rotation to `next`. Requesting the current root ends a rotation.
@@ -110,33 +116,36 @@ pub(crate) async fn request_external_signatures(
 /// # Errors
 /// If a certificate signed by `next` would be rejected by a node that trusts only one of the two roots.
 pub(crate) fn start_rotation(
-    present: RootCa,
+    current_root: RootCa,
     next: RootCa,
-    certified: &ExternalSignatures,
+    signatures: &ExternalSignatures,
     now: SystemTime,
 ) -> Result<RootCa, CaError> {
-    let succeeded = if present.cert_digest == next.cert_digest {
-        // Only the holder of the key may change.
-        RootCa { rotation: None, key_pem: next.key_pem, ..present }
+    let updated_root = if current_root.cert_digest == next.cert_digest {
+        // The root stays the same. Only whether the managers or an external CA hold its key may change.
+        RootCa { rotation: None, key_pem: next.key_pem, ..current_root }
     } else {
-        let cross_signed = match &certified.next {
-            _ if !present.key_pem.is_empty() => cross_sign_root(&next.cert_pem, &to_root_key(&present)?, now)?,
-            Some((signer, signed)) if *signer == present.cert_digest => signed.clone(),
+        let cross_signed = match &signatures.next {
+            _ if !current_root.key_pem.is_empty() => {
+                cross_sign_root(&next.cert_pem, &to_root_key(&current_root)?, now)?
+            }
+            Some((signer, signed)) if *signer == current_root.cert_digest => signed.clone(),
             _ => return Err(CaError::NoSigner),
         };
-        present.with_next_root(next, cross_signed.into_bytes())
+        current_root.with_next_root(next, cross_signed.into_bytes())
     };
-    verify_rotation(&succeeded, certified, now)?;
-    Ok(succeeded)
+    verify_rotation(&updated_root, signatures, now)?;
+    Ok(updated_root)
 }
 
 fn test_certificate_identity() -> Caller {
     Caller { node_id: "trial".into(), role: NodeRole::Worker, cluster_id: "trial".into(), addr: None }
 }
 
-fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
-    let unusable = |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::format_error_chain(error));
-    let chain = match &certified.trial {
+fn verify_rotation(root: &RootCa, signatures: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
+    let invalid_root_error =
+        |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::format_error_chain(error));
+    let chain = match &signatures.trial {
         Some(signed) => append_cross_signed_certificate(signed, root),
         None => sign_node_certificate_chain(
             root,
@@ -145,10 +154,10 @@ fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTim
             NODE_VALIDITY_MIN,
             now,
         )
-        .map_err(|error| unusable(&error))?,
+        .map_err(|error| invalid_root_error(&error))?,
     };
     for trusted in [&root.cert_pem, &root.signer().cert_pem] {
-        transport::verify_pem_chain(trusted, chain.as_bytes(), now).map_err(|error| unusable(&error))?;
+        transport::verify_pem_chain(trusted, chain.as_bytes(), now).map_err(|error| invalid_root_error(&error))?;
     }
     Ok(())
 }
@@ -230,8 +239,9 @@ impl Reconciler for RootRotationReconciler {
         let Some(root) = &cluster.root_ca else { return decision };
         let Some(next) = root.next() else { return decision };
         let desired = root.desired_node_authority();
-        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&desired));
-        match missing.map(|node| node_rotation_deadline_ns(cluster, node)).max() {
+        let unrotated_nodes =
+            view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&desired));
+        match unrotated_nodes.map(|node| node_rotation_deadline_ns(cluster, node)).max() {
             Some(i64::MAX) => {}
             Some(until_ns) if until_ns > now_ns => decision.schedule_wakeup(until_ns),
             left_behind => {

@@ -53,15 +53,15 @@ impl CaService {
     }
 
     fn check_join_rate(&self) -> Result<(), Status> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent_joins = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.env.clock.instant();
-        while recent.front().is_some_and(|at| now.saturating_duration_since(*at) > RATE_WINDOW) {
-            recent.pop_front();
+        while recent_joins.front().is_some_and(|joined_at| now.saturating_duration_since(*joined_at) > RATE_WINDOW) {
+            recent_joins.pop_front();
         }
-        if recent.len() >= RATE_MAX {
+        if recent_joins.len() >= RATE_MAX {
             return Err(Status::resource_exhausted("too many nodes are joining at once; try again in a few seconds"));
         }
-        recent.push_back(now);
+        recent_joins.push_back(now);
         Ok(())
     }
 
@@ -92,8 +92,8 @@ impl CaService {
                 addr: peer.as_ref().filter(|peer| peer.caller.is_none()).and_then(|peer| peer.addr),
             };
             let chain = self.sign_node_csr(&cluster, csr, &node).await?;
-            let object = new_node(&node, request.availability());
-            let actions = std::iter::once(create(object)).chain(entry.spent.map(update)).collect();
+            let node_object = new_node(&node, request.availability());
+            let actions = std::iter::once(create(node_object)).chain(entry.spent.map(update)).collect();
             match self.store.propose(actions).await {
                 Ok(_) => return Ok((node, chain)),
                 // Another node has used the token, or the swarm has changed meanwhile.
@@ -113,8 +113,8 @@ impl CaService {
     fn reject_join(&self, error: &CaError, peer: &Option<Peer>) -> Status {
         let (addr, reason) = (peer.as_ref().and_then(|peer| peer.addr), error.to_string());
         if let Some(suppressed) = self.log_throttle.should_log(addr, &reason) {
-            let from = addr.map(|addr| addr.to_string());
-            tracing::warn!(from, reason, unsaid = suppressed, "rejected a node's join request");
+            let peer_address = addr.map(|addr| addr.to_string());
+            tracing::warn!(from = peer_address, reason, unsaid = suppressed, "rejected a node's join request");
         }
         Status::invalid_argument(reason)
     }
@@ -188,14 +188,15 @@ async fn sign_node_csr(
     cluster: &Cluster,
     csr: &str,
     node: &Caller,
-    outside: Option<&ExternalCaClient>,
+    external_ca: Option<&ExternalCaClient>,
     now: SystemTime,
 ) -> Result<String, CaError> {
     let root = cluster.root_ca.as_ref().ok_or(CaError::Malformed { what: "the root certificate" })?;
-    let (signer, others) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
-    match outside.filter(|_| !others.is_empty()) {
-        Some(outside) => {
-            let signed = outside.sign_node_certificate(&others, &root.trusted_pem(), signer, csr, node).await?;
+    let (signer, external_urls) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
+    match external_ca.filter(|_| !external_urls.is_empty()) {
+        Some(external_ca) => {
+            let signed =
+                external_ca.sign_node_certificate(&external_urls, &root.trusted_pem(), signer, csr, node).await?;
             Ok(rotation::append_cross_signed_certificate(&signed, root))
         }
         None if signer.key_pem.is_empty() => Err(CaError::NoSigner),
@@ -212,20 +213,21 @@ async fn sign_node_csr(
 pub(crate) async fn self_issue_certificate(
     view: &View,
     node_id: &str,
-    outside: &ExternalCaClient,
+    external_ca: &ExternalCaClient,
     now: SystemTime,
 ) -> Result<(NodeKey, Vec<u8>), CaError> {
-    let refused = |reason: &str| CaError::Refused(Error::conflict(reason));
-    let cluster = view.cluster().ok_or_else(|| refused("this manager has no copy of the swarm's state"))?;
+    let conflict_error = |reason: &str| CaError::Refused(Error::conflict(reason));
+    let cluster = view.cluster().ok_or_else(|| conflict_error("this manager has no copy of the swarm's state"))?;
     let is_manager = view.nodes().get(node_id).is_some_and(|node| node.role == NodeRole::Manager);
     if !is_manager || cluster.blacklisted_nodes.contains_key(node_id) {
-        return Err(refused("this node is not a manager according to its copy of the swarm's state"));
+        return Err(conflict_error("this node is not a manager according to its copy of the swarm's state"));
     }
     let identity =
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };
     let key = NodeKey::generate()?;
     let has_key = cluster.root_ca.as_ref().is_some_and(|root| !root.signer().key_pem.is_empty());
-    let chain = sign_node_csr(cluster, &key.request_pem, &identity, Some(outside).filter(|_| !has_key), now).await?;
+    let chain =
+        sign_node_csr(cluster, &key.request_pem, &identity, Some(external_ca).filter(|_| !has_key), now).await?;
     Ok((key, chain.into_bytes()))
 }
 
@@ -243,9 +245,9 @@ pub(crate) fn certificate_blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i6
 /// The longest validity that any of the swarm's certificates can have.
 pub(crate) fn longest_certificate_validity(cluster: &Cluster) -> Duration {
     // External CAs choose their own validity.
-    let outside = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
+    let external_validity = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
     node_certificate_validity(cluster)
-        .max(outside)
+        .max(external_validity)
         .max(duration::positive_duration(cluster.longest_cert_expiry_ns).unwrap_or_default())
 }
 

@@ -27,18 +27,18 @@ impl JoinToken {
     /// Parses a token.
     ///
     /// # Errors
-    /// If it is not a token.
+    /// If `text` is not a valid join token.
     pub(crate) fn parse(text: &str) -> Result<Self, CaError> {
         let parts: Vec<&str> = text.trim().split('-').collect();
         let [prefix, format, digest, secret] = parts.as_slice() else { return Err(CaError::Token) };
         let is_base36 = |text: &str| text.bytes().all(|c| c.is_ascii_digit() || c.is_ascii_lowercase());
-        let fits = *prefix == PREFIX
+        let is_well_formed = *prefix == PREFIX
             && *format == FORMAT
             && digest.len() == DIGEST_LENGTH
             && secret.len() == SECRET_LENGTH
             && is_base36(digest)
             && is_base36(secret);
-        if !fits {
+        if !is_well_formed {
             return Err(CaError::Token);
         }
         Ok(Self { digest: (*digest).to_owned(), secret: (*secret).to_owned() })
@@ -66,7 +66,7 @@ impl fmt::Debug for JoinToken {
 /// The digest of a root certificate (PEM), as used in tokens.
 ///
 /// # Errors
-/// If it is not PEM.
+/// If `root_pem` is not a PEM certificate.
 pub(crate) fn root_certificate_digest(root_pem: &[u8]) -> Result<String, CaError> {
     let der =
         CertificateDer::from_pem_slice(root_pem).map_err(|_| CaError::Malformed { what: "the root certificate" })?;

@@ -6,7 +6,7 @@ use crate::model::{Cluster, LimitedToken, NodeRole};
 /// The result of a valid token.
 #[derive(Debug, PartialEq)]
 pub(super) struct Admission {
-    /// The role that it grants.
+    /// The role that the token grants.
     pub role: NodeRole,
     /// The cluster object with the token's remaining uses decremented, if they are limited. Must be committed together
     /// with the node.
@@ -23,24 +23,27 @@ pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -
     let (worker, manager) =
         (presented.equals_in_constant_time(&tokens.worker), presented.equals_in_constant_time(&tokens.manager));
     let limited = cluster.limited_tokens.iter().enumerate();
-    let limited = limited.fold(
-        None,
-        |found, (at, limited)| if presented.equals_in_constant_time(&limited.token) { Some(at) } else { found },
-    );
+    let limited =
+        limited.fold(
+            None,
+            |matched_index, (index, limited)| {
+                if presented.equals_in_constant_time(&limited.token) { Some(index) } else { matched_index }
+            },
+        );
     if worker || manager {
         let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
         return Ok(Admission { role, spent: None });
     }
-    let at = limited.ok_or(CaError::Token)?;
-    let mut spent = cluster.clone();
-    let limited = spent.limited_tokens.get_mut(at).ok_or(CaError::Token)?;
+    let index = limited.ok_or(CaError::Token)?;
+    let mut updated_cluster = cluster.clone();
+    let limited = updated_cluster.limited_tokens.get_mut(index).ok_or(CaError::Token)?;
     if is_expired(limited, now_ns) {
         return Err(CaError::TokenExpired);
     }
     let role = limited.role();
-    let Some(remaining) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
-    *remaining = remaining.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
-    Ok(Admission { role, spent: Some(spent) })
+    let Some(remaining_uses) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
+    *remaining_uses = remaining_uses.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
+    Ok(Admission { role, spent: Some(updated_cluster) })
 }
 
 fn is_expired(token: &LimitedToken, now_ns: i64) -> bool {

@@ -26,7 +26,7 @@ impl UnlockKey {
     /// Parses the output of [`fmt::Display`].
     ///
     /// # Errors
-    /// If it is not an unlock key.
+    /// If `text` is not a valid unlock key.
     pub(crate) fn parse(text: &str) -> Result<Self, CaError> {
         let bytes = text.trim().strip_prefix(PREFIX).and_then(|text| STANDARD_NO_PAD.decode(text).ok());
         bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(CaError::UnlockKey)

@@ -14,15 +14,15 @@ pub struct BackupRequest<'a> {
     pub policy: &'a BackupPolicy,
     /// The other scheduled policies of these volumes in this repository.
     pub other_policies: &'a [BackupPolicy],
-    /// The members of the set.
+    /// The names of the volumes that are saved together as one set.
     pub volumes: &'a [String],
-    /// The slots that use them.
+    /// The service slots that use these volumes.
     pub slots: &'a [String],
-    /// The replica, for nodes of release 0.2.0 that restore it.
+    /// The name of the replica, which nodes of release 0.2.0 use to restore the snapshot.
     pub series: &'a str,
-    /// Empty without a swarm.
+    /// The ID of the swarm's backup operation. Empty without a swarm.
     pub operation_id: &'a str,
-    /// A new ID for each attempt, so that a set never mixes two instants.
+    /// The set's ID. Each attempt gets a new one, so that a set never mixes snapshots from different points in time.
     pub set: &'a str,
     /// The date of the snapshots.
     pub now_ns: i64,
@@ -34,9 +34,9 @@ pub struct BackupRequest<'a> {
 pub struct SnapshotPlan {
     /// The snapshot's tags.
     pub tags: Vec<String>,
-    /// The ID of the previous snapshot of its origin.
+    /// The ID of the previous snapshot in the same origin (chain of snapshots).
     pub parent: Option<String>,
-    /// For the user.
+    /// Notes to show to the user.
     pub notes: Vec<String>,
 }
 
@@ -66,13 +66,13 @@ impl BackupRequest<'_> {
             }
         }
         let heads = heads(&snapshots);
-        let continued = identity.positions.iter().rev().find_map(|position| {
+        let continued_origin = identity.positions.iter().rev().find_map(|position| {
             let head = heads.get(position.origin.as_str()).filter(|head| self.has_written(head, identity))?;
             // Backups that overlap have the same sequence number.
             let is_at_head = snapshots.iter().any(|it| it.sequence() == head.sequence() && it.set() == position.set);
             (is_at_head || head.sequence() < position.sequence).then_some((position, head))
         });
-        let (position, parent) = match continued {
+        let (position, parent) = match continued_origin {
             Some((position, head)) => (position.clone(), Some(head.entry.id.clone())),
             None => (OriginPosition { origin: short_digest(&[self.set, volume]), ..OriginPosition::default() }, None),
         };
@@ -80,7 +80,8 @@ impl BackupRequest<'_> {
         if parent.is_none() {
             notes.extend(self.branch_note(&snapshots, identity, &position.origin));
         }
-        // Only the swarm checks that this is the current copy. An outdated one must not catch up through local backups.
+        // Only a swarm backup checks that this is the current copy of the volume. An outdated copy must not come to look current through
+        // local backups.
         if !self.operation_id.is_empty() {
             identity.generation = identity.generation.saturating_add(1);
         }
@@ -130,8 +131,8 @@ impl BackupRequest<'_> {
 
     fn lineage_tags(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Vec<String> {
         let positions = || identity.positions.iter();
-        let last = snapshots.iter().map(Snapshot::sequence).chain(positions().map(|it| it.sequence)).max();
-        let sequence = last.unwrap_or_default().saturating_add(1);
+        let last_sequence = snapshots.iter().map(Snapshot::sequence).chain(positions().map(|it| it.sequence)).max();
+        let sequence = last_sequence.unwrap_or_default().saturating_add(1);
         let mut tags = vec![format!("origin={origin}"), format!("sequence={sequence}")];
         let is_listed = |position: &&OriginPosition| snapshots.iter().any(|it| it.origin() == position.origin);
         let ancestors = positions().filter(|position| position.origin != origin).filter(is_listed);
@@ -179,7 +180,7 @@ impl BackupRequest<'_> {
     }
 }
 
-/// Distinguishes the schedules of one volume. Empty for a backup on request.
+/// A key that distinguishes the backup schedules of one volume. Empty for a manual backup.
 pub(super) fn policy_key(policy: &BackupPolicy) -> String {
     if policy.schedule.is_empty() { String::new() } else { short_digest(&[&policy.schedule, &policy.time_zone]) }
 }

@@ -14,10 +14,10 @@ const REPLACED_IDS_MAX: usize = 16;
 ///
 /// # Errors
 /// The volume holds other data than expected, or an older copy.
-pub fn check_expected(volume: &str, found: &DataIdentity, expected: Option<&DataIdentity>) -> Result<(), Error> {
-    let problem = match expected.filter(|expected| !expected.id.is_empty() && !data_guard::replaces(found, expected)) {
-        Some(expected) if expected.id != found.id => "other data",
-        Some(expected) if expected.generation > found.generation => "older data",
+pub fn check_expected(volume: &str, actual: &DataIdentity, expected: Option<&DataIdentity>) -> Result<(), Error> {
+    let problem = match expected.filter(|expected| !expected.id.is_empty() && !data_guard::replaces(actual, expected)) {
+        Some(expected) if expected.id != actual.id => "other data",
+        Some(expected) if expected.generation > actual.generation => "older data",
         _ => return Ok(()),
     };
     Err(Error::conflict(format!(
@@ -62,7 +62,7 @@ pub fn restored_identity(
     };
     inherit_ancestors(&mut identity, &snapshot);
     previous().for_each(|previous| succeed(&mut identity, previous));
-    // Going back on purpose continues the origin, also from an older snapshot.
+    // A deliberate restore continues the snapshot's origin, even if the snapshot is not the newest in it.
     let snapshots = snapshots_of(entries, snapshot.volume());
     let head = snapshots.iter().rfind(|other| !item.is_fork && other.origin() == snapshot.origin());
     advance(&mut identity, position_of(head.unwrap_or(&snapshot)));
@@ -84,8 +84,8 @@ pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataId
     identity
 }
 
-/// Has the swarm's state descend from those that release 0.2.0 saved on one of its nodes, given as host name and time of joining.
-/// This only decides which is the latest: retention never removes them.
+/// Marks the swarm's state as a descendant of the state snapshots that release 0.2.0 saved on one of `nodes`, given as host name and join
+/// time. This only decides which snapshot is the latest. Retention never removes those snapshots.
 pub fn adopt_legacy_states(identity: &mut DataIdentity, entries: &[CatalogEntry], nodes: &[(String, i64)]) {
     for head in heads(&snapshots_of(entries, "")).into_values().filter(|head| head.is_legacy()) {
         if nodes.iter().any(|(name, joined_ns)| *name == head.entry.hostname && *joined_ns < head.entry.time_ns) {
@@ -131,10 +131,11 @@ pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
 /// Records a position as the most recent one, unless the copy is further along in that origin.
 pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
     let positions = &mut identity.positions;
-    let known = positions.iter().position(|known| known.origin == position.origin).map(|index| positions.remove(index));
+    let existing =
+        positions.iter().position(|existing| existing.origin == position.origin).map(|index| positions.remove(index));
     if positions.len() >= POSITIONS_MAX {
         // Backups that keep failing in one repository must not displace the position in another.
-        positions.remove(positions.iter().position(|known| known.sequence == 0).unwrap_or_default());
+        positions.remove(positions.iter().position(|existing| existing.sequence == 0).unwrap_or_default());
     }
-    positions.push(known.filter(|known| known.sequence > position.sequence).unwrap_or(position));
+    positions.push(existing.filter(|existing| existing.sequence > position.sequence).unwrap_or(position));
 }

@@ -27,7 +27,7 @@ pub use snapshot::{SKEP_TAG, Snapshot};
 use jiff::Timestamp;
 use skep_common::duration::SECOND_NS;
 
-/// Whether a time is later than another by more than the clocks of a healthy swarm differ.
+/// Whether `time_ns` is later than `other_ns` by more than the clock skew of a healthy swarm.
 fn is_clearly_later(time_ns: i64, other_ns: i64) -> bool {
     time_ns.saturating_sub(other_ns) > 60 * SECOND_NS
 }

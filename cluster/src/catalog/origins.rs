@@ -12,24 +12,25 @@ use crate::error::Error;
 const LISTED_MAX: usize = 20;
 
 impl RestoreQuery<'_> {
-    /// The head of the only origin that can be meant.
+    /// Returns the newest snapshot of the origin that the restore refers to. Fails if that origin is ambiguous.
     pub(super) fn choose_origin<'s, 'a>(&self, snapshots: &'s [Snapshot<'a>]) -> Result<&'s Snapshot<'a>, Error> {
-        let all = Vec::from_iter(heads(snapshots).into_values());
-        let candidates = if self.origin.is_empty() { self.candidates(&all) } else { all.clone() };
+        let all_heads = Vec::from_iter(heads(snapshots).into_values());
+        let candidates = if self.origin.is_empty() { self.candidates(&all_heads) } else { all_heads.clone() };
         match candidates[..] {
-            [] if all.is_empty() => Err(self.not_found_error("")),
-            [head] if !self.may_be_another_slots(head) => match all.iter().find(|it| self.was_restored_after(it, head))
-            {
-                Some(source) => Err(self.choice_error("has backups of several origins", &[head, source])),
-                None => Ok(head),
-            },
-            [] | [_] => Err(self.choice_error("has no backup that is known to be of this data", &all)),
+            [] if all_heads.is_empty() => Err(self.not_found_error("")),
+            [head] if !self.may_be_another_slots(head) => {
+                match all_heads.iter().find(|it| self.was_restored_after(it, head)) {
+                    Some(source) => Err(self.choice_error("has backups of several origins", &[head, source])),
+                    None => Ok(head),
+                }
+            }
+            [] | [_] => Err(self.choice_error("has no backup that is known to be of this data", &all_heads)),
             _ => Err(self.choice_error("has backups of several origins", &candidates)),
         }
     }
 
-    fn candidates<'s, 'a>(&self, all: &[&'s Snapshot<'a>]) -> Vec<&'s Snapshot<'a>> {
-        let mut heads = Vec::from_iter(all.iter().copied().filter(|head| !self.is_excluded(head)));
+    fn candidates<'s, 'a>(&self, all_heads: &[&'s Snapshot<'a>]) -> Vec<&'s Snapshot<'a>> {
+        let mut heads = Vec::from_iter(all_heads.iter().copied().filter(|head| !self.is_excluded(head)));
         let is_replaced = |head: &Snapshot<'_>| {
             self.current.is_some_and(|current| current.replaced_ids.iter().any(|id| id == head.data_id()))
         };
@@ -37,14 +38,16 @@ impl RestoreQuery<'_> {
         if has_lineage {
             heads.retain(|head| self.is_in_lineage(head) || !is_replaced(head));
         }
-        let judges = Vec::from_iter(heads.iter().copied().filter(|head| !has_lineage || self.is_in_lineage(head)));
-        heads.retain(|head| !judges.iter().any(|later| self.continues(later, head)));
-        let written = Vec::from_iter(heads.iter().copied().filter(|it| self.is_in_lineage(it) && self.has_written(it)));
-        heads.retain(|head| !written.iter().any(|ours| self.is_relative(ours, head)));
+        let possible_successors =
+            Vec::from_iter(heads.iter().copied().filter(|head| !has_lineage || self.is_in_lineage(head)));
+        heads.retain(|head| !possible_successors.iter().any(|later| self.continues(later, head)));
+        let local_heads =
+            Vec::from_iter(heads.iter().copied().filter(|it| self.is_in_lineage(it) && self.has_written(it)));
+        heads.retain(|head| !local_heads.iter().any(|local_head| self.is_relative(local_head, head)));
         heads
     }
 
-    /// Whether the snapshot is known to belong to another slot, or to another swarm's drill.
+    /// Whether the snapshot is known to belong to another slot, or to another swarm's recovery drill.
     pub(super) fn is_excluded(&self, snapshot: &Snapshot<'_>) -> bool {
         if snapshot.is_legacy() {
             return !self.series.is_empty() && snapshot.series() != self.series && !self.is_in_lineage(snapshot);
@@ -53,14 +56,14 @@ impl RestoreQuery<'_> {
             || snapshot.is_drill() && !self.has_written(snapshot) && !self.is_in_lineage(snapshot)
     }
 
-    /// Whether the current data comes from the origin of `source`, and `head` is of what the volume had before.
+    /// Whether the current data comes from the origin of `source`, while `head` is a snapshot of the volume's earlier data.
     fn was_restored_after(&self, source: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
         let position = self.current.and_then(|it| it.positions.iter().find(|it| it.origin == source.origin()));
         source.origin() != head.origin()
             && position.is_some_and(|it| it.sequence > head.sequence() || !self.is_in_lineage(head))
     }
 
-    /// Release 0.2.0 gave the same series to the volumes of different services.
+    /// Whether `head` may belong to another slot, because release 0.2.0 gave the same series to the volumes of different services.
     fn may_be_another_slots(&self, head: &Snapshot<'_>) -> bool {
         let is_chosen = !self.origin.is_empty() || !self.host.is_empty() || self.is_in_lineage(head);
         head.is_legacy() && !is_chosen && !self.others.is_empty() && head.entry.hostname != self.current_host
@@ -72,7 +75,8 @@ impl RestoreQuery<'_> {
             || self.is_current_data(snapshot) && (self.has_written(snapshot) || self.is_by_ancestor(snapshot))
     }
 
-    /// Whether an unrelated writer has saved the snapshot from its copy of the current data, and ours does not descend from it.
+    /// Whether an unrelated writer saved the snapshot from its own copy of the current data, and the local copy does not descend from that
+    /// snapshot.
     pub(super) fn has_diverged_from(&self, snapshot: &Snapshot<'_>) -> bool {
         let mut positions = self.current.iter().flat_map(|current| &current.positions);
         self.is_current_data(snapshot)
@@ -112,10 +116,12 @@ impl RestoreQuery<'_> {
         later.descends_from(head) && (self.is_in_lineage(later) || is_successor && later.data_id() == head.data_id())
     }
 
-    /// Whether `head` is of a copy that was restored from ours, or that ours was restored from.
-    fn is_relative(&self, ours: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
-        let is_related = head.branches_from(ours) || ours.branches_from(head) || self.is_in_lineage(head);
-        is_related && self.is_current_data(ours) && (head.writer(), head.data_id()) != (ours.writer(), ours.data_id())
+    /// Whether `head` is a snapshot of a copy that was restored from the local copy, or from which the local copy was restored.
+    fn is_relative(&self, local_head: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
+        let is_related = head.branches_from(local_head) || local_head.branches_from(head) || self.is_in_lineage(head);
+        is_related
+            && self.is_current_data(local_head)
+            && (head.writer(), head.data_id()) != (local_head.writer(), local_head.data_id())
     }
 
     pub(super) fn choice_error(&self, problem: &str, heads: &[&Snapshot<'_>]) -> Error {

@@ -9,7 +9,7 @@ use crate::error::Error;
 /// The length of the IDs that `backup ls` prints. A shorter prefix is probably a mistake.
 const ID_CHARS_MIN: usize = 8;
 
-/// The named snapshots, and the others of their sets.
+/// Returns the named snapshots, and all other snapshots of the same backup sets.
 ///
 /// # Errors
 /// An ID does not name exactly one snapshot, or one of the snapshots is protected.
@@ -62,14 +62,14 @@ fn needed_reason<'a>(
     sets: &Sets<'a>,
     damaged: &[String],
 ) -> Option<&'static str> {
-    let mut origin = snapshots_of(entries, snapshot.volume());
-    origin.retain(|other| other.origin() == snapshot.origin() && !damaged.contains(&other.entry.id));
-    let is_good = |other: &&Snapshot<'a>| {
+    let mut origin_snapshots = snapshots_of(entries, snapshot.volume());
+    origin_snapshots.retain(|other| other.origin() == snapshot.origin() && !damaged.contains(&other.entry.id));
+    let is_set_intact = |other: &&Snapshot<'a>| {
         sets.missing_member(other).is_none() && sets.entries(other).iter().all(|it| !damaged.contains(&it.id))
     };
-    let newest = origin.last()?;
-    // Without a good set, this volume can still be restored alone.
-    if origin.iter().rfind(is_good).unwrap_or(newest).entry.id == snapshot.entry.id {
+    let newest = origin_snapshots.last()?;
+    // If no set is complete and undamaged, this volume can still be restored alone from its newest snapshot.
+    if origin_snapshots.iter().rfind(is_set_intact).unwrap_or(newest).entry.id == snapshot.entry.id {
         return Some("is the newest good one of its origin");
     }
     (newest.entry.id == snapshot.entry.id && sets.missing_member(snapshot).is_some())

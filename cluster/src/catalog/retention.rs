@@ -22,13 +22,13 @@ impl BackupRequest<'_> {
         damaged: &[String],
     ) -> Result<Vec<String>, Error> {
         let sets = Sets::new(entries);
-        let is_good = |snapshot: &Snapshot<'_>| {
+        let is_set_intact = |snapshot: &Snapshot<'_>| {
             sets.missing_member(snapshot).is_none() && sets.entries(snapshot).iter().all(|it| !damaged.contains(&it.id))
         };
         let mut candidates = Vec::new();
         for newest in saved.iter().map(Snapshot::parse) {
             let governed = self.governed(entries, &newest);
-            let retained = self.retained_ids(&governed, is_good)?;
+            let retained = self.retained_ids(&governed, is_set_intact)?;
             candidates.extend(governed.into_iter().filter(|it| !retained.contains(it.entry.id.as_str())));
         }
         let ids: BTreeSet<_> = candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
@@ -48,15 +48,16 @@ impl BackupRequest<'_> {
         let snapshots = snapshots_of(entries, newest.volume());
         let takeover = snapshots.iter().find(|it| it.writer() == self.writer.id && it.origin() == newest.origin());
         // A predecessor that has written since the takeover is still running, and keeps its snapshots.
-        let mut inherited = heads(&snapshots);
-        inherited.retain(|_, head| {
+        let mut inherited_heads = heads(&snapshots);
+        inherited_heads.retain(|_, head| {
             self.predecessors().iter().any(|id| id == head.writer())
                 && takeover.is_some_and(|it| it.descends_from(head))
         });
-        // Two clones that back up at the same time use the same number.
+        // Two clones that back up at the same time use the same sequence number.
         let counts = snapshots.iter().counts_by(|it| (it.origin(), it.sequence()));
         let is_governed = |it: &&Snapshot<'_>| {
-            (it.origin() == newest.origin() && it.writer() == self.writer.id || inherited.contains_key(it.origin()))
+            (it.origin() == newest.origin() && it.writer() == self.writer.id
+                || inherited_heads.contains_key(it.origin()))
                 && it.data_id() == newest.data_id()
                 && it.value("trigger") == newest.value("trigger")
                 && (1..newest.sequence()).contains(&it.sequence())
@@ -65,7 +66,8 @@ impl BackupRequest<'_> {
         snapshots.iter().filter(is_governed).chain([newest]).cloned().collect()
     }
 
-    /// What any policy keeps. Each judges its snapshots, and those of schedules that no longer exist.
+    /// The IDs of the snapshots that at least one policy retains. Each policy applies to its own snapshots and to those of schedules that
+    /// no longer exist.
     fn retained_ids<'a>(
         &self,
         governed: &[Snapshot<'a>],
@@ -73,22 +75,24 @@ impl BackupRequest<'_> {
     ) -> Result<BTreeSet<&'a str>, Error> {
         let policies = Vec::from_iter(self.other_policies.iter().chain([self.policy]).map(|it| (policy_key(it), it)));
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
-        // An empty volume may only lack its disk, so the last snapshot with content stays.
+        // A volume may be empty only because its disk is missing, so the last snapshot with content is always retained.
         let last_with_content = governed.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_good(snapshot));
         let mut retained = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
         for (key, policy) in &policies {
-            let mut judged = Vec::from_iter(governed.iter().filter(|it| it.value("policy") == key || is_orphan(it)));
-            // A bad set stays as long as a good one would, but takes the place of none.
-            retained.extend(kept_by_policy(&judged, policy)?);
-            judged.retain(|snapshot| is_good(snapshot));
-            retained.extend(kept_by_policy(&judged, policy)?);
+            let mut policy_snapshots =
+                Vec::from_iter(governed.iter().filter(|it| it.value("policy") == key || is_orphan(it)));
+            // A damaged or incomplete set is retained as long as an intact one would be, but never displaces an intact one.
+            retained.extend(kept_by_policy(&policy_snapshots, policy)?);
+            policy_snapshots.retain(|snapshot| is_good(snapshot));
+            retained.extend(kept_by_policy(&policy_snapshots, policy)?);
         }
         Ok(retained)
     }
 }
 
-/// If the dates of two snapshots contradict their order, either clock may have been wrong. The periods are therefore counted twice,
-/// among the snapshots that remain if the one or the other is believed. A snapshot that neither count has judged stays.
+/// The IDs of the snapshots that `policy` retains. If the dates of two snapshots contradict their order, either clock may have been wrong.
+/// The retention periods are therefore counted twice, once trusting each clock, over the snapshots whose dates are then consistent. A
+/// snapshot that is in neither count is retained.
 fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Result<Vec<&'a str>, Error> {
     let id = |snapshot: &&Snapshot<'a>| snapshot.entry.id.as_str();
     let Some(keep) = policy.keep.filter(|keep| *keep != BackupRetention::default()) else {
@@ -106,13 +110,14 @@ fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Res
         return Ok(retained);
     }
     let zone = load_zone(&policy.time_zone)?;
-    let believed = believed_dates(snapshots);
-    let judged: BTreeSet<_> = believed.iter().flatten().map(id).collect();
-    retained.extend(snapshots.iter().map(id).filter(|id| !judged.contains(id)));
-    for (newest_first, (count, format)) in believed.iter().cartesian_product(periods) {
-        let period = |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(format).to_string();
+    let consistent_lists = believed_dates(snapshots);
+    let counted_ids: BTreeSet<_> = consistent_lists.iter().flatten().map(id).collect();
+    retained.extend(snapshots.iter().map(id).filter(|id| !counted_ids.contains(id)));
+    for (newest_first, (count, format)) in consistent_lists.iter().cartesian_product(periods) {
+        let period_of = |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(format).to_string();
         // As in restic, a count that is not used up also keeps the oldest snapshot.
-        retained.extend(newest_first.iter().unique_by(period).chain(newest_first.last()).take(count as usize).map(id));
+        retained
+            .extend(newest_first.iter().unique_by(period_of).chain(newest_first.last()).take(count as usize).map(id));
     }
     Ok(retained)
 }

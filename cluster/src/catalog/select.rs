@@ -15,21 +15,22 @@ const IN_THE_FUTURE: &str = "which is in the future by this host's clock";
 pub struct RestoreQuery<'a> {
     /// The name of the volume in the snapshots; empty for the swarm's state.
     pub volume: &'a str,
-    /// "latest" or empty, an ID prefix, or a time or date (UTC without an offset) for the last snapshot up to then.
+    /// Selects the snapshot: "latest" or empty for the newest, an ID prefix, or a time or date for the last snapshot up to then. A time
+    /// without an offset is UTC.
     pub at: &'a str,
     /// A prefix of the origin.
     pub origin: &'a str,
     /// The host that made the snapshot.
     pub host: &'a str,
-    /// The data that the volume has, or has lost.
+    /// The identity of the data that the volume currently has, or has lost.
     pub current: Option<&'a DataIdentity>,
-    /// The host name of the node of that data.
+    /// The host name of the node that has, or had, the `current` data.
     pub current_host: &'a str,
     /// The IDs of the data that other slots have under this volume name.
     pub others: &'a [String],
     /// The swarm or host that restores.
     pub writer: Option<&'a BackupWriter>,
-    /// The replica, among the snapshots of release 0.2.0.
+    /// The name of the replica, used to choose among the snapshots of release 0.2.0.
     pub series: &'a str,
     /// The IDs of the snapshots that are known to be damaged.
     pub damaged: &'a [String],
@@ -44,7 +45,7 @@ pub struct RestoreQuery<'a> {
 pub struct Selection {
     /// The selected snapshots, with the named volume's snapshot first.
     pub entries: Vec<CatalogEntry>,
-    /// For the user.
+    /// Notes to show to the user.
     pub notes: Vec<String>,
 }
 
@@ -101,41 +102,47 @@ impl<'a> Selector<'a> {
     fn by_time(&mut self, snapshots: &[Snapshot<'a>], time: Option<Timestamp>) -> Result<Snapshot<'a>, Error> {
         let query = self.query;
         let head = query.choose_origin(snapshots)?;
-        let (mut lineage, mut rest): (Vec<_>, Vec<_>) =
+        let (mut lineage, mut other_snapshots): (Vec<_>, Vec<_>) =
             snapshots.iter().cloned().partition(|it| it.origin() == head.origin() || head.descends_from(it));
-        rest.retain(|snapshot| !query.is_excluded(snapshot));
+        other_snapshots.retain(|snapshot| !query.is_excluded(snapshot));
         let Some(time) = time else {
             // Release 0.2.0 does not record the order, so it may have saved another snapshot after this one.
             if head.is_legacy() && lineage.len() > 1 && is_clearly_later(head.entry.time_ns, query.now_ns) {
                 return Err(query.wrong_date_error(head, IN_THE_FUTURE));
             }
-            self.note_newer_backups(head, &rest);
+            self.note_newer_backups(head, &other_snapshots);
             return self.last_usable(&lineage);
         };
         // `backup ls` prints whole seconds.
-        let is_row =
+        let has_requested_time =
             |it: &Snapshot<'_>| it.time() == time || Timestamp::from_second(it.time().as_second()).ok() == Some(time);
-        if let Some(index) = lineage.iter().rposition(is_row) {
+        if let Some(index) = lineage.iter().rposition(has_requested_time) {
             self.check_complete(&lineage[index])?;
             return self.last_usable(&lineage[..=index]);
         }
         let count = lineage.iter().rposition(|snapshot| snapshot.time() <= time).map_or(0, |index| index + 1);
-        if count == 0 && head.has_tag("migrated") && !head.is_legacy() && rest.iter().any(Snapshot::is_legacy) {
-            rest.retain(Snapshot::is_legacy);
-            return self.by_time(&rest, Some(time));
+        if count == 0
+            && head.has_tag("migrated")
+            && !head.is_legacy()
+            && other_snapshots.iter().any(Snapshot::is_legacy)
+        {
+            other_snapshots.retain(Snapshot::is_legacy);
+            return self.by_time(&other_snapshots, Some(time));
         }
-        if let Some(row) = rest.iter().rfind(|snapshot| is_row(snapshot)) {
-            return Err(query.choice_error(&format!("has a snapshot of {time} in another origin"), &[head, row]));
+        if let Some(exact_match) = other_snapshots.iter().rfind(|snapshot| has_requested_time(snapshot)) {
+            return Err(
+                query.choice_error(&format!("has a snapshot of {time} in another origin"), &[head, exact_match])
+            );
         }
         query.check_dates_around(&lineage, count)?;
         lineage.truncate(count);
         self.last_usable(&lineage)
     }
 
-    fn note_newer_backups(&mut self, head: &Snapshot<'_>, rest: &[Snapshot<'_>]) {
+    fn note_newer_backups(&mut self, head: &Snapshot<'_>, other_snapshots: &[Snapshot<'_>]) {
         let is_newer =
             |it: &&Snapshot<'_>| it.sequence() > head.sequence() || it.is_legacy() && it.time() > head.time();
-        self.notes.extend(rest.iter().rfind(is_newer).map(|other| {
+        self.notes.extend(other_snapshots.iter().rfind(is_newer).map(|other| {
             format!("another copy has a newer backup: pass --origin {} to take that one", other.origin())
         }));
         let mut positions = self.query.current.iter().flat_map(|current| &current.positions);
@@ -145,15 +152,18 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// An incomplete set was never reported as a backup, so it is skipped. A damaged one was, so the user has to decide.
+    /// Chooses the newest usable snapshot. An incomplete set is skipped, because it was never reported as a backup. A damaged set was
+    /// reported as one, so the user has to decide.
     fn last_usable(&mut self, lineage: &[Snapshot<'a>]) -> Result<Snapshot<'a>, Error> {
         let newest = lineage.last().ok_or_else(|| self.query.not_found_error(&format!(" before {}", self.query.at)))?;
-        let complete = || lineage.iter().filter(|snapshot| self.check_complete(snapshot).is_ok());
-        let chosen = complete().next_back().unwrap_or(newest);
+        let complete_snapshots = || lineage.iter().filter(|snapshot| self.check_complete(snapshot).is_ok());
+        let chosen = complete_snapshots().next_back().unwrap_or(newest);
         self.check_complete(chosen)?;
         if self.is_damaged(chosen) {
-            let remedy = match complete().rfind(|snapshot| !self.is_damaged(snapshot)) {
-                Some(good) => format!("pass --at {:.8} for the last good one, of {:.0}", good.entry.id, good.time()),
+            let remedy = match complete_snapshots().rfind(|snapshot| !self.is_damaged(snapshot)) {
+                Some(undamaged) => {
+                    format!("pass --at {:.8} for the last good one, of {:.0}", undamaged.entry.id, undamaged.time())
+                }
                 None => "no earlier one is intact: see `skep backup check`".to_owned(),
             };
             let volume = describe_volume(self.query.volume);
@@ -187,18 +197,20 @@ impl<'a> Selector<'a> {
 impl RestoreQuery<'_> {
     /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
     fn check_dates_around(&self, snapshots: &[Snapshot<'_>], count: usize) -> Result<(), Error> {
-        let date = |snapshot: &Snapshot<'_>| snapshot.entry.time_ns;
+        let date_of = |snapshot: &Snapshot<'_>| snapshot.entry.time_ns;
         let (before, after) = snapshots.split_at(count);
         // A date in the future is certainly wrong, so it casts no doubt on another.
         if let Some(chosen) = before.last()
-            && (before.iter().map(date).chain(chosen.contradicting_time_ns()))
-                .any(|other| is_clearly_later(other, date(chosen)) && !is_clearly_later(other, self.now_ns))
+            && (before.iter().map(date_of).chain(chosen.contradicting_time_ns()))
+                .any(|other| is_clearly_later(other, date_of(chosen)) && !is_clearly_later(other, self.now_ns))
         {
             return Err(self.wrong_date_error(chosen, "but was saved after one with a later date"));
         }
         match after.first() {
-            Some(next) if is_clearly_later(date(next), self.now_ns) => Err(self.wrong_date_error(next, IN_THE_FUTURE)),
-            Some(next) if after.iter().any(|other| is_clearly_later(date(next), date(other))) => {
+            Some(next) if is_clearly_later(date_of(next), self.now_ns) => {
+                Err(self.wrong_date_error(next, IN_THE_FUTURE))
+            }
+            Some(next) if after.iter().any(|other| is_clearly_later(date_of(next), date_of(other))) => {
                 Err(self.wrong_date_error(next, "but was saved before one with an earlier date"))
             }
             _ => Ok(()),

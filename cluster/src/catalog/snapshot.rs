@@ -43,7 +43,7 @@ impl<'a> Snapshot<'a> {
         self.value("data")
     }
 
-    /// The ID of the swarm or host that saved it.
+    /// The ID of the swarm or host that saved the snapshot.
     pub fn writer(&self) -> &'a str {
         self.value("writer")
     }
@@ -53,7 +53,7 @@ impl<'a> Snapshot<'a> {
         &self.origin
     }
 
-    /// The ID that it shares with the other snapshots of the same backup.
+    /// The set ID, which all snapshots of the same backup share.
     pub fn set(&self) -> &'a str {
         self.value("set")
     }
@@ -73,7 +73,8 @@ impl<'a> Snapshot<'a> {
         self.values("member").collect()
     }
 
-    /// Higher than that of every earlier snapshot of this volume name. 0 for release 0.2.0.
+    /// The sequence number, which is higher than that of every earlier snapshot of this volume name. It is 0 for snapshots of release
+    /// 0.2.0.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -103,7 +104,7 @@ impl<'a> Snapshot<'a> {
         to_timestamp(self.entry.time_ns)
     }
 
-    /// The later date of a snapshot that it descends from, if there was one.
+    /// The date of an ancestor snapshot that is dated later than this one, if there was one.
     pub(super) fn contradicting_time_ns(&self) -> Option<i64> {
         self.value("behind").parse().ok()
     }
@@ -139,7 +140,7 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The limit leaves room for the numbers after it.
+/// Parses a sequence number. Very large values are rejected so that later sequence numbers cannot overflow.
 fn parse_sequence(text: &str) -> Option<u64> {
     text.parse().ok().filter(|sequence| *sequence < u64::MAX / 2)
 }
@@ -173,8 +174,8 @@ impl<'a> Sets<'a> {
 
     /// The snapshot, and then those of the other volumes of its set, as far as they exist.
     pub(super) fn entries(&self, snapshot: &Snapshot<'a>) -> Vec<&'a CatalogEntry> {
-        let others = snapshot.values("member").filter(|volume| *volume != snapshot.volume());
-        std::iter::once(snapshot.entry).chain(others.filter_map(|volume| self.find(snapshot, volume))).collect()
+        let other_volumes = snapshot.values("member").filter(|volume| *volume != snapshot.volume());
+        std::iter::once(snapshot.entry).chain(other_volumes.filter_map(|volume| self.find(snapshot, volume))).collect()
     }
 
     /// A volume of the snapshot's set that has no snapshot.

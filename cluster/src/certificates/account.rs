@@ -11,7 +11,7 @@ use crate::api::{BoundAccount, RouteAuthority, StoreAction};
 use crate::executor::{AccountBinding, AcmeAccount, AcmeError, AcmeServer};
 use crate::store::{View, create, update};
 
-/// A younger account is never replaced. Let's Encrypt allows ten registrations in three hours.
+/// An ACME account younger than this is never replaced. Let's Encrypt allows ten registrations in three hours.
 const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);
 
 impl Driver {
@@ -24,14 +24,14 @@ impl Driver {
             return Ok(credentials(&stored, settings));
         }
         let binding = configured_binding(&self.store.view()).map_err(Failure::refused)?;
-        let failure = |error| Failure::registration(error, binding.is_some());
-        if let Some((_, error)) = last_failure.as_ref().filter(|(failed, _)| *failed > started) {
-            return Err(failure(error.clone()).into());
+        let to_failure = |error| Failure::registration(error, binding.is_some());
+        if let Some((_, error)) = last_failure.as_ref().filter(|(failed_at, _)| *failed_at > started) {
+            return Err(to_failure(error.clone()).into());
         }
         let created = self.register(&settings.server, &settings.email, binding.as_ref()).await;
         let created = created.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())));
-        let account = created.map_err(failure)?;
-        // A conflict with a pause or with `route retry` must not lose the account.
+        let account = created.map_err(to_failure)?;
+        // Retry on a write conflict with a rate limit pause or with `route retry`, so that the new account is not lost.
         loop {
             let actions = store_account(&self.store.view(), &account, &settings.email, binding.as_ref());
             let stored = self.stored_account(settings);
@@ -73,7 +73,7 @@ impl Driver {
         }
         let (changed_ns, now_ns) = (stored.meta.unwrap_or_default().updated_at_ns, self.env.clock.now_ns());
         let is_young = now_ns < after(changed_ns, ACCOUNT_AGE_MIN) && changed_ns < after(now_ns, ACCOUNT_AGE_MIN);
-        // The key of a binding may be valid only once, so a new account may be impossible.
+        // The key of an external account binding may be valid only once, so registering a new account may be impossible.
         let is_bound =
             self.store.view().record::<BoundAccount>(&stored.id).is_some_and(|it| it.account_url == account.url);
         if is_young || is_bound {
@@ -87,7 +87,8 @@ impl Driver {
         Ok(Failure::lost_account(&error))
     }
 
-    /// Separate from orders, which go on even if the server refuses the address.
+    /// Updates the account's email address. This is separate from certificate orders, which continue even if the server rejects the
+    /// address.
     pub(super) async fn update_email(&self, settings: &AcmeSettings) -> Result<(), Interrupted> {
         let mut stored = self.stored_account(settings);
         let account = credentials(&stored, settings);
@@ -95,7 +96,8 @@ impl Driver {
         match self.request_despite_lag(call).await {
             Ok(()) => (stored.email, stored.backoff) = (settings.email.clone(), None),
             Err(error) => {
-                // Storing the back-off makes the account look young, so the next attempt waits until it no longer does.
+                // Storing the back-off makes the account look recently created, so the next attempt waits until the account is old enough
+                // to be replaced.
                 let is_lost = is_account_lost(&error);
                 let failure = self.account_failure(&account, error, settings).await?;
                 let failure = if is_lost { failure.with_retry_after(2 * ACCOUNT_AGE_MIN) } else { failure };
@@ -109,7 +111,7 @@ impl Driver {
 
     pub(super) fn stored_account(&self, settings: &AcmeSettings) -> RouteAuthority {
         let view = self.store.view();
-        view.route_authorities().get(&settings.server.directory).map(|found| (**found).clone()).unwrap_or_default()
+        view.route_authorities().get(&settings.server.directory).map(|account| (**account).clone()).unwrap_or_default()
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn parse_binding(secret: &[u8]) -> Result<AccountBinding, String> {
         }
     }
     let (key_id, hmac) = key_id.zip(hmac).ok_or_else(|| format!("kid or hmac is missing: {FORMAT}"))?;
-    // Certificate authorities use both alphabets, with and without padding.
+    // Certificate authorities use both the standard and the URL-safe Base64 alphabet, with and without padding.
     let hmac_key = URL_SAFE_NO_PAD.decode(hmac.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok();
     let hmac_key = hmac_key
         .filter(|key| !key.is_empty())

@@ -17,7 +17,7 @@ use super::failure::printable;
 use super::x509::unbracketed;
 use crate::api::RouteCertificate;
 
-/// These make a line of 64 characters.
+/// The number of bytes that encode to one PEM line of 64 characters.
 const PEM_LINE_BYTES: usize = 48;
 
 /// When to renew a certificate that is obtained at `now_ns`.
@@ -56,9 +56,9 @@ impl Bundle {
 /// Reads one key and its certificates, in any order. The error says what to fix, and never quotes the key.
 pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
     let text = normalize(pem)?;
-    let damaged = |_| "a PEM block is damaged or incomplete".to_owned();
-    let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged)?;
-    let encoded: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged)?;
+    let damaged_pem_error = |_| "a PEM block is damaged or incomplete".to_owned();
+    let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged_pem_error)?;
+    let encoded: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged_pem_error)?;
     let key = match keys.as_slice() {
         [key] => key,
         [] => return Err("there is no private key: put the certificate chain and the key into one file".to_owned()),
@@ -76,7 +76,7 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
         .map(|der| X509Certificate::from_der(der).map(|(_, parsed)| (der, parsed)));
     let parsed: Vec<_> = parsed.try_collect().map_err(|_| "a certificate is not valid X.509")?;
     let public_key = signer.public_key();
-    let (leaves, mut others): (Vec<_>, Vec<_>) =
+    let (leaves, mut intermediates): (Vec<_>, Vec<_>) =
         parsed.iter().partition(|(_, certificate)| public_key.as_deref() == Some(certificate.public_key().raw));
     let (leaf_der, leaf) = leaves
         .into_iter()
@@ -86,14 +86,16 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
     ParsedCertificate::try_from(*leaf_der)
         .map_err(|error| format!("the certificate cannot be used for TLS: {error}"))?;
 
-    let (mut chain, mut last) = (vec![*leaf_der], leaf);
-    while let Some(index) = others.iter().position(|(_, next)| next.subject().as_raw() == last.issuer().as_raw()) {
-        let (der, issuer) = others.remove(index);
+    let (mut chain, mut chain_end) = (vec![*leaf_der], leaf);
+    while let Some(index) =
+        intermediates.iter().position(|(_, next)| next.subject().as_raw() == chain_end.issuer().as_raw())
+    {
+        let (der, issuer) = intermediates.remove(index);
         chain.push(der);
-        last = issuer;
+        chain_end = issuer;
     }
     // Keep the remaining certificates: they may be cross-signatures, for clients with other roots.
-    chain.extend(others.iter().map(|(der, _)| *der));
+    chain.extend(intermediates.iter().map(|(der, _)| *der));
     let key_label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -128,7 +130,7 @@ fn normalize(pem: &[u8]) -> Result<String, &'static str> {
     }
 }
 
-/// Like browsers, this ignores the common name. Any certificate will do for `*`.
+/// Checks that the certificate covers `host`. Like browsers, this ignores the common name. Any certificate is accepted for the host `*`.
 fn check_covers(leaf: &X509Certificate<'_>, host: &str) -> Result<(), String> {
     let extension = leaf.subject_alternative_name().ok().flatten();
     let names = extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| match *name {

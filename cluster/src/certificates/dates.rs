@@ -11,7 +11,7 @@ use crate::store::{View, update};
 /// A smaller difference between two leaders' clocks is not worth a write.
 const TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
-/// An update for each object that was last written in the future.
+/// Returns a correcting update for each object whose last write has a timestamp in the future.
 pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<Item = StoreAction> {
     let error_ns = move |meta: Option<Meta>| {
         Some(meta?.updated_at_ns.saturating_sub(now_ns)).filter(|error_ns| *error_ns > TOLERANCE_NS)

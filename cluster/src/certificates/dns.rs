@@ -30,10 +30,10 @@ impl Driver {
         secret_name: &str,
         key_authorization: &str,
     ) -> Result<(), Interrupted> {
-        let failed = |reason: String| Failure::transient(format!("DNS-01 with secret {secret_name}: {reason}"));
-        let (dns, secret) = self.dns_provider(secret_name).map_err(failed)?;
-        let timing = dns.validate(&secret).map_err(failed)?;
-        let name = dns.record_name(&secret, record.id.trim_start_matches("*.")).await.map_err(failed)?;
+        let to_failure = |reason: String| Failure::transient(format!("DNS-01 with secret {secret_name}: {reason}"));
+        let (dns, secret) = self.dns_provider(secret_name).map_err(to_failure)?;
+        let timing = dns.validate(&secret).map_err(to_failure)?;
+        let name = dns.record_name(&secret, record.id.trim_start_matches("*.")).await.map_err(to_failure)?;
         let value = sha256_base64url(key_authorization);
         let challenge = DnsChallenge {
             host: record.id.clone(),
@@ -46,13 +46,13 @@ impl Driver {
         // An order that reuses an authorization, or continues with another secret, takes over the stored value.
         let action = self.store.view().put_record(&format!("{name}/{value}"), challenge);
         self.commit(vec![action]).await?;
-        dns.add(&secret, &name, &value).await.map_err(failed)?;
+        dns.add(&secret, &name, &value).await.map_err(to_failure)?;
         let clock = &self.env.clock;
         let deadline = clock.instant() + timing.timeout;
         while let Err(reason) = dns.check(&secret, &name, &value).await {
             if clock.instant() >= deadline {
                 let timeout = duration::display(nanoseconds(timing.timeout));
-                return Err(failed(format!("the TXT record has not appeared within {timeout}: {reason}")).into());
+                return Err(to_failure(format!("the TXT record has not appeared within {timeout}: {reason}")).into());
             }
             clock.sleep(CHECK_INTERVAL).await;
         }
@@ -80,7 +80,7 @@ impl Driver {
             let DnsChallenge { name, value, .. } = &challenge;
             tracing::warn!(name, value, error, "cannot remove the TXT record of an ACME challenge; remove it by hand");
         }
-        // Only an update checks the version.
+        // Update the record before removing it, because only an update checks the record's version.
         self.commit(vec![view.put_record(key, challenge), remove_record::<DnsChallenge>(key)]).await
     }
 

@@ -26,9 +26,9 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest sleep before a deadline, because the clock may be set in either direction meanwhile.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 const STORE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Most of them wait for a validation.
+/// The maximum number of concurrent jobs. Most jobs only wait for the ACME server's validation.
 pub(super) const CONCURRENT_JOBS: usize = 32;
-/// Servers limit the rate of requests from one address.
+/// The maximum number of concurrent ACME requests. Servers limit the rate of requests from one address.
 const CONCURRENT_REQUESTS: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long one attempt waits for a server's replicas to catch up.
@@ -104,7 +104,7 @@ impl Driver {
                 Some(_) => decide(&view, &resolver.resolve(&view).certificates, clock.now_ns()),
                 None => decide(&view, &BTreeMap::new(), clock.now_ns()),
             };
-            let due = match plan.wake_at_ns {
+            let wake_timer = match plan.wake_at_ns {
                 Some(time_ns) => {
                     let left_ns = time_ns.saturating_sub(clock.now_ns()).max(0);
                     clock.sleep(Duration::from_nanos(left_ns.unsigned_abs()).min(SLEEP_MAX))
@@ -113,22 +113,22 @@ impl Driver {
             };
             self.start_jobs(&mut running, plan, &view);
             drop(view);
-            let changed = async {
+            let store_changed = async {
                 clock.sleep(SCAN_INTERVAL).await;
                 views.changed().await
             };
-            let finished = poll_fn(|context| {
-                let before = running.len();
-                // A job has stored its own failure, and the next plan resolves a conflict.
+            let job_finished = poll_fn(|context| {
+                let previous_count = running.len();
+                // Job results can be ignored, because a job stores its own failure and the next plan resolves a write conflict.
                 running.retain(|_, job| job.poll_unpin(context).is_pending());
-                if running.len() < before { Poll::Ready(()) } else { Poll::Pending }
+                if running.len() < previous_count { Poll::Ready(()) } else { Poll::Pending }
             });
             // Cancel safe: the jobs stay in `running`.
             tokio::select! {
                 biased;
-                () = finished => {}
-                changed = changed => if changed.is_err() { return },
-                () = due => {}
+                () = job_finished => {}
+                store_changed = store_changed => if store_changed.is_err() { return },
+                () = wake_timer => {}
             }
         }
     }
@@ -141,12 +141,15 @@ impl Driver {
             running.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(corrections).boxed());
             return;
         }
-        let batch = |hosts: &[String]| hosts.iter().take(BATCH_SIZE).map(|host| record_of(view, host)).collect();
+        let batch_records =
+            |hosts: &[String]| hosts.iter().take(BATCH_SIZE).map(|host| record_of(view, host)).collect();
         if !plan.internal.is_empty() {
-            running.entry(JobKey::IssueInternal).or_insert_with(|| self.issue_internal(batch(&plan.internal)).boxed());
+            running
+                .entry(JobKey::IssueInternal)
+                .or_insert_with(|| self.issue_internal(batch_records(&plan.internal)).boxed());
         }
         if !plan.remove.is_empty() {
-            running.entry(JobKey::Remove).or_insert_with(|| self.remove_records(batch(&plan.remove)).boxed());
+            running.entry(JobKey::Remove).or_insert_with(|| self.remove_records(batch_records(&plan.remove)).boxed());
         }
         if !plan.reuse.is_empty() {
             let now_ns = self.env.clock.now_ns();
@@ -155,16 +158,16 @@ impl Driver {
                 changes.flat_map(|(host, served)| spares::replace(view, &record_of(view, &host), served, now_ns));
             running.entry(JobKey::Reuse).or_insert_with(|| self.commit(actions.collect()).boxed());
         }
-        let removing = running.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
-        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(removing)) {
+        let running_removals = running.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
+        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(running_removals)) {
             let (key, view) = (key.clone(), view.clone());
             let entry = running.entry(JobKey::RemoveTxt(key.clone()));
             entry.or_insert_with(|| async move { self.remove_txt(&view, &key).await }.boxed());
         }
-        let due: BTreeSet<&AcmeJob> = plan.acme.iter().collect();
+        let due_jobs: BTreeSet<&AcmeJob> = plan.acme.iter().collect();
         running.retain(|key, _| match key {
             JobKey::Acme { settings_id, job } => {
-                due.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
+                due_jobs.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
             }
             JobKey::RemoveTxt(key) => plan.remove_txt.contains(key),
             JobKey::CorrectDates | JobKey::IssueInternal | JobKey::Remove | JobKey::Reuse => true,
@@ -192,7 +195,8 @@ impl Driver {
         let mut actions = Vec::new();
         for record in records {
             let removal = remove(ObjectKind::RouteCertificate, &record.id);
-            // Only an update checks the version, and the route may be back with a new order.
+            // Update the record before removing it, because only an update checks the version. The route may have been recreated with a new
+            // order.
             actions.extend([update(record), removal]);
         }
         self.commit(actions).await
@@ -256,7 +260,7 @@ impl Driver {
 
 /// The stored record, or a new one.
 pub(super) fn record_of(view: &View, host: &str) -> RouteCertificate {
-    view.route_certificates().get(host).map_or_else(|| RouteCertificate::for_host(host), |found| (**found).clone())
+    view.route_certificates().get(host).map_or_else(|| RouteCertificate::for_host(host), |record| (**record).clone())
 }
 
 /// The action that stores a record, unless it has changed since it was read.

@@ -9,14 +9,15 @@ use super::plan::after;
 use crate::api::CertificateBackoff;
 use crate::executor::{AcmeError, AcmeProblem, ChallengeKind};
 
-/// At most four attempts in any hour. Let's Encrypt allows five failed validations, which leaves one for `route retry`. The first
-/// delay is short because the second attempt uses the other challenge. The last one doubles from then on.
+/// The retry delays after a refusal, which allow at most four attempts in any hour. Let's Encrypt allows five failed validations, which
+/// leaves one for `route retry`. The first delay is short because the second attempt uses the other challenge type. The last delay doubles
+/// with each further failure.
 const REFUSAL_DELAYS: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_mins(2), Duration::from_mins(15), Duration::from_hours(1)];
 const REFUSAL_DELAY_MAX: Duration = Duration::from_hours(12);
 const TRANSIENT_DELAY_MIN: Duration = Duration::from_secs(1);
 const TRANSIENT_DELAY_MAX: Duration = Duration::from_mins(10);
-/// For a rate limit without `Retry-After`.
+/// The retry delay for a rate limit without `Retry-After`.
 const RATE_LIMIT_DELAY: Duration = Duration::from_hours(1);
 /// The longest period of Let's Encrypt's limits.
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
@@ -30,7 +31,7 @@ pub(super) struct Failure {
     /// Whether the failure uses quota or needs action by the operator.
     is_refusal: bool,
     retry_after: Duration,
-    /// How long all other hosts wait.
+    /// How long ACME work for all other hosts is paused.
     pub pause: Duration,
     failed_challenge: Option<ChallengeKind>,
 }
@@ -54,12 +55,12 @@ impl Failure {
         Self { retry_after: delay.min(RETRY_AFTER_MAX), ..self }
     }
 
-    /// Explains an error in other words than the usual ones, and keeps its `Retry-After`.
+    /// A transient failure with a custom message, which keeps the error's `Retry-After`.
     pub(super) fn transient_because(message: &str, error: AcmeError) -> Self {
         Self::transient(message).quoting(&error).with_retry_after(Self::from(error).retry_after)
     }
 
-    /// No host can do without the account, so all wait for a rate limit in full.
+    /// The failure of an account registration. Every host needs the account, so all hosts wait for the full duration of a rate limit.
     pub(super) fn registration(error: AcmeError, is_bound: bool) -> Self {
         if is_bound
             && matches!(&error, AcmeError::Problem(it) if matches!(it.kind.as_str(), "unauthorized" | "malformed"))
@@ -157,9 +158,9 @@ impl Failure {
         } else {
             (&mut backoff.transient_failures, &[TRANSIENT_DELAY_MIN][..], TRANSIENT_DELAY_MAX)
         };
-        let listed = (*count as usize).min(delays.len() - 1);
-        let doublings = (*count as usize - listed).min(16);
-        let delay = delays[listed].saturating_mul(1 << doublings).min(limit).max(self.retry_after);
+        let delay_index = (*count as usize).min(delays.len() - 1);
+        let doublings = (*count as usize - delay_index).min(16);
+        let delay = delays[delay_index].saturating_mul(1 << doublings).min(limit).max(self.retry_after);
         *count = count.saturating_add(1);
         *stored = Some(CertificateBackoff {
             settings_id: settings_id.to_owned(),
@@ -213,7 +214,7 @@ pub(super) fn challenge_name(kind: ChallengeKind) -> &'static str {
     }
 }
 
-/// Outside text as one short line, without control or formatting characters.
+/// Converts untrusted text to one short line, without control or formatting characters.
 pub(super) fn printable(text: &str) -> String {
     let tokens = text.split(|c: char| !c.is_ascii_graphic() && !c.is_alphanumeric());
     let mut line = tokens.filter(|token| !token.is_empty()).join(" ");

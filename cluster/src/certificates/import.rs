@@ -15,10 +15,11 @@ use crate::routes::RouteResolver;
 use crate::store::View;
 
 const PEM_BYTES_MAX: usize = 64 << 10;
-/// They occur in the names of the present and former issuers of Let's Encrypt's staging directory.
+/// Substrings of the names of the current and former issuers of Let's Encrypt's staging directory.
 const STAGING_ISSUERS: [&str; 2] = ["(STAGING)", "Fake LE "];
 
-/// The response, and the actions that make it true. `directory` is the swarm's. It fails only if no certificate can be imported.
+/// Returns the import response and the store actions that perform the import. `directory` is the swarm's ACME directory. Fails only if no
+/// certificate can be imported.
 pub(super) fn decide(
     view: &View,
     resolved: &Resolved,
@@ -43,7 +44,7 @@ pub(super) fn decide(
         Err(reason) => return respond(CertificateImport::Refused, &reason, Vec::new()),
     };
     let stored = record_of(view, &bundle.certificate.host);
-    // One that was issued later may have replaced a leaked key, so it stays even if it expires earlier.
+    // A stored certificate that was issued later may have replaced a leaked key, so it is kept even if it expires earlier.
     let is_as_good = |other: &RouteCertificate| {
         other.issuer == directory
             && other.expires_at_ns > now_ns
@@ -61,9 +62,9 @@ pub(super) fn decide(
     let is_internal = |resolved: &Resolved| resolved.certificates.get(&stored.id) == Some(&Tls::Internal);
     if is_internal(resolved) {
         // A Traefik router without a resolver uses the internal CA only while its host has no ACME certificate.
-        let mut next = View::clone(view);
-        next.apply_speculatively(&actions, now_ns);
-        if is_internal(&RouteResolver::default().resolve(&next)) {
+        let mut next_view = View::clone(view);
+        next_view.apply_speculatively(&actions, now_ns);
+        if is_internal(&RouteResolver::default().resolve(&next_view)) {
             let reason = "its route uses the internal CA: give it tls=acme, and import again";
             return respond(CertificateImport::Refused, reason, Vec::new());
         }

@@ -62,14 +62,14 @@ fn sign_batch(
 ) -> Vec<StoreAction> {
     let id = ca.as_deref().map(issuer_id).unwrap_or_default();
     let issuer = ca.map_err(|error| Failure::transient(error.message())).and_then(|ca| Ok(x509::load_issuer(&ca)?));
-    let sign = |former: RouteCertificate| {
-        let mut record = former.clone();
+    let sign = |old_record: RouteCertificate| {
+        let mut record = old_record.clone();
         let issuer = issuer.as_ref().map_err(Failure::clone);
         match issuer.and_then(|issuer| Ok(x509::issue_leaf(issuer, &record.id, now_ns)?)) {
             Ok(bundle) => bundle.install(&mut record, &id, now_ns),
             Err(failure) => failure.record(&mut record.backoff, RouteAuthority::INTERNAL, now_ns),
         }
-        spares::replace(view, &former, record, now_ns)
+        spares::replace(view, &old_record, record, now_ns)
     };
     records.into_iter().flat_map(sign).collect()
 }

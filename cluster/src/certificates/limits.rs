@@ -49,7 +49,7 @@ pub(super) fn last_pause<'a>(view: &'a View, settings: &AcmeSettings) -> Option<
     current_backoff(view.route_authorities().get(&settings.server.directory)?.backoff.as_ref(), PAUSE_ID)
 }
 
-/// No job starts while this many are running. `has_passed` compares a time with the present.
+/// The maximum number of jobs that may run now. `has_passed` returns whether a time is in the past.
 pub(super) fn job_limit(view: &View, settings: &AcmeSettings, mut has_passed: impl FnMut(i64) -> bool) -> usize {
     match last_pause(view, settings).map(|pause| pause.next_attempt_at_ns) {
         Some(end_ns) if !has_passed(end_ns) => 0,

@@ -132,7 +132,7 @@ fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {
     CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff }
 }
 
-/// Decides again if the driver has changed an object in between.
+/// Commits the actions that `decide` returns, and calls it again if the driver has changed an object in the meantime.
 async fn decide_and_commit(store: &dyn Store, mut decide: impl FnMut(&View) -> Vec<StoreAction>) -> Result<(), Error> {
     loop {
         let view = store.view();

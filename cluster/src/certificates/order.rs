@@ -19,9 +19,9 @@ use crate::executor::{AcmeAccount, AcmeError, ChallengeKind, OfferedChallenge, O
 
 const POLL_MIN: Duration = Duration::from_millis(250);
 const POLL_MAX: Duration = Duration::from_secs(4);
-/// After this an order makes room for others. The next attempt resumes it.
+/// After this time an attempt ends, so that other orders can run. The next attempt resumes the order.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(90);
-/// A younger order stays stored although the server does not find it.
+/// An order younger than this stays stored even if the ACME server cannot find it.
 const ORDER_AGE_MIN: Duration = Duration::from_mins(30);
 pub(super) const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of renewal checks, unless the server names another within the bounds. Each check is a Raft entry.
@@ -49,7 +49,7 @@ impl Driver {
                 if after(record.ordered_at_ns, UNFINISHED_RETENTION) < now_ns {
                     record.clear_order();
                 }
-                // First, because the host's back-off cancels this job.
+                // Store the pause first, because storing the host's back-off cancels this job.
                 self.pause_after(&failure, settings).await;
                 failure.record(&mut record.backoff, &settings.id, now_ns);
                 self.save(&mut record).await
@@ -68,14 +68,15 @@ impl Driver {
             self.create_order(record, &account, settings).await?;
         }
         let (url, mut deadline) = (record.order_url.clone(), clock.instant() + ATTEMPT_TIMEOUT);
-        // A replica may still show the state before the last request, which is not to be repeated.
-        let (mut pause, mut is_validating, mut is_finalized) = (POLL_MIN, false, false);
+        // A replica of the ACME server may still show the order's state from before the last request. These flags prevent repeating that
+        // request.
+        let (mut poll_interval, mut is_validating, mut is_finalized) = (POLL_MIN, false, false);
         loop {
             let state = self.order_request(record, || client.order_state(&account, &url)).await?;
             let mut retry_after = client.take_retry_after(&url);
             match state {
-                OrderState::Pending(offered) if !is_validating => {
-                    let kind = self.publish_challenge(record, &offered, settings).await?;
+                OrderState::Pending(challenges) if !is_validating => {
+                    let kind = self.publish_challenge(record, &challenges, settings).await?;
                     self.order_request(record, || client.start_validation(&account, &url, kind)).await?;
                     retry_after = client.take_retry_after(&url);
                     (is_validating, deadline) = (true, clock.instant() + ATTEMPT_TIMEOUT);
@@ -84,7 +85,7 @@ impl Driver {
                     let csr = x509::signing_request(&record.id, &record.order_key_pem)?;
                     self.order_request(record, || client.finalize(&account, &url, &csr)).await?;
                     retry_after = client.take_retry_after(&url);
-                    (is_finalized, pause) = (true, POLL_MIN);
+                    (is_finalized, poll_interval) = (true, POLL_MIN);
                 }
                 OrderState::Pending(_) | OrderState::Ready | OrderState::Processing => {}
                 OrderState::Valid(chain_pem) => return Ok(accept_chain(record, &chain_pem, settings, clock.now_ns())?),
@@ -95,13 +96,13 @@ impl Driver {
                     return Err(failure.into());
                 }
             }
-            let delay = pause.max(retry_after.unwrap_or_default());
+            let delay = poll_interval.max(retry_after.unwrap_or_default());
             if delay >= deadline.saturating_duration_since(clock.instant()) {
                 let failure = Failure::transient("the ACME server has not completed the order yet");
                 return Err(failure.with_retry_after(delay).into());
             }
             clock.sleep(delay).await;
-            pause = POLL_MAX.min(pause * 2);
+            poll_interval = POLL_MAX.min(poll_interval * 2);
         }
     }
 
@@ -220,7 +221,7 @@ fn choose_challenge<'a>(
 ) -> Result<&'a OfferedChallenge, Failure> {
     let backoff = current_backoff(record.backoff.as_ref(), &settings.id);
     let kind = match (settings.challenge, stored_challenge(record)) {
-        // The server may be validating it already.
+        // Keep the current challenge type, because the server may already be validating it.
         (AcmeChallenge::Auto, Some(kind)) => kind,
         (AcmeChallenge::Auto, None) if backoff.is_some_and(|backoff| backoff.prefer_tls_alpn) => ChallengeKind::TlsAlpn,
         (AcmeChallenge::Auto | AcmeChallenge::Http, _) => ChallengeKind::Http,
@@ -233,7 +234,7 @@ fn choose_challenge<'a>(
             challenge_name(kind)
         ))
     })?;
-    // Proxies serve it under the host's name (RFC 8555, section 8.3).
+    // Validate the token, because proxies serve it under the host's name (RFC 8555, section 8.3).
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if challenge.token.is_empty() || !challenge.token.bytes().all(is_base64url) {
         return Err(AcmeError::Protocol("the challenge's token is not base64url".to_owned()).into());

@@ -13,7 +13,7 @@ use super::{dns, limits, spares};
 use crate::api::{CertificateBackoff, DnsChallenge, RouteAuthority, RouteCertificate};
 use crate::store::View;
 
-/// How long an order that makes no progress is kept, and the back-off of a removed route.
+/// How long a stalled order, or the back-off of a removed route, is retained.
 pub(super) const UNFINISHED_RETENTION: Duration = Duration::from_hours(24);
 
 /// Work that needs the ACME server.
@@ -34,20 +34,21 @@ pub(super) struct Plan {
     pub acme: Vec<AcmeJob>,
     /// No job of `acme` starts while this many are running.
     pub job_limit: usize,
-    /// By host: the stored certificate to serve. It is the served one if only a spare has expired.
+    /// The stored certificate that each host should serve. If the only change is that a spare has expired, this is the certificate already
+    /// served.
     pub reuse: BTreeMap<String, RouteCertificate>,
     /// The keys of the TXT values to remove.
     pub remove_txt: Vec<String>,
-    /// What `acme` was decided for.
+    /// The settings for which the jobs in `acme` were planned.
     pub settings: Option<AcmeSettings>,
     /// Hosts whose records are of no more use.
     pub remove: Vec<String>,
-    /// When the next thing becomes due.
+    /// When the next planned action becomes due.
     pub wake_at_ns: Option<i64>,
 }
 
 impl Plan {
-    /// Schedules a wake-up if the time has not come.
+    /// Whether `at_ns` has been reached. If not, schedules a wake-up for that time.
     fn is_due(&mut self, at_ns: i64, now_ns: i64) -> bool {
         if at_ns > now_ns {
             self.wake_at_ns = Some(self.wake_at_ns.map_or(at_ns, |earlier| earlier.min(at_ns)));
@@ -76,8 +77,14 @@ impl Plan {
             .then(|| AcmeJob::CheckRenewal(record.id.clone()))
     }
 
-    /// Plans the removal of obsolete objects. `ordering` lists the hosts that need an order.
-    fn clean_up(&mut self, view: &View, hosts: &BTreeMap<String, Tls>, ordering: &BTreeSet<&String>, now_ns: i64) {
+    /// Plans the removal of obsolete objects. `ordering_hosts` lists the hosts that need an order.
+    fn clean_up(
+        &mut self,
+        view: &View,
+        hosts: &BTreeMap<String, Tls>,
+        ordering_hosts: &BTreeSet<&String>,
+        now_ns: i64,
+    ) {
         let records = view.route_certificates();
         for (host, record) in records {
             if let Some(expiry_ns) = spares::of(view, host).iter().map(|spare| spare.expires_at_ns).min() {
@@ -91,7 +98,7 @@ impl Plan {
             }
         }
         for (key, challenge) in view.records::<DnsChallenge>() {
-            let is_needed = ordering.contains(&challenge.host)
+            let is_needed = ordering_hosts.contains(&challenge.host)
                 && view.proxy_options().dns_solver_for(&challenge.host).is_some()
                 && records.get(&challenge.host).is_some_and(|record| record.order_url == challenge.order_url);
             if !is_needed && self.is_due(dns::removal_time_ns(challenge, now_ns), now_ns) {
@@ -101,15 +108,15 @@ impl Plan {
     }
 }
 
-/// `hosts` are those that the proxies serve.
+/// Plans the certificate work for `hosts`, the hosts that the proxies serve.
 pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Plan {
     let settings = AcmeSettings::from_view(view);
     let (mut plan, mut orders, mut checks) = (Plan::default(), Vec::new(), Vec::new());
-    let (records, mut ordering) = (view.route_certificates(), BTreeSet::new());
+    let (records, mut ordering_hosts) = (view.route_certificates(), BTreeSet::new());
     let internal_issuer = current_issuer_id(view);
     for (host, tls) in hosts {
-        let absent = RouteCertificate::for_host(host);
-        let record = records.get(host).map_or(&absent, AsRef::as_ref);
+        let empty_record = RouteCertificate::for_host(host);
+        let record = records.get(host).map_or(&empty_record, AsRef::as_ref);
         match (tls, &settings) {
             (Tls::Internal, _) => {
                 // A leader whose clock was ahead has issued a certificate that clients refuse.
@@ -133,7 +140,7 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
                     Source::Wildcard => {}
                     Source::OwnOrder => match plan.acme_job(view, record, settings, now_ns) {
                         Some(AcmeJob::Order(_)) => {
-                            ordering.insert(host);
+                            ordering_hosts.insert(host);
                             // Names that have not failed go first, and the others take turns.
                             let attempt_ns = next_attempt_ns(record.backoff.as_ref(), &settings.id);
                             if plan.is_due(attempt_ns, now_ns) {
@@ -147,7 +154,7 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
             _ => {}
         }
     }
-    plan.clean_up(view, hosts, &ordering, now_ns);
+    plan.clean_up(view, hosts, &ordering_hosts, now_ns);
     if let Some(settings) = &settings {
         plan.job_limit = limits::job_limit(view, settings, |at_ns| plan.is_due(at_ns, now_ns));
     }
@@ -165,7 +172,7 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
     Plan { settings, ..plan }
 }
 
-/// The back-off, unless it is from other settings.
+/// The back-off, unless it was recorded under different ACME settings.
 pub(super) fn current_backoff<'a>(
     backoff: Option<&'a CertificateBackoff>,
     settings_id: &str,
@@ -177,7 +184,7 @@ fn next_attempt_ns(backoff: Option<&CertificateBackoff>, settings_id: &str) -> i
     current_backoff(backoff, settings_id).map_or(0, |backoff| backoff.next_attempt_at_ns)
 }
 
-/// A route that is deployed again finds its certificate, its order and its back-off.
+/// Until when a removed route's record is retained, so that a redeployed route finds its certificate, order and back-off.
 fn keep_until_ns(record: &RouteCertificate) -> i64 {
     let attempt_ns = record.backoff.as_ref().map_or(0, |backoff| backoff.next_attempt_at_ns);
     record.expires_at_ns.max(after(attempt_ns.max(record.ordered_at_ns), UNFINISHED_RETENTION))

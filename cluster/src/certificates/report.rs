@@ -42,12 +42,12 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
         }
     };
     let expires_at_ns = record.map_or(0, |record| record.expires_at_ns);
-    let expired = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
-    CertificateStatus { expires_at_ns, error: expired.into_iter().chain(problem.as_deref()).join("; ") }
+    let expiry_message = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
+    CertificateStatus { expires_at_ns, error: expiry_message.into_iter().chain(problem.as_deref()).join("; ") }
 }
 
-/// Why a renewal is not to be expected soon. A failure does not count if the next attempt is only seconds away, as that with the
-/// other challenge is.
+/// Why the certificate will not be renewed soon. A failure is ignored if the next attempt is only seconds away, as when retrying with the
+/// other challenge type.
 pub(super) fn renewal_obstacle(view: &View, hosts: &BTreeMap<String, Tls>, host: &str, now_ns: i64) -> Option<String> {
     let backoff = view.route_certificates().get(host).and_then(|record| record.backoff.as_ref());
     let soon_ns = now_ns.saturating_add(seconds_to_ns(SHORT_DELAY_SECONDS));
@@ -83,26 +83,30 @@ fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i6
     };
     let (record, host_failure) = (view.route_certificates().get(host), failure_of(host));
     if let Some(record) = record.filter(|record| settings.preserves(record, now_ns)) {
-        let overdue =
+        let staging_message =
             "the certificate is not renewed while the swarm uses a staging directory: change --acme-directory";
-        return host_failure.or_else(|| (record.renew_at_ns <= now_ns).then(|| overdue.to_owned()));
+        return host_failure.or_else(|| (record.renew_at_ns <= now_ns).then(|| staging_message.to_owned()));
     }
     if host_failure.is_some()
         || record.is_some_and(|it| it.issuer == settings.server.directory && it.renew_at_ns > now_ns)
     {
         return host_failure;
     }
-    let of_wildcard = wildcard.and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
+    let wildcard_failure = wildcard.and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
     let pause = last_pause(view, &settings).filter(|pause| pause.next_attempt_at_ns > now_ns.max(beyond_ns));
-    of_wildcard.or_else(|| describe_backoff(pause, PAUSE_ID, now_ns))
+    wildcard_failure.or_else(|| describe_backoff(pause, PAUSE_ID, now_ns))
 }
 
-/// What `route ls` says about ACME as a whole. `hosts` are those that the proxies serve.
+/// The warnings that `route ls` prints about ACME as a whole. `hosts` are the hosts that the proxies serve.
 pub(crate) fn warnings(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Vec<String> {
-    let mut left = view.records::<DnsChallenge>().map(|(_, it)| it).filter(|it| !it.error.is_empty());
-    let mut warnings = Vec::from_iter(left.next().map(|DnsChallenge { name, error, .. }| {
-        let more = Some(left.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
-        format!("cannot remove the TXT record {name}{}; the leader tries for a day: {error}", more.unwrap_or_default())
+    let mut leftover_challenges = view.records::<DnsChallenge>().map(|(_, it)| it).filter(|it| !it.error.is_empty());
+    let mut warnings = Vec::from_iter(leftover_challenges.next().map(|DnsChallenge { name, error, .. }| {
+        let more_suffix =
+            Some(leftover_challenges.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
+        format!(
+            "cannot remove the TXT record {name}{}; the leader tries for a day: {error}",
+            more_suffix.unwrap_or_default()
+        )
     }));
     warnings.extend(view.records::<RetiredAccount>().map(|(url, _)| {
         format!("the replaced ACME account {url} is still active: run `skep route renew --all --new-account` with its directory")
@@ -131,7 +135,7 @@ fn staging_warning(view: &View, hosts: &BTreeMap<String, Tls>, settings: &AcmeSe
     )
 }
 
-/// A binding takes effect only when an account is registered.
+/// An external account binding takes effect only when an ACME account is registered.
 fn binding_warning(view: &View, directory: &str) -> Option<String> {
     let key_id = configured_binding(view).ok()??.key_id;
     let account = view.route_authorities().get(directory).filter(|account| !account.account_url.is_empty())?;

@@ -1,6 +1,6 @@
 //! Finds a stored certificate that saves a host an order: that of the wildcard above it, or a spare. Pure.
 //!
-//! The host gets a copy, so it keeps its certificate when the wildcard's route is removed.
+//! The host gets a copy of the wildcard's certificate, so it keeps the certificate when the wildcard's route is removed.
 
 use std::collections::BTreeMap;
 
@@ -39,18 +39,24 @@ pub(super) fn find_source<'a>(
     };
     let name = wildcard_above(&host_record.id).unwrap_or_default();
     let wildcard = view.route_certificates().get(&name).map(AsRef::as_ref);
-    let stored = spares::of(view, &host_record.id).iter().chain(wildcard).filter(|it| spares::is_reusable(it, now_ns));
-    if let Some(better) = stored.max_by_key(|it| rank(it)).filter(|best| rank(best) > rank(host_record)) {
+    let stored = spares::of(view, &host_record.id)
+        .iter()
+        .chain(wildcard)
+        .filter(|candidate| spares::is_reusable(candidate, now_ns));
+    if let Some(better) = stored.max_by_key(|candidate| rank(candidate)).filter(|best| rank(best) > rank(host_record)) {
         return Source::Stored(better);
     }
     if hosts.get(&name) != Some(&Tls::Acme) || !settings.can_validate(&name) {
         return Source::OwnOrder;
     }
     match wildcard.filter(|wildcard| wildcard.chain_pem != host_record.chain_pem) {
-        Some(it) if it.issuer == host_record.issuer && it.renew_at_ns > now_ns => Source::Stored(it),
+        Some(candidate) if candidate.issuer == host_record.issuer && candidate.renew_at_ns > now_ns => {
+            Source::Stored(candidate)
+        }
         // A failing wildcard must not let the host's own certificate expire.
-        Some(it)
-            if !host_record.chain_pem.is_empty() && current_backoff(it.backoff.as_ref(), &settings.id).is_some() =>
+        Some(candidate)
+            if !host_record.chain_pem.is_empty()
+                && current_backoff(candidate.backoff.as_ref(), &settings.id).is_some() =>
         {
             Source::OwnOrder
         }

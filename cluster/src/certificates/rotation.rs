@@ -32,9 +32,10 @@ use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging
 use crate::routes::RouteResolver;
 use crate::store::{Store, View, remove, remove_record, update};
 
-/// When a revoked certificate is renewed if the client is interrupted. It leaves the client time to replace the account first.
+/// The delay after which a revoked certificate is renewed even if the client is interrupted. It gives the client time to replace the ACME
+/// account first.
 const REVOKED_RENEWAL_DELAY: Duration = Duration::from_mins(5);
-/// What the list of keys calls the fallback certificate. No host has this name.
+/// The name of the fallback certificate in the list of keys. No host has this name.
 const FALLBACK_NAME: &str = "the fallback certificate";
 
 type Reply<T = RouteKeyResponse> = Result<Response<T>, Status>;
@@ -69,7 +70,7 @@ impl KeyRotation {
             .ok_or_else(|| Error::conflict("the swarm has no ACME account at the certificate's issuer"))?;
         let (client, ca_pem) = (self.driver.client().map_err(acme_error)?, configured_server(view).ca_pem);
         let mut result = self.driver.request(client.revoke(&account, &certificate.chain_pem)).await;
-        // An earlier directory has either a public root or one of `--acme-ca`.
+        // A previously used ACME directory is trusted through either a public root CA or one from `--acme-ca`.
         if matches!(result, Err(AcmeError::Untrusted(_))) && account.server.ca_pem != ca_pem {
             account.server.ca_pem = ca_pem;
             result = self.driver.request(client.revoke(&account, &certificate.chain_pem)).await;
@@ -80,27 +81,28 @@ impl KeyRotation {
         }
     }
 
-    /// Puts a new account in the place of `old`, which becomes a [`RetiredAccount`]. So an interruption stops no orders.
+    /// Replaces `old` with a new account and stores it as a [`RetiredAccount`], so that orders keep working if the rotation is interrupted.
     async fn replace_account(&self, view: &View, old: &AcmeAccount) -> Result<(), Error> {
-        let refuse = |reason: String| {
+        let registration_error = |reason: String| {
             Error::conflict(format!("it stays in use, because a new one cannot be registered: {reason}"))
         };
-        let (directory, binding) = (&old.server.directory, configured_binding(view).map_err(refuse)?);
+        let (directory, binding) = (&old.server.directory, configured_binding(view).map_err(registration_error)?);
         let stored_email = view.route_authorities().get(directory).map(|it| it.email.clone());
         let email = AcmeSettings::from_view(view).map(|it| it.email).or(stored_email).unwrap_or_default();
-        let created = self.driver.register(&old.server, &email, binding.as_ref()).await;
-        let new = created.map_err(|error| refuse(Failure::registration(error, binding.is_some()).message))?;
+        let register_result = self.driver.register(&old.server, &email, binding.as_ref()).await;
+        let new_account = register_result
+            .map_err(|error| registration_error(Failure::registration(error, binding.is_some()).message))?;
         let has_records = spares::are_supported(view);
-        if !has_records && new.url != old.url {
+        if !has_records && new_account.url != old.url {
             self.deactivate(old).await?;
         }
         decide_and_commit(&*self.driver.store, |view| {
-            let mut actions = store_account(view, &new, &email, binding.as_ref());
+            let mut actions = store_account(view, &new_account, &email, binding.as_ref());
             // A server that has lost its data may assign the same URL again.
             if let Some(stored) = view.route_authorities().get(directory)
                 && has_records
                 && !stored.account_url.is_empty()
-                && stored.account_url != new.url
+                && stored.account_url != new_account.url
             {
                 let retired = RetiredAccount { account: Some(RouteAuthority::clone(stored)) };
                 actions.push(view.put_record(&stored.account_url, retired));
@@ -153,9 +155,9 @@ impl RouteKeys for KeyRotation {
     async fn list_route_keys(&self, request: Request<ListRouteKeysRequest>) -> Reply<ListRouteKeysResponse> {
         let view = self.linearizable_view().await?;
         let (resolved, now_ns) = (self.resolve(&view), self.driver.env.clock.now_ns());
-        let routed = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
-        let known = routed.chain(view.route_certificates().keys()).map(String::as_str).collect();
-        let hosts = with_shared_keys(&view, select_hosts(known, &request.get_ref().hosts)?);
+        let routed_hosts = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
+        let known_hosts = routed_hosts.chain(view.route_certificates().keys()).map(String::as_str).collect();
+        let hosts = with_shared_keys(&view, select_hosts(known_hosts, &request.get_ref().hosts)?);
         let fallback = fallback_key(&view).filter(|_| request.get_ref().hosts.is_empty());
         Ok(Response::new(ListRouteKeysResponse {
             keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).chain(fallback).collect(),
@@ -176,12 +178,12 @@ impl RouteKeys for KeyRotation {
                 }
                 actions.push(update(record));
             } else if is_served(view, &self.resolve(view), host) {
-                // The key of an unfinished order may be known too.
+                // Discard any unfinished order, because its key may be compromised too.
                 record.clear_order();
                 let backoff = record.backoff.take().map(end_delay);
                 actions.push(update(RouteCertificate { renew_at_ns: 0, backoff, ..record }));
             } else {
-                // Only an update checks the version.
+                // Update the record before removing it, because only an update checks the object's version.
                 actions.extend([update(record), remove(ObjectKind::RouteCertificate, host)]);
             }
             actions
@@ -198,16 +200,16 @@ impl RouteKeys for KeyRotation {
             let reason = "a staging directory cannot replace this certificate: first change --acme-directory";
             return Err(Error::conflict(reason).into());
         }
-        // First, because a revocation can take effect without a response.
+        // Record the keys as withdrawn first, because a revocation can take effect even if no response arrives.
         self.commit(|view| withdrawn::add(view, &request.host, now_ns)).await?;
         let is_revocable = spares::is_valid_acme(&record, now_ns);
         if is_revocable {
             self.revoke(&view, &record).await?;
             let latest_ns = after(now_ns, REVOKED_RENEWAL_DELAY);
-            let schedule = |record: RouteCertificate| {
+            let schedule_renewal = |record: RouteCertificate| {
                 update(RouteCertificate { renew_at_ns: record.renew_at_ns.min(latest_ns), ..record })
             };
-            self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule))).await?;
+            self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule_renewal))).await?;
         }
         let mut failures = Vec::new();
         for spare in revocable_spares(&view, &request.host, now_ns) {
@@ -230,12 +232,12 @@ impl RouteKeys for KeyRotation {
     }
 
     async fn rotate_route_ca(&self, request: Request<RotateRouteCaRequest>) -> Reply {
-        let mut next = internal::new_ca(&*self.driver.env.clock)?;
-        next.account_url = format!("/{}", fingerprint(&next.cert_pem));
+        let mut next_ca = internal::new_ca(&*self.driver.env.clock)?;
+        next_ca.account_url = format!("/{}", fingerprint(&next_ca.cert_pem));
         self.commit(|view| {
-            let current = view.route_authorities().get(RouteAuthority::INTERNAL);
-            let current = current.filter(|ca| ca.cert_pem == request.get_ref().current_cert_pem);
-            Vec::from_iter(current.map(|ca| update(RouteAuthority { meta: ca.meta, ..next.clone() })))
+            let current_ca = view.route_authorities().get(RouteAuthority::INTERNAL);
+            let current_ca = current_ca.filter(|ca| ca.cert_pem == request.get_ref().current_cert_pem);
+            Vec::from_iter(current_ca.map(|ca| update(RouteAuthority { meta: ca.meta, ..next_ca.clone() })))
         })
         .await
     }
@@ -244,11 +246,11 @@ impl RouteKeys for KeyRotation {
         let url = request.into_inner().account_url;
         let _registration = self.driver.registration.lock().await;
         let view = self.linearizable_view().await?;
-        let replaced = match current_account(&view).filter(|account| account.url == url) {
+        let replace_result = match current_account(&view).filter(|account| account.url == url) {
             Some(account) => self.replace_account(&view, &account).await,
             None => Ok(()),
         };
-        replaced.and(self.deactivate_retired_accounts().await)?;
+        replace_result.and(self.deactivate_retired_accounts().await)?;
         Ok(Response::new(RouteKeyResponse {}))
     }
 
@@ -278,14 +280,14 @@ impl RouteKeys for KeyRotation {
     }
 }
 
-fn select_hosts<'a>(known: BTreeSet<&'a str>, requested: &[String]) -> Result<BTreeSet<&'a str>, Error> {
+fn select_hosts<'a>(known_hosts: BTreeSet<&'a str>, requested: &[String]) -> Result<BTreeSet<&'a str>, Error> {
     if requested.is_empty() {
-        return Ok(known);
+        return Ok(known_hosts);
     }
     let find = |text: &String| {
         let name = skep_routes::route_name(text).map_err(|error| Error::bad_argument(error.to_string()))?;
         let host = name.split('/').next().unwrap_or_default();
-        known
+        known_hosts
             .get(host)
             .copied()
             .ok_or_else(|| Error::not_found(format!("the swarm has no certificate for {host}: see `skep route ls`")))
@@ -300,15 +302,15 @@ fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSe
         spares::of(view, host).iter().chain(served).map(|it| it.key_pem.as_str()).filter(|key| !key.is_empty())
     };
     let keys: BTreeSet<&str> = hosts.iter().flat_map(|host| keys_of(host)).collect();
-    let all = view.route_certificates().keys().map(String::as_str);
-    hosts.extend(all.filter(|host| keys_of(host).any(|key| keys.contains(key))));
+    let all_hosts = view.route_certificates().keys().map(String::as_str);
+    hosts.extend(all_hosts.filter(|host| keys_of(host).any(|key| keys.contains(key))));
     hosts
 }
 
 /// The spares that clients would accept.
 fn revocable_spares<'a>(view: &'a View, host: &str, now_ns: i64) -> Vec<&'a RouteCertificate> {
-    let all = spares::of(view, host).iter();
-    all.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
+    let host_spares = spares::of(view, host).iter();
+    host_spares.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
 }
 
 fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> RouteKey {

@@ -32,7 +32,7 @@ impl AcmeSettings {
         let server = acme_server(spec);
         // A changed port or set of proxies can also repair a failing validation.
         let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
-        let all = [
+        let digest_inputs = [
             server.directory.as_str(),
             &spec.acme_email,
             &spec.acme_ca_pem,
@@ -46,7 +46,7 @@ impl AcmeSettings {
             Err(_) => format!("\0{domain}"),
         });
         Some(Self {
-            id: sha256_base64url(&String::from_iter([all.join("\0")].into_iter().chain(secrets))),
+            id: sha256_base64url(&String::from_iter([digest_inputs.join("\0")].into_iter().chain(secrets))),
             is_staging: is_staging_directory(&server.directory),
             server,
             email: spec.acme_email.clone(),
@@ -57,8 +57,8 @@ impl AcmeSettings {
 
     /// The name of the provider's secret, if DNS-01 validates this host.
     pub(super) fn dns_secret(&self, host: &str) -> Option<&str> {
-        let is_name = host != "*" && unbracketed(host).parse::<IpAddr>().is_err();
-        self.options.dns_solver_for(host).filter(|_| is_name).map(|solver| solver.secret.as_str())
+        let is_dns_name = host != "*" && unbracketed(host).parse::<IpAddr>().is_err();
+        self.options.dns_solver_for(host).filter(|_| is_dns_name).map(|solver| solver.secret.as_str())
     }
 
     pub(super) fn can_validate(&self, host: &str) -> bool {

@@ -8,14 +8,14 @@ use super::driver::put;
 use crate::api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
 
-/// For each host.
+/// The maximum number of spare certificates per host.
 const SPARES_MAX: usize = 4;
 
 pub(super) fn of<'a>(view: &'a View, host: &str) -> &'a [RouteCertificate] {
     view.record::<SpareCertificates>(host).map_or(&[], |spares| &spares.certificates)
 }
 
-/// Managers of 0.2.0 know no records.
+/// Whether spares can be stored. Managers of 0.2.0 do not support the generic records that hold them.
 pub(super) fn are_supported(view: &View) -> bool {
     require_min_schema_level(view, RECORDS_SINCE, "spare certificates").is_ok()
 }
@@ -25,7 +25,7 @@ pub(super) fn is_valid_acme(certificate: &RouteCertificate, now_ns: i64) -> bool
     certificate.expires_at_ns > now_ns && !certificate.issuer.starts_with(RouteAuthority::INTERNAL)
 }
 
-/// Whether it may be put into service. `route renew` withdraws a key by clearing the time of its renewal.
+/// Whether the certificate may be served. `route renew` withdraws a key by clearing its renewal time.
 pub(super) fn is_reusable(certificate: &RouteCertificate, now_ns: i64) -> bool {
     is_valid_acme(certificate, now_ns) && certificate.renew_at_ns != 0
 }

@@ -12,7 +12,7 @@ use super::{sha256_base64url, spares};
 use crate::api::{RouteAuthority, StoreAction, WithdrawnKey};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
-/// Counted from the expiry of the key's certificate.
+/// How long a withdrawn key is remembered, counted from the expiry of its certificate.
 const RETENTION: Duration = Duration::from_hours(365 * 24);
 
 /// The actions that withdraw the keys of a host's ACME certificates, and remove outdated records.
@@ -21,18 +21,19 @@ pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
         return Vec::new();
     }
     let served = view.route_certificates().get(host).map(AsRef::as_ref);
-    let all = spares::of(view, host).iter().chain(served).filter(|it| !it.issuer.starts_with(RouteAuthority::INTERNAL));
+    let acme_certificates =
+        spares::of(view, host).iter().chain(served).filter(|entry| !entry.issuer.starts_with(RouteAuthority::INTERNAL));
     let keys: BTreeMap<String, i64> =
-        all.filter_map(|it| Some((key_digest(&it.chain_pem)?, it.expires_at_ns))).collect();
-    // The server's dates limit the effect of a clock that is ahead.
-    let now_ns = served.map_or(0, |it| it.valid_from_ns).min(now_ns);
+        acme_certificates.filter_map(|entry| Some((key_digest(&entry.chain_pem)?, entry.expires_at_ns))).collect();
+    // Cap the time at the served certificate's start date, which its issuer set, to limit the effect of a local clock that is ahead.
+    let now_ns = served.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
     let outdated = view
         .records::<WithdrawnKey>()
-        .filter(|(key, it)| after(it.expires_at_ns, RETENTION) < now_ns && !keys.contains_key(*key))
+        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < now_ns && !keys.contains_key(*key))
         .map(|(key, _)| remove_record::<WithdrawnKey>(key));
     let mut actions = Vec::from_iter(outdated.take(TRANSACTION_ACTIONS_MAX / 2));
     for (key, expires_at_ns) in keys {
-        if view.record::<WithdrawnKey>(&key).is_none_or(|it| it.expires_at_ns < expires_at_ns) {
+        if view.record::<WithdrawnKey>(&key).is_none_or(|entry| entry.expires_at_ns < expires_at_ns) {
             actions.push(view.put_record(&key, WithdrawnKey { expires_at_ns }));
         }
     }

@@ -18,7 +18,7 @@ const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
 /// The start of 2026. A clock that shows an earlier time is wrong.
 const EARLIEST_PLAUSIBLE_NS: i64 = 1_767_225_600 * skep_common::duration::SECOND_NS;
 const LEAF_VALIDITY: Duration = Duration::from_hours(90 * 24);
-/// For clients whose clocks are behind.
+/// How far a certificate's start date is moved back, for clients whose clocks are behind.
 const BACKDATE: Duration = Duration::from_hours(1);
 /// RFC 5280, appendix A.1.
 const COMMON_NAME_MAX: usize = 64;
@@ -56,7 +56,7 @@ pub(super) fn load_issuer(ca: &RouteAuthority) -> Result<Issuer<'static, KeyPair
     Issuer::from_ca_cert_pem(&ca.cert_pem, KeyPair::try_from(ca.key_der.as_slice())?)
 }
 
-/// A server certificate with a new key. No certificate can cover all hosts, so that of `*` names the local one.
+/// Issues a server certificate with a new key. No certificate can cover all hosts, so the certificate for `*` names the local host.
 pub(super) fn issue_leaf(issuer: &Issuer<'_, KeyPair>, host: &str, now_ns: i64) -> Result<Bundle, Error> {
     let names = if host == "*" { vec!["localhost", "127.0.0.1", "::1"] } else { vec![unbracketed(host)] };
     let key = new_key()?;

@@ -23,11 +23,11 @@ calls! {
     resume_alert_target(AlertObjectRequest) -> AlertResponse;
     /// Has the leader send a test message, and fails unless the webhook accepts it.
     test_alert_target(AlertObjectRequest) -> AlertResponse;
-    /// Holds back some alerts for a time.
+    /// Suppresses matching alerts for a period.
     create_alert_silence(CreateAlertSilenceRequest) -> AlertResponse;
     /// Ends a silence.
     remove_alert_silence(AlertObjectRequest) -> AlertResponse;
-    /// Changes the settings that are present.
+    /// Changes the alert settings that are set in the request.
     update_alert_settings(AlertSettings) -> AlertResponse;
     /// Changes the delay or threshold of a kind of problem.
     update_alert_kind(UpdateAlertKindRequest) -> AlertResponse;

@@ -1,6 +1,7 @@
 //! The channel to the local agent. It reports what a slow call is waiting for, and aborts calls and streams when the agent hangs.
 //!
-//! Limits are counted in ticks, not by HTTP/2 keepalive: a client that was suspended or blocked must not blame the agent.
+//! Timeouts are counted in timer ticks instead of using HTTP/2 keepalive, so that a client that was itself suspended or blocked does not
+//! report the agent as hung.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -99,7 +100,7 @@ impl AgentChannel {
             return std::future::pending().await;
         }
         sleep(RESPONSE_NOTICE_TICKS).await;
-        // The leader is not to blame while the agent hangs or is starting.
+        // Do not attribute the delay to the leader while the agent hangs or is starting.
         let mut local = super::LocalClient::new(self.inner.clone());
         let has_agent = ends_within(AGENT_NOTICE_TICKS, local.info(super::InfoRequest::default())).await;
         let is_for_leader = has_agent && !method.starts_with("Local/");
@@ -142,14 +143,14 @@ impl Service<Request<Body>> for AgentChannel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (channel, uri) = (self.clone(), request.uri().clone());
         Box::pin(async move {
-            let mut silence = channel.clone().wait_until_silent().boxed().fuse();
+            let mut hang_detector = channel.clone().wait_until_silent().boxed().fuse();
             let response = tokio::select! {
                 biased;
                 response = channel.inner.clone().oneshot(request) => response?,
-                status = &mut silence => return Err(status.into()),
+                status = &mut hang_detector => return Err(status.into()),
                 status = channel.wait_until_overdue(uri) => return Err(status.into()),
             };
-            Ok(response.map(|body| Body::new(WatchedBody { body, silence })))
+            Ok(response.map(|body| Body::new(WatchedBody { body, silence: hang_detector })))
         })
     }
 }

@@ -10,8 +10,8 @@ use crate::error::Error;
 
 calls! {
     RouteSettingsClient:
-    /// The options for fronts, DNS-01 and external account binding.
+    /// The proxy options for front proxies, DNS-01 and external account binding.
     get_proxy_options(GetProxyOptionsRequest) -> ProxyOptions;
-    /// Changes them and the swarm's other settings in one transaction.
+    /// Changes the proxy options and the swarm's other settings in one transaction.
     update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse;
 }

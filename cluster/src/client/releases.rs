@@ -14,7 +14,7 @@ use crate::error::Error;
 
 calls! {
     ReleaseControlClient:
-    /// Validates a stack's changes, and makes those whose conditions are met. The leader makes the others later.
+    /// Validates a stack's changes, and applies those whose conditions are met. The leader applies the others later.
     start_release(StartReleaseRequest) -> Release;
     /// One release of a stack, by its number.
     get_release(GetReleaseRequest) -> GetReleaseResponse;
@@ -24,7 +24,7 @@ calls! {
     remove_releases(RemoveReleasesRequest) -> RemoveReleasesResponse;
     /// The images of running releases, and of those that a rollback can return to. Workers may call this too.
     list_release_images(ListReleaseImagesRequest) -> ListReleaseImagesResponse;
-    /// Judges services as a release does.
+    /// Checks the state of services by the same criteria as a release.
     check_services(CheckServicesRequest) -> CheckServicesResponse;
     /// The volumes that were external to the last removed stack service that mounted them.
     list_external_volumes(ListExternalVolumesRequest) -> ListExternalVolumesResponse;

@@ -41,7 +41,7 @@ impl Client {
     /// Replaces a node's binary on disk.
     ///
     /// # Errors
-    /// The node is unreachable, or refuses. Its binary is unchanged then.
+    /// The node is unreachable, or rejects the request. In either case its binary is unchanged.
     pub async fn install_binary(&self, node_id: &str, sha256: &str, binary: Bytes) -> Result<(), Error> {
         let mut sha256 = sha256.to_owned();
         let chunks = (0..binary.len()).step_by(CHUNK_BYTES).map(move |start| BinaryChunk {

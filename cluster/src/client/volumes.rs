@@ -53,7 +53,7 @@ calls! {
 
 calls! {
     BackupControlClient:
-    /// The snapshots in a target's repository, with the tags that say whose data they are.
+    /// The snapshots in a target's repository, with the tags that identify the source of their data.
     list_catalog(BackupTargetRequest) -> ListCatalogResponse;
     /// Chooses the snapshots of a restore, and queues it unless it is a dry run.
     start_restore(StartRestoreRequest) -> StartRestoreResponse;

@@ -24,10 +24,10 @@ use crate::store::alerts::{is_heartbeat, is_silence_active};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
 const PASS_INTERVAL_NS: i64 = 5 * SECOND_NS;
-/// Bounds the wakeups of a busy swarm that has no target.
+/// Limits how often the driver wakes up in a busy swarm that has no alert target.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request that has ended.
+/// A finished webhook request.
 struct Delivery {
     target_id: String,
     heartbeat_ns: Option<i64>,
@@ -42,9 +42,9 @@ pub(crate) struct AlertDriver {
     epoch: Instant,
     /// Loaded by the first pass that has a quorum.
     tracker: Option<Tracker>,
-    /// By target ID.
+    /// The delivery schedule of each alert target, by target ID.
     schedules: BTreeMap<String, Schedule>,
-    /// By target ID.
+    /// Delivery outcomes that are not stored yet, by target ID.
     unsaved_outcomes: BTreeMap<String, Outcome>,
     next_pass_ns: i64,
     /// The last pass has confirmed the quorum and stored its changes.
@@ -120,10 +120,10 @@ impl AlertDriver {
         }
     }
 
-    /// Returns the requests to make. A leader that the other managers do not confirm makes none.
+    /// Runs one pass and returns the webhook requests to send. A leader that cannot confirm its quorum sends none.
     async fn pass(&mut self) -> Vec<BoxFuture<'static, Delivery>> {
-        let confirmed = self.control.store.linearizable_view().await;
-        let result = match &confirmed {
+        let confirmed_view = self.control.store.linearizable_view().await;
+        let result = match &confirmed_view {
             Ok(view) => self.observe_and_save(view).await,
             Err(error) => Err(propose_error_to_api(error)),
         };
@@ -137,7 +137,7 @@ impl AlertDriver {
         self.next_pass_ns = self.now().monotonic_ns + PASS_INTERVAL_NS.min(Settings::of(&view).group_interval_ns / 2);
         self.schedules.retain(|id, _| view.record::<AlertTarget>(id).is_some());
         // A commit may have failed because another manager leads by now.
-        if !self.is_working && (confirmed.is_err() || self.control.store.linearizable_view().await.is_err()) {
+        if !self.is_working && (confirmed_view.is_err() || self.control.store.linearizable_view().await.is_err()) {
             return Vec::new();
         }
         view.alert_targets().filter(|it| !it.is_paused).filter_map(|target| self.start_if_due(&view, target)).collect()

@@ -67,7 +67,8 @@ impl ControlService {
         decide: impl Fn(&View) -> Result<(StoreAction, String), Error> + Send + Sync,
     ) -> Result<AlertResponse, Error> {
         let decide = |view: &View| {
-            require_min_schema_level(view, RECORDS_SINCE, "alerting").map_err(|it| Error::conflict(it.to_string()))?;
+            require_min_schema_level(view, RECORDS_SINCE, "alerting")
+                .map_err(|error| Error::conflict(error.to_string()))?;
             decide(view).map(|(action, id)| (vec![action], id))
         };
         Ok(AlertResponse { id: self.decide_and_commit(decide).await? })
@@ -149,7 +150,7 @@ impl ControlService {
             return Err(Error::conflict(format!("alert target {name} is paused: {}", pause_reason(name))));
         }
         let outcome = self.send_alert(&view, target, &Message::Test).await;
-        // A repeated call sends again, and may have another outcome.
+        // Commit without the idempotency key: a repeated call sends the alert again, and may have another outcome.
         let decide = |view: &View| Ok((Vec::from_iter(outcome.to_action(view, id)), ()));
         idempotency::without_key(self.decide_and_commit(decide)).await?;
         match outcome.error {
@@ -224,7 +225,7 @@ impl ControlService {
 }
 
 fn parse_format(name: &str) -> Result<AlertFormat, Error> {
-    FORMATS.iter().find(|(known, _)| *known == name).map(|(_, format)| *format).ok_or_else(|| {
+    FORMATS.iter().find(|(format_name, _)| *format_name == name).map(|(_, format)| *format).ok_or_else(|| {
         Error::bad_argument(format!("unknown format '{name:.64}': use one of {}", FORMATS.map(|it| it.0).join(", ")))
     })
 }

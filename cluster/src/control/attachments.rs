@@ -34,16 +34,20 @@ impl ControlService {
                     let name = network.name();
                     return Err(Error::forbidden(format!("network {name} not manually attachable")));
                 }
-                let is_here = |stored: &Attachment| stored.node_id == *request.node_id;
-                // A manager restored from a snapshot has a new node ID. Workers are not trusted to claim that.
-                let is_left = |stored: &Attachment| {
+                let is_on_request_node = |stored: &Attachment| stored.node_id == *request.node_id;
+                // A manager restored from a snapshot has a new node ID, so it may take over attachments of a node that is gone or not
+                // ready. Workers are not trusted to do that.
+                let can_take_over = |stored: &Attachment| {
                     caller.as_ref().is_some_and(Caller::is_manager)
                         && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
                 };
                 let mut existing = container_attachments(view, &request.container_id, &network.id).into_iter();
-                if let Some(stored) = existing.find(|stored| is_here(stored) || is_left(stored)) {
+                if let Some(stored) = existing.find(|stored| is_on_request_node(stored) || can_take_over(stored)) {
                     let moved = Attachment { node_id: request.node_id.as_str().into(), ..stored.clone() };
-                    return Ok((Vec::from_iter((!is_here(stored)).then(|| update(moved))), stored.id.clone()));
+                    return Ok((
+                        Vec::from_iter((!is_on_request_node(stored)).then(|| update(moved))),
+                        stored.id.clone(),
+                    ));
                 }
                 let attachment = Attachment {
                     id: self.env.chance.id().into(),
@@ -107,26 +111,26 @@ impl ControlService {
 
     async fn wait_for_attachment_address(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
         let mut views = self.store.watch();
-        let decided = |view: &View| {
+        let is_allocation_done = |view: &View| {
             // On non-overlay networks, the container's node allocates the address.
-            let needs_one = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
+            let needs_address = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
             view.attachments()
                 .get(id)
-                .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_one(a))
+                .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_address(a))
         };
-        let waiting = views.wait_for(|view| decided(view));
-        let timed_out = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await.is_err();
+        let allocation_wait = views.wait_for(|view| is_allocation_done(view));
+        let timed_out = self.env.clock.timeout(self.timing.proposal_timeout(), allocation_wait).await.is_err();
         let view = self.store.view();
         let attachment = view.attachments().get(id).cloned();
-        let refused = match &attachment {
+        let failure = match &attachment {
             Some(a) if a.allocation_error.is_empty() && !timed_out => None,
             Some(a) if !a.allocation_error.is_empty() => Some(Error::conflict(a.allocation_error.clone())),
             Some(_) => Some(Error::new(ErrorKind::Timeout, TIMED_OUT)),
             None => Some(Error::not_found("the attachment was removed meanwhile")),
         };
-        if let Some(refused) = refused {
+        if let Some(failure) = failure {
             self.decide_and_commit(|_| Ok((vec![remove(ObjectKind::Attachment, id)], ()))).await?;
-            return Err(refused);
+            return Err(failure);
         }
         let network = attachment.as_ref().and_then(|a| view.networks().get(&a.network_id));
         Ok(CreateAttachmentResponse {
@@ -139,24 +143,27 @@ impl ControlService {
 /// A container's attachments on a network, or on all if none is named. A caller that was killed while requesting an
 /// address knows the network only by the user's reference.
 fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
-    let called = refs::resolve_network(view, network).ok();
+    let resolved_network = refs::resolve_network(view, network).ok();
     let is_on_network = |candidate: &&Attachment| {
         network.is_empty()
             || candidate.network_id == *network
-            || called.as_ref().is_some_and(|it| it.id == candidate.network_id)
+            || resolved_network.as_ref().is_some_and(|it| it.id == candidate.network_id)
     };
-    let all = view.attachments().values().map(AsRef::as_ref);
-    all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_on_network).collect()
+    let all_attachments = view.attachments().values().map(AsRef::as_ref);
+    all_attachments
+        .filter(|attachment: &&Attachment| attachment.container_id == container)
+        .filter(is_on_network)
+        .collect()
 }
 
 /// The attachments that the caller may change. Another node's attachment with the same container ID does not block it.
 fn attachments_caller_may_change<'a>(
     caller: Option<&Caller>,
-    all: Vec<&'a Attachment>,
+    attachments: Vec<&'a Attachment>,
 ) -> Result<Vec<&'a Attachment>, Error> {
-    let (authorized, others): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|it| authorize_caller_for_node(caller, &it.node_id).is_ok());
-    if let Some(other) = others.first().filter(|_| authorized.is_empty()) {
+    let (authorized, unauthorized): (Vec<_>, Vec<_>) =
+        attachments.into_iter().partition(|attachment| authorize_caller_for_node(caller, &attachment.node_id).is_ok());
+    if let Some(other) = unauthorized.first().filter(|_| authorized.is_empty()) {
         authorize_caller_for_node(caller, &other.node_id)?;
     }
     Ok(authorized)

@@ -40,10 +40,10 @@ delegate_unary! {
 
 impl ControlService {
     async fn list_catalog(&self, request: BackupTargetRequest) -> Result<ListCatalogResponse, Error> {
-        let listed = self.list_snapshots(&request.name).await?;
+        let listing = self.list_snapshots(&request.name).await?;
         let view = self.store.view();
         Ok(ListCatalogResponse {
-            entries: listed.entries,
+            entries: listing.entries,
             writer: backup_role(&view).writer,
             damaged_snapshots: damaged_snapshots(&view, &request.name).to_vec(),
         })
@@ -53,12 +53,12 @@ impl ControlService {
         check_encoded_size("a restore", &request)?;
         let restore = request.restore.clone().unwrap_or_default();
         let name = restore.backup.clone().unwrap_or_default().target;
-        let listed = self.list_snapshots(&name).await?;
+        let listing = self.list_snapshots(&name).await?;
         let plan = |view: &View| {
             require_level(view, VOLUMES_SINCE, "a restore")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &restore.volume, &restore.from, &restore.to)?;
-            plan_restore(&replica, &request, &listed, self.env.clock.now_ns())
+            plan_restore(&replica, &request, &listing, self.env.clock.now_ns())
         };
         if request.is_dry_run {
             return Ok(plan(&self.store.view())?.1);
@@ -88,12 +88,12 @@ impl ControlService {
 
     async fn start_verification(&self, request: StartVerificationRequest) -> Result<StartOperationResponse, Error> {
         check_encoded_size("a verification", &request)?;
-        let listed = self.list_snapshots(&request.target).await?;
+        let listing = self.list_snapshots(&request.target).await?;
         let id = self.decide_and_commit(|view| {
             require_level(view, RECORDS_SINCE, "a verification")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
-            let (operation, details) = plan_verification(&replica, &request, &listed, self.env.clock.now_ns())?;
+            let (operation, details) = plan_verification(&replica, &request, &listing, self.env.clock.now_ns())?;
             Ok(self.create_operation(&view, operation, details))
         });
         Ok(StartOperationResponse { ids: vec![id.await?] })
@@ -143,8 +143,8 @@ impl ControlService {
         details: OperationDetails,
     ) -> (Vec<StoreAction>, String) {
         let id = self.env.chance.id();
-        let created = create(VolumeOperation { id: id.clone(), ..operation });
-        (store_details(view, &id, details).into_iter().chain([created]).collect(), id)
+        let create_action = create(VolumeOperation { id: id.clone(), ..operation });
+        (store_details(view, &id, details).into_iter().chain([create_action]).collect(), id)
     }
 
     /// Like `decide_and_commit`, for a response that is a protobuf message.
@@ -152,8 +152,9 @@ impl ControlService {
         &self,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let encoded =
-            self.decide_and_commit(|view| decide(view).map(|(actions, it)| (actions, it.encode_to_vec()))).await?;
+        let encoded = self
+            .decide_and_commit(|view| decide(view).map(|(actions, response)| (actions, response.encode_to_vec())))
+            .await?;
         T::decode(encoded.as_slice())
             .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot decode the stored response: {error}")))
     }

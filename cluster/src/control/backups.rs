@@ -47,7 +47,7 @@ impl ControlService {
             }
             repository_access(view, &target)?;
             let mut cluster = cluster_without_target(view, name)?;
-            // A prune excludes the backups of its own target only.
+            // Two targets must not share a URL, because a prune blocks concurrent backups only for its own target.
             if let Some(other) = cluster.backup_targets.iter().find(|other| other.url == target.url) {
                 return Err(Error::conflict(format!(
                     "backup target {} already has this URL: use that one",
@@ -80,13 +80,14 @@ impl ControlService {
                     "backup target {name} is in use by {users}: use `service update --volume-backup-rm`"
                 )));
             }
-            let open = || view.operations().filter(|operation| operation.target() == name && !operation.has_ended());
-            if open().any(VolumeOperation::is_running) {
+            let unfinished_operations =
+                || view.operations().filter(|operation| operation.target() == name && !operation.has_ended());
+            if unfinished_operations().any(VolumeOperation::is_running) {
                 return Err(Error::in_use(format!(
                     "backup target {name} is in use by a running operation: see `skep volume ps`"
                 )));
             }
-            let maintenance = open().filter(|operation| operation.volumes.is_empty());
+            let maintenance = unfinished_operations().filter(|operation| operation.volumes.is_empty());
             let removals = maintenance.flat_map(|operation| remove_operation(view, &operation.id));
             Ok((removals.chain([update(cluster_without_target(view, name)?)]).collect(), ()))
         })
@@ -138,10 +139,10 @@ fn check_schedule(policy: &BackupPolicy) -> Result<(), Error> {
 }
 
 pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), Error> {
-    let uses = |target: &&BackupTarget| {
+    let uses_secret = |target: &&BackupTarget| {
         [&target.password_secret, &target.credentials_secret].iter().any(|name| name.eq_ignore_ascii_case(blob.name()))
     };
-    match view.backup_targets().iter().find(uses).filter(|_| blob.kind == BlobKind::Secret) {
+    match view.backup_targets().iter().find(uses_secret).filter(|_| blob.kind == BlobKind::Secret) {
         Some(target) => {
             Err(Error::in_use(format!("secret '{}' is in use by the backup target {}", blob.name(), target.name)))
         }
@@ -149,7 +150,8 @@ pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), 
     }
 }
 
-/// A new value would not open the repository, and the old one might be the only copy.
+/// Rejects changing a secret that is a backup repository's password. A new value would not open the repository, and the secret might be the
+/// only copy of the old one.
 pub(super) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Result<(), Error> {
     let target = view.backup_targets().iter().find(|target| target.password_secret.eq_ignore_ascii_case(blob.name()));
     match target.filter(|_| blob.kind == BlobKind::Secret) {
@@ -180,16 +182,18 @@ pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(
         return Err(Error::bad_argument("a volume can have only one backup schedule for each target"));
     }
     for policy in &spec.backups {
-        let refused =
+        let backup_error =
             |reason: &str| Err(Error::bad_argument(format!("cannot back up volume {}: {reason}", policy.volume)));
         if spec.mode.is_job() {
-            return refused("the service is a job; add the backup to a service that keeps running");
+            return backup_error("the service is a job; add the backup to a service that keeps running");
         }
         if !spec.task.data_mounts().any(|mount| mount.source == policy.volume) {
-            return refused("the service does not mount a local volume of that name without a type or device option");
+            return backup_error(
+                "the service does not mount a local volume of that name without a type or device option",
+            );
         }
         if spec.no_volume_affinity && policy.consistency() == BackupConsistency::Stop {
-            return refused("consistency stop needs volume affinity, which is turned off");
+            return backup_error("consistency stop needs volume affinity, which is turned off");
         }
         find_target(view, &policy.target)?;
         check_schedule(policy)?;

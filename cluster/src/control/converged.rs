@@ -70,9 +70,9 @@ fn is_task_running(view: &View, event: &SwarmEvent) -> bool {
 /// Whether the desired number of tasks is running, all with the current spec.
 fn is_converged(view: &View, service: &Service) -> bool {
     let counts = count_service_tasks(view, service);
-    let is_old = |task: &Task| view.is_task_outdated(service, task);
+    let is_outdated = |task: &Task| view.is_task_outdated(service, task);
     counts.running == counts.desired
-        && !view.tasks_of_service(&service.id).any(|task| task.is_running_as_desired() && is_old(task))
+        && !view.tasks_of_service(&service.id).any(|task| task.is_running_as_desired() && is_outdated(task))
 }
 
 #[cfg(test)]

@@ -14,24 +14,24 @@ use crate::store::View;
 /// If a dependency does not exist, is listed twice, can never meet its condition, or forms a cycle.
 pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, service_id: Option<&str>) -> Result<(), Error> {
     let name = spec.annotations.name.clone();
-    let stored =
+    let stored_dependencies =
         service_id.and_then(|id| view.services().get(id)).map_or(&[][..], |service| service.spec.after.as_slice());
-    let mut listed = BTreeSet::new();
-    for before in &mut spec.after {
-        if before.service != name {
-            match refs::resolve_service(view, &before.service) {
-                Ok(found) => check_dependency(&found, before)?,
-                Err(_) if stored.iter().any(|existing| existing.service == before.service) => {}
+    let mut seen_names = BTreeSet::new();
+    for dependency in &mut spec.after {
+        if dependency.service != name {
+            match refs::resolve_service(view, &dependency.service) {
+                Ok(required_service) => check_dependency(&required_service, dependency)?,
+                Err(_) if stored_dependencies.iter().any(|existing| existing.service == dependency.service) => {}
                 Err(error) => return Err(error),
             }
         }
-        if before.service == name {
+        if dependency.service == name {
             return Err(Error::bad_argument(format!("service {name} cannot wait for itself")));
         }
-        if !listed.insert(before.service.clone()) {
+        if !seen_names.insert(dependency.service.clone()) {
             return Err(Error::bad_argument(format!(
                 "service {name} lists service {} as a dependency twice",
-                before.service
+                dependency.service
             )));
         }
     }
@@ -58,11 +58,11 @@ fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Erro
 
 /// The dependency path from one of these services back to `name`, if any depends on it transitively.
 fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
-    let awaited_by = |name: &'a str| {
+    let dependencies_of = |name: &'a str| {
         let service = view.services_named(name).find(|service| !service.pending_delete);
         service.map_or(&[][..], |service| service.spec.after.as_slice())
     };
-    let mut paths: Vec<Vec<&str>> = after.iter().map(|before| vec![before.service.as_str()]).collect();
+    let mut paths: Vec<Vec<&str>> = after.iter().map(|dependency| vec![dependency.service.as_str()]).collect();
     let mut visited = BTreeSet::new();
     while let Some(path) = paths.pop() {
         let last = path.last().copied().unwrap_or_default();
@@ -70,8 +70,10 @@ fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependen
             return Some(path);
         }
         if visited.insert(last) {
-            let next = awaited_by(last);
-            paths.extend(next.iter().map(|before| path.iter().copied().chain([before.service.as_str()]).collect()));
+            let next = dependencies_of(last);
+            paths.extend(
+                next.iter().map(|dependency| path.iter().copied().chain([dependency.service.as_str()]).collect()),
+            );
         }
     }
     None

@@ -24,7 +24,7 @@ impl ControlService {
         let view = self.read_linearizable_view().await?;
         let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.env.clock.clone());
         store.enforce_schema_level();
-        let mut copy = Self {
+        let mut dry_run_service = Self {
             store: Arc::new(store),
             raft: None,
             writing: Arc::default(),
@@ -32,7 +32,8 @@ impl ControlService {
             allocation_lock: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
             routes: Arc::default(),
-            // Losing leadership would reject the remaining changes, which says nothing about their validity.
+            // Use a separate token. Otherwise a loss of leadership would reject the remaining changes, which says nothing about their
+            // validity.
             stop: CancellationToken::new(),
             ..self.clone()
         };
@@ -41,12 +42,12 @@ impl ControlService {
             // Nothing here blocks, so yield to other tasks on this thread.
             tokio::task::yield_now().await;
             let creates_service = matches!(trial.change, Some(Change::CreateService(_)));
-            let tried = copy.dry_run_change(trial).await;
-            if !creates_service || tried.is_err() {
-                copy.trial_addresses = Some(Arc::default());
+            let trial_result = dry_run_service.dry_run_change(trial).await;
+            if !creates_service || trial_result.is_err() {
+                dry_run_service.trial_addresses = Some(Arc::default());
             }
-            response.refusals.push(tried.as_ref().err().map(ToString::to_string).unwrap_or_default());
-            response.blobs.push(tried.unwrap_or_default());
+            response.refusals.push(trial_result.as_ref().err().map(ToString::to_string).unwrap_or_default());
+            response.blobs.push(trial_result.unwrap_or_default());
         }
         Ok(response)
     }

@@ -88,8 +88,8 @@ impl EventBatch {
         let mut events = self.events;
         while events.len() > EVENTS_PER_RESPONSE_MAX {
             let rest = events.split_off(EVENTS_PER_RESPONSE_MAX);
-            let part = WatchEventsResponse { events, ..WatchEventsResponse::default() };
-            if sender.send(Ok(part)).await.is_err() {
+            let chunk = WatchEventsResponse { events, ..WatchEventsResponse::default() };
+            if sender.send(Ok(chunk)).await.is_err() {
                 return false;
             }
             events = rest;
@@ -118,11 +118,11 @@ impl EventFilter {
                 Err(Error::bad_argument("events of all objects cannot be filtered by reference"))
             }
         };
-        let found: Result<BTreeSet<String>, Error> = request.refs.iter().map(id).collect();
+        let resolved_ids: Result<BTreeSet<String>, Error> = request.refs.iter().map(id).collect();
         // A client that resumes from another leader may name objects that were removed meanwhile.
-        match found {
+        match resolved_ids {
             Err(_) if request.after_version != 0 => Ok(Self { scope, ids: request.refs.iter().cloned().collect() }),
-            found => Ok(Self { scope, ids: found? }),
+            resolved_ids => Ok(Self { scope, ids: resolved_ids? }),
         }
     }
 
@@ -151,13 +151,13 @@ impl EventFilter {
     /// The first response: which nodes are down, and the events since a time in nanoseconds since the epoch.
     fn initial_batch(&self, view: &View, since_ns: Option<i64>) -> EventBatch {
         let events = since_ns.map(|since_ns| self.events_since(view, since_ns)).unwrap_or_default();
-        let concerns = |node: &Node| match self.scope {
+        let is_relevant = |node: &Node| match self.scope {
             EventScope::Objects => false,
             EventScope::Services => self.has_tasks_on_node(view, &node.id),
             EventScope::Nodes | EventScope::All => refs::matches_id_filter(&self.ids, &node.id),
         };
-        let away = view.nodes().values().filter(|node| node.is_down() && concerns(node));
-        EventBatch { events, notice: nodes_down_notice(away.map(|node| node.hostname())) }
+        let down_nodes = view.nodes().values().filter(|node| node.is_down() && is_relevant(node));
+        EventBatch { events, notice: nodes_down_notice(down_nodes.map(|node| node.hostname())) }
     }
 
     /// The events after a version, including the services that have converged through them.
@@ -178,8 +178,8 @@ impl EventFilter {
         if let Some(tracker) = tracker {
             tracker.append_converged_events(view, &mut events);
         }
-        let lost = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(name_of_node_gone_down);
-        let notice = nodes_down_notice(lost);
+        let down_nodes = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(name_of_node_gone_down);
+        let notice = nodes_down_notice(down_nodes);
         EventBatch { events, notice }
     }
 
@@ -188,10 +188,13 @@ impl EventFilter {
     fn events_since(&self, view: &View, since_ns: i64) -> Vec<SwarmEvent> {
         let mut events: Vec<SwarmEvent> = self.event_logs(view).flat_map(ChangeLog::all).cloned().collect();
         if self.scope != EventScope::Objects {
-            let state = |event: &SwarmEvent| task_facts_of_event(event).map(|task| (event.id.clone(), task.state));
-            let covered: BTreeSet<_> = events.iter().filter_map(state).collect();
+            let task_state_key =
+                |event: &SwarmEvent| task_facts_of_event(event).map(|task| (event.id.clone(), task.state));
+            let logged_states: BTreeSet<_> = events.iter().filter_map(task_state_key).collect();
             let older = view.tasks().values().flat_map(reconstruct_task_events);
-            events.extend(older.filter(|event| state(event).is_some_and(|state| !covered.contains(&state))));
+            events.extend(older.filter(|event| {
+                task_state_key(event).is_some_and(|task_state_key| !logged_states.contains(&task_state_key))
+            }));
         }
         events.retain(|event| event.time_ns >= since_ns && self.matches_event(view, event));
         sort_and_name_nodes(view, events)
@@ -199,8 +202,8 @@ impl EventFilter {
 
     /// The event logs to search.
     fn event_logs<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a ChangeLog<SwarmEvent>> + use<'a> {
-        let of_tasks = Some(view.task_events()).filter(|_| self.scope != EventScope::Objects);
-        std::iter::once(view.events()).chain(of_tasks)
+        let task_log = Some(view.task_events()).filter(|_| self.scope != EventScope::Objects);
+        std::iter::once(view.events()).chain(task_log)
     }
 
     /// Whether any requested service or node can still produce events.

@@ -30,7 +30,7 @@ pub(super) struct WriteState {
     batch: Option<WriteBatch>,
     /// A submitted transaction whose outcome is still unknown.
     unresolved: Option<StoreTransaction>,
-    /// The allocation lock, if that transaction may allocate addresses and ports.
+    /// The allocation lock, held if the `unresolved` transaction may allocate addresses and ports.
     allocation: Option<OwnedMutexGuard<()>>,
     refused: RecentRejections,
 }
@@ -49,7 +49,7 @@ impl RecentRejections {
     }
 
     fn find_rejection(&self, request_id: &str) -> Option<&Error> {
-        self.0.iter().find(|(id, _)| id == request_id).map(|(_, refusal)| refusal)
+        self.0.iter().find(|(id, _)| id == request_id).map(|(_, rejection)| rejection)
     }
 }
 
@@ -66,9 +66,9 @@ impl Drop for AbandonGuard<'_> {
 
 /// The changes of several calls, to be committed as one transaction.
 struct WriteBatch {
-    /// The stored state plus the batch's `applied` actions. It keeps the stored version, since the new one is not
-    /// known yet, so no member may change an object that another has changed. Dropped on submit: the store would have
-    /// to copy whatever it changes of a shared view.
+    /// The stored state plus the batch's `applied` actions. The view keeps the stored version because the new version is not known yet, so
+    /// no call in the batch may change an object that another call has changed. The view is dropped on submit, because the store would
+    /// otherwise have to copy the shared parts that it changes.
     view: Option<View>,
     /// How many of the transaction's actions are applied to `view`. Those of the last writer are never needed.
     applied: usize,
@@ -84,7 +84,7 @@ struct BatchWaiters {
     outcome: OnceLock<Result<u64, ProposeError>>,
     /// Whether the calls may allocate addresses and ports.
     allocates: bool,
-    /// Held until their allocations are submitted or abandoned.
+    /// The allocation lock, held until the calls' allocations are submitted or abandoned.
     allocation: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
@@ -136,7 +136,7 @@ impl ControlService {
         self.decide_and_commit_in_scope(WriteScope::BlobsCalled(name), decide).await
     }
 
-    /// The same for a call that allocates addresses or ports: the allocator is locked out meanwhile.
+    /// Like `decide_and_commit`, for a call that allocates addresses or ports. The allocator is locked out meanwhile.
     pub(super) async fn commit_with_allocation_lock<T: Serialize + DeserializeOwned + Send>(
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
@@ -146,10 +146,10 @@ impl ControlService {
 
     async fn decide_and_commit_in_scope<T: Serialize + DeserializeOwned + Send>(
         &self,
-        need: WriteScope<'_>,
+        scope: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let allocates = need == WriteScope::Allocation;
+        let allocates = scope == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
         let mut decide = |view: &View| {
             if let Some(response) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
@@ -167,29 +167,32 @@ impl ControlService {
             }
         };
         for _ in 0..ATTEMPTS {
-            let (mut writing, allocation) = self.lock_write_state(allocates).await?;
-            if let Some(refusal) = writing.refused.find_rejection(&request_id) {
-                return Err(refusal.clone());
+            let (mut write_state, allocation) = self.lock_write_state(allocates).await?;
+            if let Some(rejection) = write_state.refused.find_rejection(&request_id) {
+                return Err(rejection.clone());
             }
-            let Some((mut batch, mut members)) = self.join_or_open_batch(&mut writing, allocates, allocation).await?
+            let Some((mut batch, mut waiters)) =
+                self.join_or_open_batch(&mut write_state, allocates, allocation).await?
             else {
                 continue;
             };
-            let mut decision = decide(batch.view_with_pending_actions(need, self.env.clock.now_ns()));
+            let mut decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             if !batch.can_accept_decision(&decision) {
-                let allocation = self.commit_open_batch(&mut writing).await.filter(|_| allocates);
-                let Some(next) = self.join_or_open_batch(&mut writing, allocates, allocation).await? else { continue };
-                (batch, members) = next;
-                decision = decide(batch.view_with_pending_actions(need, self.env.clock.now_ns()));
+                let allocation = self.commit_open_batch(&mut write_state).await.filter(|_| allocates);
+                let Some(next_batch) = self.join_or_open_batch(&mut write_state, allocates, allocation).await? else {
+                    continue;
+                };
+                (batch, waiters) = next_batch;
+                decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
-                    writing.batch = None;
+                    write_state.batch = None;
                     // Without a commit, nothing proves that this manager is still the leader and up to date.
                     match decide(&*self.read_linearizable_view().await?) {
                         Decision::Answer(response) => {
-                            if let Err(refusal) = &response {
-                                writing.refused.record_rejection(request_id.clone(), refusal.clone());
+                            if let Err(rejection) = &response {
+                                write_state.refused.record_rejection(request_id.clone(), rejection.clone());
                             }
                             return response;
                         }
@@ -198,18 +201,18 @@ impl ControlService {
                 }
                 Decision::Change(actions, result) => {
                     let name = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
-                    let done = RequestDone {
+                    let request_done = RequestDone {
                         id: name,
                         answer: idempotency::encode_response(&result),
                         ..RequestDone::default()
                     };
-                    batch.add_write_actions(actions, done);
+                    batch.add_write_actions(actions, request_done);
                     result
                 }
             };
-            // Calls that wait for the lock now join the batch before this call gets it again.
-            drop(writing);
-            match self.wait_for_batch(&members).await {
+            // Release the write lock, so that waiting calls join the batch before this call takes the lock again.
+            drop(write_state);
+            match self.wait_for_batch(&waiters).await {
                 Ok(version) => {
                     tracing::debug!(version, "committed");
                     return Ok(result);
@@ -229,27 +232,28 @@ impl ControlService {
     ) -> Result<(MutexGuard<'_, WriteState>, Option<OwnedMutexGuard<()>>), Error> {
         let mut allocation = None;
         loop {
-            let writing = self.writing.lock().await;
+            let write_state = self.writing.lock().await;
             if self.stop.is_cancelled() {
                 // If this manager leads again, a new `ControlService` handles the writes.
                 return Err(propose_error_to_api(&ProposeError::NotLeader { leader: None }));
             }
             let has_allocation_lock =
-                |batch: &WriteBatch| batch.members.upgrade().is_some_and(|members| members.allocates);
+                |batch: &WriteBatch| batch.members.upgrade().is_some_and(|waiters| waiters.allocates);
             if allocates
                 && allocation.is_none()
-                && writing.allocation.is_none()
-                && !writing.batch.as_ref().is_some_and(has_allocation_lock)
+                && write_state.allocation.is_none()
+                && !write_state.batch.as_ref().is_some_and(has_allocation_lock)
             {
                 allocation = self.allocation_lock.clone().try_lock_owned().ok();
                 if allocation.is_none() {
-                    drop(writing);
-                    // An unresolved proposal keeps the lock, and nothing resolves it once leadership is lost.
+                    drop(write_state);
+                    // The wait must be cancellable, because an unresolved proposal keeps the allocation lock and nothing resolves it once
+                    // leadership is lost.
                     allocation = self.stop.run_until_cancelled(self.allocation_lock.clone().lock_owned()).await;
                     continue;
                 }
             }
-            return Ok((writing, allocation));
+            return Ok((write_state, allocation));
         }
     }
 
@@ -257,20 +261,20 @@ impl ControlService {
     /// holder may be waiting for the write lock.
     async fn join_or_open_batch<'a>(
         &self,
-        writing: &'a mut WriteState,
+        write_state: &'a mut WriteState,
         allocates: bool,
         allocation: Option<OwnedMutexGuard<()>>,
     ) -> Result<Option<(&'a mut WriteBatch, Arc<BatchWaiters>)>, Error> {
         // A batch that was submitted by a call that has since ended accepts no more writers.
-        let open = writing.batch.as_ref().filter(|batch| batch.view.is_some());
-        let members = open.and_then(|batch| batch.members.upgrade());
-        let members = members.filter(|members| writing.unresolved.is_none() && (!allocates || members.allocates));
-        let (members, view) = match members {
-            Some(members) => (members, self.store.view()),
+        let open_batch = write_state.batch.as_ref().filter(|batch| batch.view.is_some());
+        let waiters = open_batch.and_then(|batch| batch.members.upgrade());
+        let waiters = waiters.filter(|waiters| write_state.unresolved.is_none() && (!allocates || waiters.allocates));
+        let (waiters, view) = match waiters {
+            Some(waiters) => (waiters, self.store.view()),
             None => {
-                let allocation = allocation.or(self.commit_open_batch(writing).await);
-                self.resolve_pending_proposal(&mut writing.unresolved).await?;
-                let allocation = match allocation.or(writing.allocation.take()).filter(|_| allocates) {
+                let allocation = allocation.or(self.commit_open_batch(write_state).await);
+                self.resolve_pending_proposal(&mut write_state.unresolved).await?;
+                let allocation = match allocation.or(write_state.allocation.take()).filter(|_| allocates) {
                     None if allocates => return Ok(None),
                     allocation => allocation,
                 };
@@ -287,44 +291,44 @@ impl ControlService {
                 )
             }
         };
-        let batch = writing.batch.get_or_insert_with(|| WriteBatch {
+        let batch = write_state.batch.get_or_insert_with(|| WriteBatch {
             view: Some(View::clone(&view)),
             applied: 0,
             transaction: StoreTransaction::default(),
             bytes: 0,
             changed: BTreeSet::new(),
-            members: Arc::downgrade(&members),
+            members: Arc::downgrade(&waiters),
         });
-        Ok(Some((batch, members)))
+        Ok(Some((batch, waiters)))
     }
 
     /// The outcome of the batch. The first member that calls this commits it.
-    async fn wait_for_batch(&self, members: &BatchWaiters) -> Result<u64, ProposeError> {
-        if members.outcome.get().is_none() {
-            let mut writing = self.writing.lock().await;
-            if members.outcome.get().is_none() {
-                self.commit_open_batch(&mut writing).await;
+    async fn wait_for_batch(&self, waiters: &BatchWaiters) -> Result<u64, ProposeError> {
+        if waiters.outcome.get().is_none() {
+            let mut write_state = self.writing.lock().await;
+            if waiters.outcome.get().is_none() {
+                self.commit_open_batch(&mut write_state).await;
             }
         }
-        members.outcome.get().cloned().unwrap_or(Err(ProposeError::NoQuorum))
+        waiters.outcome.get().cloned().unwrap_or(Err(ProposeError::NoQuorum))
     }
 
     /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
     /// and its outcome is known.
-    async fn commit_open_batch(&self, writing: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
-        let members = writing.batch.as_ref()?.members.upgrade();
-        if let (Some(members), Some(batch)) = (members, &mut writing.batch) {
+    async fn commit_open_batch(&self, write_state: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
+        let waiters = write_state.batch.as_ref()?.members.upgrade();
+        if let (Some(waiters), Some(batch)) = (waiters, &mut write_state.batch) {
             batch.view = None;
-            let allocation = members.allocation.lock().unwrap_or_else(PoisonError::into_inner).take();
-            writing.allocation = allocation.or(writing.allocation.take());
+            let allocation = waiters.allocation.lock().unwrap_or_else(PoisonError::into_inner).take();
+            write_state.allocation = allocation.or(write_state.allocation.take());
             let transaction = batch.transaction.clone();
             // If this call is cancelled here, another member submits the batch again; it is applied once.
-            let outcome = self.submit_transaction(&mut writing.unresolved, transaction).await;
+            let outcome = self.submit_transaction(&mut write_state.unresolved, transaction).await;
             // No other outcome can be set: setting one requires the lock.
-            let _ = members.outcome.set(outcome);
+            let _ = waiters.outcome.set(outcome);
         }
-        writing.batch = None;
-        if writing.unresolved.is_none() { writing.allocation.take() } else { None }
+        write_state.batch = None;
+        if write_state.unresolved.is_none() { write_state.allocation.take() } else { None }
     }
 
     /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
@@ -332,12 +336,12 @@ impl ControlService {
         loop {
             self.abandoned.notified().await;
             loop {
-                let mut writing = self.writing.lock().await;
-                if self.resolve_pending_proposal(&mut writing.unresolved).await.is_ok() {
-                    writing.allocation = None;
+                let mut write_state = self.writing.lock().await;
+                if self.resolve_pending_proposal(&mut write_state.unresolved).await.is_ok() {
+                    write_state.allocation = None;
                     break;
                 }
-                drop(writing);
+                drop(write_state);
                 self.env.clock.sleep(self.timing.scaled_millis(500)).await;
             }
         }
@@ -345,8 +349,8 @@ impl ControlService {
 
     /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
     async fn resolve_pending_proposal(&self, unresolved: &mut Option<StoreTransaction>) -> Result<(), Error> {
-        let Some(earlier) = unresolved.clone() else { return Ok(()) };
-        match self.submit_transaction(unresolved, earlier).await {
+        let Some(pending_transaction) = unresolved.clone() else { return Ok(()) };
+        match self.submit_transaction(unresolved, pending_transaction).await {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => Ok(()),
             Err(error) => Err(propose_error_to_api(&error)),
         }
@@ -359,7 +363,7 @@ impl ControlService {
         unresolved: &mut Option<StoreTransaction>,
         transaction: StoreTransaction,
     ) -> Result<u64, ProposeError> {
-        let before = unresolved.replace(transaction.clone());
+        let previous_unresolved = unresolved.replace(transaction.clone());
         let mut abandon_guard = AbandonGuard(Some(&self.abandoned));
         let outcome = self.store.submit(transaction).await;
         match &outcome {
@@ -369,7 +373,7 @@ impl ControlService {
             Err(ProposeError::NoQuorum) => {}
             // This attempt was not submitted, but an earlier one may still be committed.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
-                *unresolved = before
+                *unresolved = previous_unresolved
             }
         }
         if unresolved.is_none() {
@@ -397,12 +401,12 @@ impl WriteBatch {
 
     /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
     /// writer needs them.
-    fn view_with_pending_actions(&mut self, need: WriteScope<'_>, now_ns: i64) -> &View {
-        let unseen = self.transaction.actions.get(self.applied..).unwrap_or_default();
+    fn view_with_pending_actions(&mut self, scope: WriteScope<'_>, now_ns: i64) -> &View {
+        let unapplied_actions = self.transaction.actions.get(self.applied..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
-        if !unseen.iter().all(|action| need.is_unaffected_by_action(action)) {
-            view.apply_speculatively(unseen, now_ns);
-            self.applied += unseen.len();
+        if !unapplied_actions.iter().all(|action| scope.is_unaffected_by_action(action)) {
+            view.apply_speculatively(unapplied_actions, now_ns);
+            self.applied += unapplied_actions.len();
         }
         view
     }

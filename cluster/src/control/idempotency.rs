@@ -37,11 +37,11 @@ impl IdempotencyKey {
 
 /// The idempotency key of the next change; "" if the call has none.
 pub(super) fn next_idempotency_key() -> String {
-    let next = |call: &IdempotencyKey| {
+    let next_key = |call: &IdempotencyKey| {
         let number = call.changes.fetch_add(1, Ordering::Relaxed);
         call.name.as_ref().map(|name| format!("{name}/{number}"))
     };
-    CALL.try_with(next).ok().flatten().unwrap_or_default()
+    CALL.try_with(next_key).ok().flatten().unwrap_or_default()
 }
 
 /// Whether an earlier attempt of this call has committed its first change.
@@ -50,7 +50,8 @@ pub(super) fn was_committed(view: &View) -> bool {
     name.is_some_and(|name| view.cached_response(&format!("{name}/0")).is_some())
 }
 
-/// Runs changes whose number may differ in a retry, and which would therefore shift the keys of the later ones.
+/// Runs `work` without an idempotency key. Use it if the number of changes may differ in a retry, which would shift the keys of later
+/// changes.
 pub(super) async fn without_key<W: Future>(work: W) -> W::Output {
     IdempotencyKey { name: None, changes: AtomicU32::new(0) }.run_with_key(work).await
 }

@@ -70,7 +70,7 @@ pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
 
 /// The credentials with a new password, unless it is unchanged.
 fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
-    if login.version(login.version).is_some_and(|present| present.data == header) {
+    if login.version(login.version).is_some_and(|current_version| current_version.data == header) {
         return None;
     }
     login.version += 1;
@@ -90,11 +90,11 @@ pub(super) fn update_registry_password(
     header: &[u8],
     now_ns: i64,
 ) -> Result<Vec<StoreAction>, Error> {
-    let is_of_service = |other: &str| {
-        let (account, registry) = other.rsplit_once('@')?;
+    let is_per_service_copy = |login_name: &str| {
+        let (account, registry) = login_name.rsplit_once('@')?;
         Some(name.rsplit_once('@')? == (account.rsplit_once(':')?.0, registry))
     };
-    let is_match = |other: &str| other == name || is_of_service(other).unwrap_or_default();
+    let is_match = |login_name: &str| login_name == name || is_per_service_copy(login_name).unwrap_or_default();
     let mut logins =
         refs::list_secrets_or_configs(view, BlobKind::Login).filter(|login| is_match(login.name())).peekable();
     if logins.peek().is_none() {
@@ -111,22 +111,23 @@ pub(super) fn remove_unused_credentials<'a>(
 ) -> impl Iterator<Item = StoreAction> + 'a {
     let is_changed = move |service: &Service| changed.is_some_and(|changed| changed.id == service.id);
     let services = move || {
-        let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_changed(other));
-        others.chain(changed).filter(|service| !service.pending_delete)
+        let other_services =
+            view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_changed(other));
+        other_services.chain(changed).filter(|service| !service.pending_delete)
     };
-    let pulls = |task: &Task, id: &str| {
+    let pulls_with_login = |task: &Task, id: &str| {
         task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
     };
     // Unchanged services have tasks with old credentials only during an update.
     let is_updating = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
     let is_used = move |id: &str| {
-        let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls(task, id));
+        let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls_with_login(task, id));
         services().any(|service| service.uses_registry_login(id))
             || services().filter(is_updating).any(has_task)
             || !view.versions_kept_by_releases(id).is_empty()
     };
-    let unused = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
-    unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))
+    let unused_logins = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
+    unused_logins.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
 /// `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are stored per service.

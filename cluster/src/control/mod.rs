@@ -93,7 +93,7 @@ type Stream<T> = BoxStream<'static, Result<T, Error>>;
 #[derive(Clone)]
 pub(crate) struct ControlService {
     store: Arc<dyn Store>,
-    /// Absent where the store is not replicated (under test).
+    /// `None` if the store is not replicated, as in tests.
     raft: Option<Arc<RaftNode>>,
     /// The client for external CAs; `None` in tests.
     outside: Option<ExternalCaClient>,
@@ -156,7 +156,7 @@ impl ControlService {
         Self { outside: Some(outside), ..self }
     }
 
-    /// With a way to reach backup repositories.
+    /// Sets the transport that is used to reach backup repositories.
     pub(crate) fn with_volume_steps(self, transport: Arc<dyn StepTransport>) -> Self {
         Self { volume_steps: Some(transport), ..self }
     }
@@ -196,7 +196,7 @@ fn propose_error_to_api(error: &ProposeError) -> Error {
         ProposeError::TooLarge { .. } => Error::bad_argument(error.to_string()),
         ProposeError::NotYet(_) => Error::conflict(error.to_string()),
         ProposeError::Full(_) => Error::new(ErrorKind::Unavailable, error.to_string()),
-        // The new leader has to be found first: to the user that is the same as no leader.
+        // The new leader has not been found yet, so report this to the user as having no leader.
         ProposeError::NotLeader { .. } => {
             Error::new(ErrorKind::NoQuorum, ProposeError::NoQuorum.to_string()).mark_safe_to_resend()
         }
@@ -213,7 +213,7 @@ fn out_of_sequence_error(object: &str) -> Error {
     Error::new(ErrorKind::OutOfSequence, message)
 }
 
-/// A stream as gRPC sends it.
+/// Converts a stream to a gRPC response.
 fn to_grpc_stream<T: 'static>(stream: Stream<T>) -> Response<BoxStream<'static, Result<T, Status>>> {
     Response::new(stream.map(|item| item.map_err(Status::from)).boxed())
 }

@@ -35,11 +35,11 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     if PREDEFINED_NETWORKS.contains(&name) || name == "skep_gwbridge" || name == "docker_gwbridge" {
         return Err(Error::forbidden(format!("operation is not permitted on predefined {name} network")));
     }
-    let live = || view.networks().values().filter(|network| !network.pending_delete);
+    let live_networks = || view.networks().values().filter(|network| !network.pending_delete);
     if view.networks_named(name).any(|network| !network.pending_delete) {
         return Err(Error::conflict(format!("network with name {name} already exists")));
     }
-    if spec.ingress && live().any(|network| network.spec.ingress) {
+    if spec.ingress && live_networks().any(|network| network.spec.ingress) {
         return Err(Error::conflict("ingress network already exists: remove it first (\"skep network rm ingress\")"));
     }
     check_driver_options(spec)?;
@@ -49,17 +49,17 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     // Only explicit subnets need checking: the allocator avoids overlaps in those it chooses.
     if !spec.ipam.is_empty() {
         // A network that the allocator has not processed yet will get the subnets in its spec.
-        let both =
-            live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
-        let in_use = subnet::subnets_with_network_names(both);
-        subnet::validate_network_subnets(&spec.ipam, name, in_use).map_err(|error| match error {
+        let ipam_configs = live_networks()
+            .flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
+        let used_subnets = subnet::subnets_with_network_names(ipam_configs);
+        subnet::validate_network_subnets(&spec.ipam, name, used_subnets).map_err(|error| match error {
             SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
             _ => invalid_argument_error(error.to_string()),
         })?;
     }
     spec.ipam.iter().try_for_each(|config| check_node_address_overlap(view, config))?;
     spec.ipam.iter().try_for_each(|config| check_node_route_overlap(view, config))?;
-    check_ipv6_subnet(live(), spec)
+    check_ipv6_subnet(live_networks(), spec)
 }
 
 /// Whether an overlay can have several subnets.
@@ -124,12 +124,15 @@ fn check_node_local_network(spec: &NetworkSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Containers on such a network could not reach the node, and replies from published ports would be misrouted.
+/// Rejects a subnet that contains a node's address. Containers on such a network could not reach the node, and replies from published ports
+/// would be misrouted.
 fn check_node_address_overlap(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
-    let is_in = |address: &str| address.parse::<Ipv4Addr>().is_ok_and(|address| subnet.contains(&address));
+    let is_in_subnet = |address: &str| address.parse::<Ipv4Addr>().is_ok_and(|address| subnet.contains(&address));
     for node in view.nodes().values() {
-        if let Some(address) = [&node.data_path_addr, &node.status.addr].into_iter().find(|address| is_in(address)) {
+        if let Some(address) =
+            [&node.data_path_addr, &node.status.addr].into_iter().find(|address| is_in_subnet(address))
+        {
             return Err(Error::conflict(format!(
                 "invalid pool request: node {} has the address {address} in {subnet}: choose another --subnet",
                 node.hostname()
@@ -139,7 +142,8 @@ fn check_node_address_overlap(view: &View, config: &IpamConfig) -> Result<(), Er
     Ok(())
 }
 
-/// Containers on such a network could not reach the routed range, and replies to it would end on the overlay.
+/// Rejects a subnet that overlaps a node's route. Containers on such a network could not reach the routed range, and replies to that range
+/// would be sent into the overlay.
 fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     for node in view.nodes().values().filter(|node| !node.is_down()) {
@@ -179,8 +183,8 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
         return Err(invalid_argument_error(format!("invalid MTU {mtu:?}: it must be between {MTU_MIN} and {MTU_MAX}")));
     }
     // Most bridge options restrict traffic, and would have no effect here.
-    let of_bridges = |option: &&String| option.starts_with("com.docker.network.bridge.");
-    match spec.driver_options.keys().find(of_bridges) {
+    let is_bridge_option = |option: &&String| option.starts_with("com.docker.network.bridge.");
+    match spec.driver_options.keys().find(is_bridge_option) {
         Some(option) => Err(invalid_argument_error(format!("option {option} is for networks with --driver bridge"))),
         None => Ok(()),
     }

@@ -31,16 +31,17 @@ impl ControlService {
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
     pub(super) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
         let requested = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
-        let holder = |view: &View| {
-            let deleting = view.networks().values().filter(|network| network.pending_delete);
-            let mut occupied =
-                subnet::subnets_with_network_names(deleting.map(|network| (network.ipam.as_slice(), network.name())))
-                    .into_iter();
-            let found = occupied.find(|(occupied, _)| {
+        let find_conflict = |view: &View| {
+            let deleting_networks = view.networks().values().filter(|network| network.pending_delete);
+            let mut occupied = subnet::subnets_with_network_names(
+                deleting_networks.map(|network| (network.ipam.as_slice(), network.name())),
+            )
+            .into_iter();
+            let overlap = occupied.find(|(occupied, _)| {
                 requested.iter().any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
             });
-            let in_use = found.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
-            in_use.or_else(|| {
+            let conflict_message = overlap.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
+            conflict_message.or_else(|| {
                 Some(format!(
                     "the routing mesh has network {}",
                     ingress_being_removed(view).filter(|_| spec.ingress)?.name()
@@ -48,18 +49,18 @@ impl ControlService {
             })
         };
         let mut views = self.store.watch();
-        let waiting = views.wait_for(|view| holder(view).is_none());
-        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await;
-        let Some(in_use) = holder(&self.store.view()) else { return Ok(()) };
-        Err(Error::in_use(format!("{in_use}, which is being removed: try again when its tasks have stopped")))
+        let wait_for_removal = views.wait_for(|view| find_conflict(view).is_none());
+        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), wait_for_removal).await;
+        let Some(conflict_message) = find_conflict(&self.store.view()) else { return Ok(()) };
+        Err(Error::in_use(format!("{conflict_message}, which is being removed: try again when its tasks have stopped")))
     }
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
         let id = self.env.chance.id();
-        let created = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
-        // Differs from `id` if the request is a retry.
-        created.await
+        let commit = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
+        // The returned ID differs from `id` if the request is a retry.
+        commit.await
     }
 
     pub(super) async fn list_networks(&self, _: Request<ListNetworksRequest>) -> Result<ListNetworksResponse, Error> {
@@ -77,9 +78,9 @@ impl ControlService {
         let subnets = subnet::subnets_with_network_names(std::iter::once((network.ipam.as_slice(), network.name())));
         let to_response_node = |node: &Arc<Node>| {
             let mut node = Node::clone(node);
-            if let Some(clash) = network_spec::describe_route_conflict(&node, &subnets) {
+            if let Some(route_conflict) = network_spec::describe_route_conflict(&node, &subnets) {
                 let report = node.network_report.get_or_insert_default();
-                report.failures.entry(network.id.to_string()).or_insert(clash);
+                report.failures.entry(network.id.to_string()).or_insert(route_conflict);
             }
             node.into()
         };
@@ -111,12 +112,12 @@ impl ControlService {
     /// Waits for the allocator. If allocation fails, the network is removed, so that the error leaves nothing behind.
     async fn wait_for_network_allocation(&self, id: &str) -> Result<Network, Error> {
         let mut views = self.store.watch();
-        let decided = |view: &View| {
+        let is_allocation_done = |view: &View| {
             let is_decided = |network: &Network| network.vni != 0 || !network.allocation_error.is_empty();
             view.networks().get(id).is_none_or(|network| !network.is_overlay() || is_decided(network))
         };
-        let waiting = views.wait_for(|view| decided(view));
-        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await;
+        let wait_for_allocation = views.wait_for(|view| is_allocation_done(view));
+        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), wait_for_allocation).await;
         let view = self.store.view();
         let Some(network) = view.networks().get(id) else {
             return Err(Error::not_found(format!("network {id} not found")));
@@ -152,15 +153,17 @@ fn is_task_live(task: &Task) -> bool {
 /// The ingress network that is being removed, while nodes still have it for stopping tasks.
 fn ingress_being_removed(view: &View) -> Option<&Arc<Network>> {
     let is_node_up = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
-    let mut deleting = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
-    deleting.find(|network| view.tasks_of_network(&network.id).any(|task| is_task_live(task) && is_node_up(task)))
+    let mut deleting_networks =
+        view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
+    deleting_networks
+        .find(|network| view.tasks_of_network(&network.id).any(|task| is_task_live(task) && is_node_up(task)))
 }
 
 fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
     let name = network.name();
-    let live = || view.services().values().filter(|service| !service.pending_delete);
+    let live_services = || view.services().values().filter(|service| !service.pending_delete);
     if network.spec.ingress
-        && let Some(service) = live().find(|service| service.needs_ingress_network())
+        && let Some(service) = live_services().find(|service| service.needs_ingress_network())
     {
         return Err(Error::in_use(format!(
             "ingress network {name} cannot be removed because service {} depends on it: remove that, or its ports and routes",
@@ -172,7 +175,7 @@ fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
             "ingress network {name} cannot be removed because the proxy depends on it: use `swarm update --proxy off`"
         )));
     }
-    if let Some(service) = live().find(|service| service.needs_network(&network.id)) {
+    if let Some(service) = live_services().find(|service| service.needs_network(&network.id)) {
         let service = service.name();
         return Err(Error::in_use(format!(
             "network {name} is in use by service {service}: remove that, or use `service update --network-rm`"
@@ -186,7 +189,7 @@ fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
     let blocks_removal = |task: &Task| {
         is_task_live(task)
             && task.desired_state < TaskState::Shutdown
-            && live().any(|service| service.id == task.service_id)
+            && live_services().any(|service| service.id == task.service_id)
     };
     if let Some(task) = view.tasks_of_network(&network.id).find(|task| blocks_removal(task)) {
         let service = view.services().get(&task.service_id).map(|service| service.name()).unwrap_or_default();

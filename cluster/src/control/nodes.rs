@@ -52,8 +52,8 @@ impl ControlService {
                 if node.meta.version != request.version {
                     return Err(out_of_sequence_error(&format!("node {}", node.id)));
                 }
-                let demoted = node.spec.desired_role == NodeRole::Manager && spec.desired_role == NodeRole::Worker;
-                if demoted {
+                let is_demotion = node.spec.desired_role == NodeRole::Manager && spec.desired_role == NodeRole::Worker;
+                if is_demotion {
                     self.check_demotion(view, &node)?;
                 }
                 node.spec = spec.clone();
@@ -110,12 +110,12 @@ impl ControlService {
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
     async fn wait_for_demotion(&self, reference: &str) {
         let mut views = self.store.watch();
-        let is_through =
+        let is_demotion_done =
             |view: &Arc<View>| !refs::resolve_node(view, reference).is_ok_and(|node| is_being_demoted(&node));
         // Cancel safe: both arms only wait. If this manager loses leadership, perhaps through this demotion, the next leader waits instead.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            _ = self.env.clock.timeout(self.timing.request_timeout(), views.wait_for(is_through)) => {}
+            _ = self.env.clock.timeout(self.timing.request_timeout(), views.wait_for(is_demotion_done)) => {}
         }
     }
 
@@ -144,22 +144,22 @@ impl ControlService {
     fn check_demotion(&self, view: &View, node: &Node) -> Result<(), Error> {
         // A node that never registered, because its `join` was interrupted, does not count as a manager.
         let can_lead = |other: &Node| other.spec.desired_role == NodeRole::Manager && other.description.is_some();
-        let others = view.nodes().values().filter(|other| other.id != node.id && can_lead(other));
-        if others.count() == 0 {
+        let other_managers = view.nodes().values().filter(|other| other.id != node.id && can_lead(other));
+        if other_managers.count() == 0 {
             return Err(Error::conflict(
                 "attempting to demote the last manager of the swarm: promote another node first (\"skep node promote\")",
             ));
         }
         let Some(raft) = &self.raft else { return Ok(()) };
         let members = raft.members();
-        let remaining: Vec<_> = members.iter().filter(|m| m.voter && node.id != m.node_id).collect();
-        let reachable = remaining.iter().filter(|m| raft.is_member_reachable(m.raft_id)).count();
-        if reachable < remaining.len() / 2 + 1 {
+        let remaining_voters: Vec<_> = members.iter().filter(|m| m.voter && node.id != m.node_id).collect();
+        let reachable_count = remaining_voters.iter().filter(|m| raft.is_member_reachable(m.raft_id)).count();
+        if reachable_count < remaining_voters.len() / 2 + 1 {
             return Err(Error::conflict(format!(
-                "can't remove member from the raft: this would result in a loss of quorum: without node {} only {reachable} of \
+                "can't remove member from the raft: this would result in a loss of quorum: without node {} only {reachable_count} of \
                  {} managers can be reached (\"skep node ls\"): bring the others back first, or promote another node",
                 node.id,
-                remaining.len()
+                remaining_voters.len()
             )));
         }
         Ok(())
@@ -199,16 +199,16 @@ fn used_subnets(view: &View) -> Vec<(Ipv4Net, &str)> {
 }
 
 /// Sets a route conflict as the node's status message, unless it already has one.
-fn with_route_conflict(mut node: api::Node, clash: Option<String>) -> api::Node {
-    if let Some((status, clash)) = node.status.as_mut().zip(clash)
+fn with_route_conflict(mut node: api::Node, route_conflict: Option<String>) -> api::Node {
+    if let Some((status, route_conflict)) = node.status.as_mut().zip(route_conflict)
         && status.message.is_empty()
     {
-        status.message = clash;
+        status.message = route_conflict;
     }
     node
 }
 
-/// The node's role changes once Raft has removed it.
+/// Whether the node's demotion is still pending. Its role changes only after it has been removed from the Raft group.
 fn is_being_demoted(node: &Node) -> bool {
     node.role == NodeRole::Manager && node.spec.desired_role == NodeRole::Worker
 }

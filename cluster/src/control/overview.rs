@@ -13,9 +13,9 @@ impl ControlService {
     pub(super) async fn watch_swarm(&self, request: WatchSwarmRequest) -> Result<Stream<WatchSwarmResponse>, Error> {
         self.read_linearizable_view().await?;
         let control = self.clone();
-        let build_response = move |before: Option<&View>, view: &View| {
-            let mut response = match before {
-                Some(before) => swarm_changes_since(before, view)?,
+        let build_response = move |previous_view: Option<&View>, view: &View| {
+            let mut response = match previous_view {
+                Some(previous_view) => swarm_changes_since(previous_view, view)?,
                 None => full_snapshot(view),
             };
             for node in &mut response.nodes {
@@ -43,8 +43,8 @@ fn full_snapshot(view: &View) -> WatchSwarmResponse {
 }
 
 /// The changes since an older state; `None` if nothing reported has changed.
-fn swarm_changes_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
-    let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view)) };
+fn swarm_changes_since(previous_view: &View, view: &View) -> Option<WatchSwarmResponse> {
+    let Some(changed) = view.objects_changed_since(previous_view.version()) else { return Some(full_snapshot(view)) };
     let mut gone_ids = Vec::new();
     let delta = WatchSwarmResponse {
         changes: true,
@@ -65,8 +65,8 @@ fn swarm_changes_since(before: &View, view: &View) -> Option<WatchSwarmResponse>
         gone_ids,
         more: false,
     };
-    let is_same = delta == WatchSwarmResponse { changes: true, ..WatchSwarmResponse::default() };
-    (!is_same).then_some(delta)
+    let is_empty_delta = delta == WatchSwarmResponse { changes: true, ..WatchSwarmResponse::default() };
+    (!is_empty_delta).then_some(delta)
 }
 
 /// The objects among `ids` that users can see; the other IDs go to `removed_ids`.
@@ -76,14 +76,14 @@ fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
     is_live: impl Fn(&V) -> bool,
     removed_ids: &mut Vec<String>,
 ) -> Vec<T> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     for id in ids {
         match table.get(id).filter(|object| is_live(object)) {
-            Some(object) => found.push((**object).clone().into()),
+            Some(object) => objects.push((**object).clone().into()),
             None => removed_ids.push(id.to_string()),
         }
     }
-    found
+    objects
 }
 
 #[cfg(test)]

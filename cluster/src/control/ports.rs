@@ -14,7 +14,7 @@ const REPORT_MS: u64 = 500;
 /// Checks a service's requested ports; `service_id` is set on an update.
 ///
 /// # Errors
-/// What holds one of the ports, or why it is unavailable.
+/// A port cannot be published. The message names the port's current user, or the reason why it is unavailable.
 pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
     if let Some(port) = view.enabled_proxy().and_then(|proxy| ports.iter().find(|port| port.is_used_by(proxy))) {
         return Err(Error::bad_argument(format!(
@@ -26,8 +26,9 @@ pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], service_i
     check_host_port_conflicts(view, ports, service_id)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
-        let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != service_id);
-        let Some((other, conflicting)) = others.find_map(|other| Some((other, other.conflicting_port(port)?))) else {
+        let mut other_services = view.services().values().filter(|other| Some(other.id.as_str()) != service_id);
+        let Some((other, conflicting)) = other_services.find_map(|other| Some((other, other.conflicting_port(port)?)))
+        else {
             continue;
         };
         let mode = match (port.is_ingress(), conflicting.is_ingress()) {
@@ -57,14 +58,14 @@ impl ControlService {
     }
 }
 
-/// Rejects the ports that nodes use to reach each other: published, they would be forwarded into the mesh on every
-/// node, and in host mode no task could start. A host-mode port that the service has, or may roll back to, is allowed:
-/// it may run where the port is free.
+/// Rejects the ports that nodes use to reach each other. In ingress mode they would be forwarded into the routing mesh on every node, and
+/// in host mode no task could start. A host-mode port that the service already has, or may roll back to, is allowed, because the service
+/// may run on nodes where the port is free.
 fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
-    let of_managers = |port: &PortConfig| {
+    let is_manager_port = |port: &PortConfig| {
         let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
-        let mut numbers = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
-        port.protocol == PortProtocol::Tcp && numbers.any(|number| number == port.published_port)
+        let mut manager_ports = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
+        port.protocol == PortProtocol::Tcp && manager_ports.any(|number| number == port.published_port)
     };
     let data_path = view.cluster().map_or(0, |cluster| cluster.data_path_port);
     let data_path = if data_path == 0 { DATA_PATH_PORT_DEFAULT } else { data_path };
@@ -76,7 +77,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
             .any(|existing| !existing.is_ingress() && existing.is_same_port(port) && existing.host_ip == port.host_ip)
     };
     for port in ports {
-        let whose = if of_managers(port) {
+        let reason = if is_manager_port(port) {
             "the managers listen there"
         } else if (port.protocol, port.published_port) == (PortProtocol::Udp, data_path) {
             "its networks' traffic comes in there"
@@ -90,7 +91,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
         }
         let number = port.published_port;
         return Err(Error::bad_argument(format!(
-            "port '{number}' is reserved by the swarm: {whose}. Publish another one"
+            "port '{number}' is reserved by the swarm: {reason}. Publish another one"
         )));
     }
     Ok(())
@@ -98,17 +99,17 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
 
 /// Whether the swarm is known to listen at the address that `port` is published on.
 fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
-    let Some(chosen) = port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified()) else { return true };
+    let Some(publish_ip) = port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified()) else { return true };
     if port.protocol == PortProtocol::Udp {
         // The tunnels' socket is bound to all addresses of its family.
-        return chosen.is_ipv4();
+        return publish_ip.is_ipv4();
     }
     view.nodes().values().any(|node| {
         let listen_ip = match port.published_port == u32::from(NODE_PORT) {
             true => node.data_path().and_then(|addr| addr.parse::<IpAddr>().ok()),
             false => node.manager_status.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok()).map(|it| it.ip()),
         };
-        listen_ip == Some(chosen)
+        listen_ip == Some(publish_ip)
     })
 }
 
@@ -118,9 +119,9 @@ fn check_host_port_conflicts(view: &View, ports: &[PortConfig], service_id: Opti
     let stored = service_id.and_then(|id| view.services().get(id));
     let is_new =
         |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|existing| existing.is_same_port(port)));
-    let is_any = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
+    let is_wildcard = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
     let is_wildcard_ingress =
-        |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_any(&port.host_ip);
+        |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_wildcard(&port.host_ip);
     for port in ports.iter().filter(is_wildcard_ingress).filter(is_new) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
         if let Some(node) = nodes.find(|node| node.has_host_listener_on_port(port.protocol, port.published_port)) {

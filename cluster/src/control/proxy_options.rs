@@ -69,7 +69,7 @@ impl ControlService {
 
     fn check_new_option_secret(&self, view: &View, name: &str, usage: OptionSecret) -> Result<(), Error> {
         let flag = usage.flag();
-        // The name is left out: a user may have passed the credentials themselves.
+        // The error omits the secret's name, because a user may have passed the credentials instead of a name.
         let secret = find_any_secret(view, name)
             .map_err(|_| Error::bad_argument(format!("secret not found: {flag} takes a name from `skep secret ls`")))?;
         self.check_option_secret(secret, usage)?;
@@ -83,14 +83,14 @@ impl ControlService {
     }
 
     fn check_option_secret(&self, secret: &Blob, usage: OptionSecret) -> Result<(), Error> {
-        let named = |reason: String| format!("secret {}: {reason}", secret.name());
-        let checked = secret_data(secret).and_then(|data| match (usage, &self.dns) {
+        let with_secret_name = |reason: String| format!("secret {}: {reason}", secret.name());
+        let check_result = secret_data(secret).and_then(|data| match (usage, &self.dns) {
             (OptionSecret::FallbackCertificate, _) => fallback_certificate(secret).map(drop),
-            (OptionSecret::AccountBinding, _) => certificates::parse_binding(data).map(drop).map_err(named),
-            (OptionSecret::DnsProvider, Some(dns)) => dns.validate(data).map(drop).map_err(named),
+            (OptionSecret::AccountBinding, _) => certificates::parse_binding(data).map(drop).map_err(with_secret_name),
+            (OptionSecret::DnsProvider, Some(dns)) => dns.validate(data).map(drop).map_err(with_secret_name),
             (OptionSecret::DnsProvider, None) => Err("this manager was started without DNS-01 support".to_owned()),
         });
-        checked.map_err(|reason| Error::bad_argument(format!("{}: {reason}", usage.flag())))
+        check_result.map_err(|reason| Error::bad_argument(format!("{}: {reason}", usage.flag())))
     }
 
     /// Refuses a version of a secret that an option could not use.
@@ -115,8 +115,10 @@ pub(super) fn check_not_used_by_options(view: &View, blob: &Blob) -> Result<(), 
 
 /// Refuses a service whose tasks would get a secret that is for managers only.
 pub(super) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
-    let mut used = spec.task.container.secrets.iter().filter_map(|it| view.blobs().get(it.blob_id.as_str()));
-    used.try_for_each(|it| check_may_leave_managers(view.proxy_options(), it.name())).map_err(Error::bad_argument)
+    let mut task_secrets = spec.task.container.secrets.iter().filter_map(|it| view.blobs().get(it.blob_id.as_str()));
+    task_secrets
+        .try_for_each(|it| check_may_leave_managers(view.proxy_options(), it.name()))
+        .map_err(Error::bad_argument)
 }
 
 fn check_no_proxy_stops(view: &View, proxy: &ProxySpec, options: &ProxyOptions) -> Result<(), Error> {

@@ -13,26 +13,29 @@ use crate::store::{Table, View};
 fn resolve_object_reference<K: Ord + Borrow<str>, V>(
     kind: &str,
     reference: &str,
-    all: &Table<K, V>,
+    objects: &Table<K, V>,
     by_name: impl Iterator<Item = Arc<V>>,
     is_eligible: impl Fn(&V) -> bool,
 ) -> Result<Arc<V>, Error> {
     if reference.is_empty() {
         return Err(Error::bad_argument(format!("no {kind} given")));
     }
-    if let Some(found) = all.get(reference).filter(|found| is_eligible(found)) {
-        return Ok(found.clone());
+    if let Some(object) = objects.get(reference).filter(|object| is_eligible(object)) {
+        return Ok(object.clone());
     }
-    let mut matches: Vec<Arc<V>> = by_name.filter(|found| is_eligible(found)).collect();
+    let mut matches: Vec<Arc<V>> = by_name.filter(|object| is_eligible(object)).collect();
     if matches.is_empty() {
-        let from = all.range::<_, str>((Bound::Included(reference), Bound::Unbounded));
-        let begin_so = from.take_while(|(id, _)| (*id).borrow().starts_with(reference)).map(|(_, found)| found);
-        matches.extend(begin_so.filter(|found| is_eligible(found)).cloned());
+        let range_from_prefix = objects.range::<_, str>((Bound::Included(reference), Bound::Unbounded));
+        let prefix_matches =
+            range_from_prefix.take_while(|(id, _)| (*id).borrow().starts_with(reference)).map(|(_, object)| object);
+        matches.extend(prefix_matches.filter(|object| is_eligible(object)).cloned());
     }
     match matches.as_slice() {
         [] => Err(Error::not_found(format!("{kind} {reference} not found"))),
-        [one] => Ok(one.clone()),
-        many => Err(Error::bad_argument(format!("{kind} {reference} is ambiguous ({} matches found)", many.len()))),
+        [only_match] => Ok(only_match.clone()),
+        ambiguous => {
+            Err(Error::bad_argument(format!("{kind} {reference} is ambiguous ({} matches found)", ambiguous.len())))
+        }
     }
 }
 
@@ -44,7 +47,7 @@ pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
 /// Resolves a service that is not being removed.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// No service matches the reference, or more than one does.
 pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
     let by_name = view.services_named(reference).cloned();
     resolve_object_reference("service", reference, view.services(), by_name, |service| !service.pending_delete)
@@ -53,7 +56,7 @@ pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Servic
 /// Resolves a network that is not being removed.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// No network matches the reference, or more than one does.
 pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
     let by_name = view.networks_named(reference).cloned();
     resolve_object_reference("network", reference, view.networks(), by_name, |network| !network.pending_delete)
@@ -62,7 +65,7 @@ pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Networ
 /// Resolves a secret or a config.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// No secret or config matches the reference, or more than one does.
 pub(super) fn resolve_secret_or_config(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
     let by_name = view.blobs_named(reference).cloned();
     resolve_object_reference(&kind.to_string(), reference, view.blobs(), by_name, |item| item.kind == kind)
@@ -81,23 +84,23 @@ pub(super) fn blob_by_name<'a>(view: &'a View, kind: BlobKind, name: &str) -> Op
 /// Resolves a service's secret or config reference by full ID, or by name if no ID is given.
 ///
 /// # Errors
-/// If there is none.
+/// The secret or config does not exist.
 pub(super) fn resolve_blob_reference(
     view: &View,
     kind: BlobKind,
     reference: &BlobReference,
 ) -> Result<Arc<Blob>, Error> {
-    let found = match reference.blob_id.as_str() {
+    let referenced = match reference.blob_id.as_str() {
         "" => blob_by_name(view, kind, &reference.name),
         id => view.blobs().get(id).filter(|item| item.kind == kind),
     };
-    found.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
+    referenced.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
 }
 
-/// A node, by host name too. The name of a host that has joined again means its new entry.
+/// Resolves a node reference, which may also be a hostname. The hostname of a host that has rejoined resolves to its new node.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// No node matches the reference, or more than one does.
 pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let by_name =
         view.nodes().values().filter(|it| it.hostname() == reference && view.find_rejoined_node(&it.id).is_none());
@@ -113,7 +116,7 @@ pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc
 /// Resolves a task, whose name is `SERVICE.SLOT.ID`.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// No task matches the reference, or more than one does.
 pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let (slot_name, id) = reference.rsplit_once('.').map_or((None, reference), |(name, id)| (Some(name), id));
     // In SERVICE.SLOT and SERVICE.NODE, the last part must not match the ID of another service's task.

@@ -17,7 +17,7 @@ use crate::releases::{Monitor, finished_standbys, history, probe};
 use crate::store::View;
 use crate::store::releases::is_active;
 
-/// Bounds the cost of the passes while the store is busy.
+/// The minimum interval between passes over the releases, which bounds their cost while the store is busy.
 const PASS_INTERVAL: Duration = Duration::from_millis(40);
 const RETRY_NS: i64 = SECOND_NS / 2;
 /// The history of a removed stack stays this long, since a client may still wait for its last release.
@@ -31,9 +31,9 @@ pub(crate) struct ReleaseDriver {
     /// The origin of the monotonic times.
     epoch: Instant,
     probes_routes: bool,
-    /// By release ID.
+    /// The monitors of active releases, by release ID.
     monitors: BTreeMap<String, Monitor>,
-    /// When the history of a removed stack is due, by the ID of its latest release.
+    /// When to delete the history of each removed stack, by the ID of its latest release.
     removals: BTreeMap<String, i64>,
 }
 
@@ -48,7 +48,7 @@ impl ControlService {
         }
     }
 
-    /// Takes no lock and asks no other manager if there is nothing to commit.
+    /// Commits the actions that `decide` returns. If there are none, it takes no lock and contacts no other manager.
     async fn commit_if_needed(&self, decide: impl Fn(&View) -> Vec<StoreAction> + Send + Sync) -> Result<(), Error> {
         if decide(&self.store.view()).is_empty() {
             return Ok(());
@@ -78,18 +78,18 @@ impl ReleaseDriver {
                 .await;
             let delay = wake_at_ns.map(|at_ns| Duration::from_nanos((at_ns - self.now_ns()).max(0).unsigned_abs()));
             // Cancel safe: the probes stay in their set.
-            let mut finished = tokio::select! {
+            let mut finished_probe = tokio::select! {
                 biased;
                 Some(outcome) = probes.next() => Some(outcome),
                 changed = views.changed() => if changed.is_err() { return } else { None },
                 () = clock.sleep(delay.unwrap_or_default()), if delay.is_some() => None,
             };
-            while let Some((release_id, key, result)) = finished {
+            while let Some((release_id, key, result)) = finished_probe {
                 let now_ns = self.now_ns();
                 if let Some(monitor) = self.monitors.get_mut(&release_id) {
                     monitor.record_probe(&key, result, now_ns);
                 }
-                finished = probes.next().now_or_never().flatten();
+                finished_probe = probes.next().now_or_never().flatten();
             }
         }
     }
@@ -98,15 +98,16 @@ impl ReleaseDriver {
         nanoseconds(self.control.env.clock.instant().saturating_duration_since(self.epoch))
     }
 
-    /// Makes one pass over every stack. Returns when the next is due if the store does not change.
+    /// Runs one pass over every stack. Returns the time at which the next pass is due if the store does not change.
     pub(crate) async fn step(&mut self) -> Option<i64> {
         let view = self.control.store.view();
         let (mut monitors, removals) = (std::mem::take(&mut self.monitors), std::mem::take(&mut self.removals));
         let mut errors = Vec::new();
         for release in Vec::from_iter(view.latest_releases()) {
             if is_active(release) {
-                let known = monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
-                let mut monitor = known.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
+                let existing_monitor = monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
+                let mut monitor =
+                    existing_monitor.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
                 errors.extend(self.advance(release, &mut monitor).await.err());
                 self.monitors.insert(release.id.clone(), monitor);
             } else if history::is_stack_removed(&view, release) {

@@ -21,7 +21,7 @@ use crate::store::{RECORDS_SINCE, View, create, require_min_schema_level};
 const CHANGES_MAX: usize = 10_000;
 const STACK_NAME_BYTES_MAX: usize = 255;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Secrets and configs that are larger together, with their stored versions, are committed before the release.
+/// If a release's secrets and configs, including their stored versions, exceed this size in total, they are committed before the release.
 const BLOB_BYTES_MAX: usize = 2 << 20;
 
 /// A change of a secret or config.
@@ -37,12 +37,12 @@ fn changes(request: &StartReleaseRequest) -> impl Iterator<Item = &Change> {
 }
 
 fn blob_changes(request: &StartReleaseRequest) -> Vec<BlobChange<'_>> {
-    let listed = changes(request).filter_map(|change| match change {
+    let selected_changes = changes(request).filter_map(|change| match change {
         Change::CreateBlob(request) => Some(BlobChange::Create(request)),
         Change::UpdateBlob(request) => Some(BlobChange::Update(request)),
         _ => None,
     });
-    request.restored_blobs.iter().map(BlobChange::Restore).chain(listed).collect()
+    request.restored_blobs.iter().map(BlobChange::Restore).chain(selected_changes).collect()
 }
 
 fn check_request(request: &StartReleaseRequest) -> Result<(), Error> {
@@ -70,13 +70,13 @@ impl ControlService {
         let view = self.read_linearizable_view().await?;
         require_min_schema_level(&view, RECORDS_SINCE, "stack releases")
             .map_err(|error| propose_error_to_api(&error.into()))?;
-        let mut before = None;
+        let mut previous_view = None;
         if !idempotency::was_committed(&view) {
             self.wait_for_subnets_and_ports(&request).await?;
-            before = idempotency::without_key(self.commit_large_blobs(&request)).await?;
+            previous_view = idempotency::without_key(self.commit_large_blobs(&request)).await?;
         }
         let decide = |view: &View| {
-            let (draft, number) = self.draft_release(view, &request, before.as_deref())?;
+            let (draft, number) = self.draft_release(view, &request, previous_view.as_deref())?;
             let is_full = draft.is_full();
             Ok((draft.into_actions(), (number, is_full)))
         };
@@ -88,7 +88,7 @@ impl ControlService {
         find_release(&self.store.view(), &request.stack, number)
     }
 
-    /// Commits one pass over a release. Returns whether it has left steps to the next commit.
+    /// Commits one pass over a release. Returns whether steps remain for the next commit.
     pub(super) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
         self.commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor))).await
     }
@@ -121,8 +121,8 @@ impl ControlService {
         Ok(())
     }
 
-    /// Commits the secrets and configs one by one if they are too large for the release's commit, once the whole
-    /// release has been validated. Returns the state before that.
+    /// If the secrets and configs are too large for the release's commit, validates the whole release and then commits them one by one.
+    /// Returns the state from before those commits.
     async fn commit_large_blobs(&self, request: &StartReleaseRequest) -> Result<Option<Arc<View>>, Error> {
         let view = self.store.view();
         let blobs = blob_changes(request);
@@ -137,7 +137,8 @@ impl ControlService {
         Ok(Some(view))
     }
 
-    /// `before` is the earlier state if the secrets and configs are committed already.
+    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `before` is the state from before those
+    /// commits.
     fn draft_release(
         &self,
         view: &View,
@@ -166,13 +167,14 @@ impl ControlService {
         start.store(&mut draft).map(|number| (draft, number))
     }
 
-    /// Allocates the subnet too, so that an exhausted pool refuses the release.
+    /// Adds a network to the draft and allocates its subnet, so that the release is rejected if the address pool is exhausted.
     fn draft_network(&self, draft: &mut Draft, request: &CreateNetworkRequest) -> Result<(), Error> {
         let id = self.new_id();
         draft.apply([create(networks::new_network(draft.view(), &id, request)?)]);
         draft.apply(allocator::allocate_networks(draft.view()));
-        let refused = draft.view().networks().get(id.as_str()).filter(|network| !network.allocation_error.is_empty());
-        refused.map_or(Ok(()), |network| Err(Error::conflict(network.allocation_error.clone())))
+        let failed_network =
+            draft.view().networks().get(id.as_str()).filter(|network| !network.allocation_error.is_empty());
+        failed_network.map_or(Ok(()), |network| Err(Error::conflict(network.allocation_error.clone())))
     }
 
     fn decide_blob_change(
@@ -181,16 +183,17 @@ impl ControlService {
         request: &StartReleaseRequest,
         change: BlobChange<'_>,
     ) -> Result<Vec<StoreAction>, Error> {
-        // These services get the new version in their turn, or not at all.
-        let staged = changes(request).filter_map(|change| match change {
+        // A service that this release updates gets the new version only when the release reaches it. A service that the release removes
+        // never gets it.
+        let staged_services = changes(request).filter_map(|change| match change {
             Change::UpdateService(request) => refs::resolve_service(view, &request.r#ref).ok(),
             Change::RemoveService(request) => refs::resolve_service(view, &request.r#ref).ok(),
             _ => None,
         });
-        let staged = staged.map(|service| service.id.to_string());
+        let staged_services = staged_services.map(|service| service.id.to_string());
         match change {
             BlobChange::Restore(blob) => self
-                .restore_blob(view, blob, &Vec::from_iter(staged))
+                .restore_blob(view, blob, &Vec::from_iter(staged_services))
                 .map_err(|error| step_error("restore", &blob.name, &error)),
             BlobChange::Create(blob) => {
                 self.new_blob(blob.clone()).and_then(|blob| secrets::create_unique_blob(view, &blob)).map_err(|error| {
@@ -199,10 +202,10 @@ impl ControlService {
             }
             BlobChange::Update(blob) => {
                 let mut blob = blob.clone();
-                blob.except_service_ids.extend(staged);
+                blob.except_service_ids.extend(staged_services);
                 let name = view.blobs().get(blob.r#ref.as_str()).map_or(blob.r#ref.as_str(), |stored| stored.name());
-                let decided = self.decide_blob_update(view, &blob);
-                Ok(decided.map_err(|error| step_error(&format!("update {}", blob.kind()), name, &error))?.0)
+                let decision = self.decide_blob_update(view, &blob);
+                Ok(decision.map_err(|error| step_error(&format!("update {}", blob.kind()), name, &error))?.0)
             }
         }
     }
@@ -219,7 +222,7 @@ impl ControlService {
                 ("update service", ReleaseAction::Update, &request.spec, id)
             }
             Change::RemoveService(request) => {
-                // Another client may have removed it meanwhile.
+                // Another client may have removed the service meanwhile.
                 let (stored, action) = (refs::resolve_service(draft.view(), &request.r#ref), ReleaseAction::Remove);
                 return Ok(stored.ok().map(|it| ServiceChange {
                     id: it.id.to_string(),
@@ -229,12 +232,12 @@ impl ControlService {
             }
             _ => return Ok(None),
         };
-        let read = id.and_then(|id| {
+        let parsed = id.and_then(|id| {
             let mut spec = spec::parse_service_spec(spec.clone().unwrap_or_default())?;
             draft.apply(logins::store_credentials(draft.view(), &mut spec, || self.new_id(), draft.now_ns())?);
             Ok(Some(ServiceChange { id, action, spec }))
         });
-        read.map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))
+        parsed.map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))
     }
 }
 

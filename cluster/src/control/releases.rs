@@ -51,8 +51,8 @@ impl ControlService {
 
     async fn list_releases(&self, request: ListReleasesRequest) -> Result<ListReleasesResponse, Error> {
         let view = self.read_linearizable_view().await?;
-        let all = view.records::<Release>().map(|(_, release)| release);
-        let selected = all.filter(|release| request.stack.is_empty() || release.stack == request.stack);
+        let all_releases = view.records::<Release>().map(|(_, release)| release);
+        let selected = all_releases.filter(|release| request.stack.is_empty() || release.stack == request.stack);
         Ok(ListReleasesResponse { releases: selected.cloned().collect() })
     }
 
@@ -62,7 +62,7 @@ impl ControlService {
         Ok(RemoveReleasesResponse { count: self.decide_and_commit(decide).await? })
     }
 
-    /// Removes a stack's releases, and the registry logins that only they have kept.
+    /// Removes a stack's releases, and the registry logins that only those releases used.
     pub(super) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
         let mut draft = Draft::new(view, self.env.clock.now_ns());
         draft.apply(history::remove_history(view, stack));

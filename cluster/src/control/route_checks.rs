@@ -41,9 +41,12 @@ impl ControlService {
             return Err(Error::bad_argument(error.clone()));
         }
         drop(resolver);
-        let mut conflicts = after.conflicts.iter().filter(|it| it.service_ids.iter().any(|party| party == id));
-        let is_with_peer = |ids: &[String]| ids.iter().any(|party| party != id && peers.contains(party));
-        if let Some(conflict) = conflicts.find(|new| !before.conflicts.contains(new) && !is_with_peer(&new.service_ids))
+        let mut conflicts =
+            after.conflicts.iter().filter(|it| it.service_ids.iter().any(|service_id| service_id == id));
+        let involves_peer =
+            |ids: &[String]| ids.iter().any(|service_id| service_id != id && peers.contains(service_id));
+        if let Some(conflict) = conflicts
+            .find(|new_conflict| !before.conflicts.contains(new_conflict) && !involves_peer(&new_conflict.service_ids))
         {
             return Err(Error::conflict(conflict.message.clone()));
         }
@@ -55,11 +58,12 @@ impl ControlService {
                 .map_err(|reason| Error::bad_argument(format!("route {}: {reason}", route.matcher)))?;
         }
         // A service that takes a route over must be reachable before it wins the conflict.
-        let takes_over = after.conflicts.iter().any(|it| it.service_ids[1] == id && is_with_peer(&it.service_ids));
+        let takes_over = after.conflicts.iter().any(|it| it.service_ids[1] == id && involves_peer(&it.service_ids));
         Ok(if takes_over { target_ports(&after, service) } else { ports_to_open(view, &after, service) })
     }
 
-    /// For a change of one service. A release is checked as a whole, since its services may pass middlewares to each other.
+    /// Checks that a change of one service breaks no route. A release is checked as a whole instead, because its services may pass
+    /// middlewares to each other.
     pub(super) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
         // A dry run tries the services of a release one by one.
         if self.trial_addresses.is_some() {
@@ -102,9 +106,9 @@ impl ControlService {
         }
         let name = secret.name();
         let resolved = self.route_resolver().resolve(view);
-        let serving =
+        let serving_services =
             resolved.services.iter().filter(|it| it.routes.iter().flat_map(secret_uses).any(|used| used.0 == name));
-        let updating =
+        let updating_services =
             view.services().values().filter(|it| !it.pending_delete && it.phase() != Phase::Idle).filter(|service| {
                 let routes = service.previous_spec.iter().flat_map(|spec| &spec.routes);
                 routes
@@ -112,7 +116,11 @@ impl ControlService {
                     .flat_map(|route| route.secrets())
                     .any(|used| used == name)
             });
-        let users = serving.map(|it| it.service_name.as_str()).chain(updating.map(|it| it.name())).unique().join(", ");
+        let users = serving_services
+            .map(|it| it.service_name.as_str())
+            .chain(updating_services.map(|it| it.name()))
+            .unique()
+            .join(", ");
         if users.is_empty() {
             return Ok(());
         }
@@ -139,7 +147,8 @@ fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
     }
 }
 
-/// Checks that proxies can reach the services that the change of `service` makes targets, and `service` itself still.
+/// Checks that proxies can reach each service that becomes a route target through the change of `service`, and can still reach `service`
+/// itself.
 fn check_targets(view: &View, service: &Service, before: &Resolved, after: &Resolved) -> Result<(), Error> {
     for id in after.ports.keys() {
         let (is_new, is_same_service) = (!before.ports.contains_key(id), id == service.id.as_str());
@@ -161,15 +170,15 @@ fn check_targets(view: &View, service: &Service, before: &Resolved, after: &Reso
 
 /// Checks that a proxy which is turned on, or gets other ports, has its network and its ports.
 pub(super) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<(), Error> {
-    if view.enabled_proxy().is_some_and(|running| running.ports() == proxy.ports()) {
+    if view.enabled_proxy().is_some_and(|current_proxy| current_proxy.ports() == proxy.ports()) {
         return Ok(());
     }
     if !view.has_ingress_network() {
         return Err(Error::conflict(NO_INGRESS_NETWORK));
     }
     let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
-    let mut reserved = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
-    if let Some(port) = reserved.find(|port| proxy.ports().contains(port)) {
+    let mut manager_ports = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
+    if let Some(port) = manager_ports.find(|port| proxy.ports().contains(port)) {
         return Err(Error::bad_argument(format!(
             "port '{port}' is reserved by the swarm: choose another one for the proxy"
         )));

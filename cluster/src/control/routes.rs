@@ -29,9 +29,9 @@ impl Routes for ControlService {
         let view = self.read_linearizable_view().await?;
         let resolved = self.route_resolver().resolve(&view);
         let now_ns = self.env.clock.now_ns();
-        // Parses certificates and keys.
-        let listed = self.env.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
-        listed.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
+        // Run on a blocking thread, because the listing parses certificates and keys.
+        let listing = self.env.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
+        listing.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
@@ -63,11 +63,11 @@ impl Routes for ControlService {
 }
 
 fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesResponse {
-    let served = resolved
+    let served_routes = resolved
         .services
         .iter()
         .flat_map(|service| service.routes.iter().map(move |route| route_status(view, service, route, now_ns)));
-    let refused = resolved.problems.iter().map(|problem| {
+    let rejected_routes = resolved.problems.iter().map(|problem| {
         let service = view.services().get(problem.service_id.as_str());
         let is_this_route = |route: &String| {
             *route == problem.name || skep_routes::route_name(route).is_ok_and(|name| name == problem.name)
@@ -82,7 +82,7 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
             ..RouteStatus::default()
         }
     });
-    let mut routes: Vec<_> = served.chain(refused).collect();
+    let mut routes: Vec<_> = served_routes.chain(rejected_routes).collect();
     routes.sort_by(|a, b| a.name.split('/').cmp(b.name.split('/')));
     let mut warnings = match view.enabled_proxy() {
         Some(proxy) => node_warnings(view, proxy_node_filter(proxy)),
@@ -98,7 +98,7 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
     ListRoutesResponse { routes, warnings }
 }
 
-/// The routers of Traefik's files have their provider's name as their service's ID.
+/// The name of the service with this ID. For a router from Traefik's files, the ID is the provider's name.
 fn service_name<'a>(view: &'a View, id: &'a str) -> &'a str {
     view.services().get(id).map_or(id, |service| service.name())
 }
@@ -177,20 +177,20 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
                 .to_owned(),
         );
     }
-    // A proxy outlives its agent, and its node's connection to the managers.
-    let lost = view.nodes().values().filter(|node| node.is_down() && !node.has_left() && node.supports_routes());
-    let lost = lost.filter(|node| is_selected(node)).map(|node| node.hostname()).collect_vec();
-    if !lost.is_empty() {
+    // Include down nodes, because a proxy keeps running without its agent or a connection to the managers.
+    let down_nodes = view.nodes().values().filter(|node| node.is_down() && !node.has_left() && node.supports_routes());
+    let down_nodes = down_nodes.filter(|node| is_selected(node)).map(|node| node.hostname()).collect_vec();
+    if !down_nodes.is_empty() {
         warnings.push(format!(
             "{}: down, but a proxy there may still serve with old routes, passwords and allow lists: \
              reconnect its agent, or stop the machine and run `skep node rm`",
-            list_names("node", lost)
+            list_names("node", down_nodes)
         ));
     }
     warnings
 }
 
-/// Names the proxies of 0.2.0, if a route has an option that they lack.
+/// A warning that names the nodes whose proxy is version 0.2.0, if a route has an option that they do not support.
 fn newer_options_warning(view: &View, resolved: &Resolved) -> Option<String> {
     let is_selected = proxy_node_filter(view.enabled_proxy()?);
     let is_old = |node: &Node| node.description.as_ref().is_some_and(|it| it.level < crate::store::RECORDS_SINCE);
@@ -214,13 +214,13 @@ fn unread_labels_warning(view: &View) -> Option<String> {
     if view.reads_traefik_labels() {
         return None;
     }
-    let labelled = view.services_in_group(&ServiceGroup::WithTraefikLabels);
-    let unread = labelled.filter(|it| {
+    let labelled_services = view.services_in_group(&ServiceGroup::WithTraefikLabels);
+    let ignored_services = labelled_services.filter(|it| {
         !it.pending_delete
             && it.spec.routes.is_empty()
             && !parse_declaration(&it.id, &it.spec, Some(&TraefikConfig::default())).is_empty()
     });
-    let names: Vec<_> = unread.map(|service| service.name()).collect();
+    let names: Vec<_> = ignored_services.map(|service| service.name()).collect();
     (!names.is_empty()).then(|| {
         format!(
             "{}: Traefik's labels are not read: see `skep route check`, and use `skep swarm update --proxy-labels traefik`",
@@ -231,10 +231,10 @@ fn unread_labels_warning(view: &View) -> Option<String> {
 
 fn list_names(kind: &str, mut names: Vec<&str>) -> String {
     names.sort_unstable();
-    let listed = names.iter().take(NAMES_MAX).join(", ");
+    let joined_names = names.iter().take(NAMES_MAX).join(", ");
     match names.len() {
-        0..=1 => format!("{kind} {listed}"),
-        2..=NAMES_MAX => format!("{kind}s {listed}"),
-        count => format!("{kind}s {listed} and {} more", count - NAMES_MAX),
+        0..=1 => format!("{kind} {joined_names}"),
+        2..=NAMES_MAX => format!("{kind}s {joined_names}"),
+        count => format!("{kind}s {joined_names} and {} more", count - NAMES_MAX),
     }
 }

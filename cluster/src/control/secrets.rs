@@ -49,13 +49,13 @@ impl ControlService {
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));
         }
         let id = self.env.chance.id();
-        let first = BlobVersion { number: 1, created_at_ns: self.env.clock.now_ns(), data: request.data };
+        let first_version = BlobVersion { number: 1, created_at_ns: self.env.clock.now_ns(), data: request.data };
         Ok(Blob {
             id: id.as_str().into(),
             kind,
             annotations,
             template_driver: request.template_driver,
-            versions: vec![first],
+            versions: vec![first_version],
             version: 1,
             ..Blob::default()
         })
@@ -107,11 +107,11 @@ fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
 }
 
 pub(super) fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
-    let uses = |service: &Service| {
+    let is_used_by = |service: &Service| {
         service.uses_secret_or_config(&blob.id) || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *blob.id)
     };
-    let live = view.services().values().filter(|service| !service.pending_delete && uses(service));
-    let users: Vec<&str> = live.map(|service| Service::name(service)).collect();
+    let dependent_services = view.services().values().filter(|service| !service.pending_delete && is_used_by(service));
+    let users: Vec<&str> = dependent_services.map(|service| Service::name(service)).collect();
     let (kind, name) = (blob.kind, blob.name());
     let remedy = format!("free it by `service update --{kind}-rm` or `service rm`");
     match users.as_slice() {

@@ -41,7 +41,7 @@ impl ControlService {
         let requested_spec = spec::parse_service_spec(requested_spec)?;
         self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
         let id = self.env.chance.id();
-        let committed = self.commit_with_allocation_lock(|view| {
+        let commit = self.commit_with_allocation_lock(|view| {
             let mut new_spec = requested_spec.clone();
             let now_ns = self.env.clock.now_ns();
             let login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
@@ -49,8 +49,8 @@ impl ControlService {
             self.check_breaks_no_route(view, &service)?;
             Ok((login.into_iter().chain([create(service)]).collect(), id.clone()))
         });
-        // Differs from `id` if the request is a retry.
-        let id = committed.await?;
+        // The returned ID differs from `id` if the request is a retry.
+        let id = commit.await?;
         Ok(CreateServiceResponse { service: self.stored_service(&id) })
     }
 
@@ -108,8 +108,8 @@ impl ControlService {
                 })?;
                 let admission = view.record_job_rollback(&updated).filter(|_| request.rollback);
                 let id = updated.id.clone();
-                let unused: Vec<_> = logins::remove_unused_credentials(view, Some(&updated)).collect();
-                Ok((login.into_iter().chain(unused).chain(admission).chain([update(updated)]).collect(), id))
+                let login_removals: Vec<_> = logins::remove_unused_credentials(view, Some(&updated)).collect();
+                Ok((login.into_iter().chain(login_removals).chain(admission).chain([update(updated)]).collect(), id))
             })
             .await?;
         Ok(UpdateServiceResponse { service: self.stored_service(&id) })
@@ -196,8 +196,8 @@ impl ControlService {
     pub(super) async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Stream<ServiceLogsResponse>, Error> {
         let view = self.read_linearizable_view().await?;
         let options = LogOptions::from(&request);
-        let last = request.last_ns.into_iter().map(|(task, time)| (task.as_str().into(), time)).collect();
-        let written = |output| match output {
+        let last_timestamps = request.last_ns.into_iter().map(|(task, time)| (task.as_str().into(), time)).collect();
+        let to_response = |output| match output {
             LogOutput::Lines(lines) => {
                 let messages = lines.into_iter().map(Into::into).collect();
                 ServiceLogsResponse { messages, ..ServiceLogsResponse::default() }
@@ -206,7 +206,7 @@ impl ControlService {
         };
         let resolved = resolve_service_or_task(&view, &request.r#ref);
         let Some(search) = request.search else {
-            return Ok(self.logs.service_logs(&resolved?, options, last)?.map_ok(written).boxed());
+            return Ok(self.logs.service_logs(&resolved?, options, last_timestamps)?.map_ok(to_response).boxed());
         };
         let target = match (&search.stack, resolved) {
             (Some(stack), _) if stack.is_empty() => return Err(Error::bad_argument("the stack's name is empty")),
@@ -214,9 +214,11 @@ impl ControlService {
             (None, Err(error)) if error.kind() == ErrorKind::NotFound => LogTarget::Removed(request.r#ref),
             (None, resolved) => LogTarget::Id(resolved?),
         };
-        let first =
+        let first_response =
             futures::stream::iter([Ok(ServiceLogsResponse { searches: true, ..ServiceLogsResponse::default() })]);
-        Ok(first.chain(self.logs.search_logs(target, options, last, search).map_ok(written)).boxed())
+        Ok(first_response
+            .chain(self.logs.search_logs(target, options, last_timestamps, search).map_ok(to_response))
+            .boxed())
     }
 
     /// Validates a service that is to be created, and allocates its endpoint. For `peers`, see [`Self::check_routes`].
@@ -230,7 +232,7 @@ impl ControlService {
         spec::check_service(view, &mut spec, None)?;
         check_name_unused(view, &spec)?;
         let now_ns = self.env.clock.now_ns();
-        // Stored explicitly, so that services created by an older release keep their behaviour.
+        // The default maximum restart delay is stored explicitly, so that services created by an older release keep their behaviour.
         if self.store.level() >= BACK_OFF_SINCE {
             let restart = spec.task.restart.get_or_insert_default();
             restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
@@ -259,18 +261,18 @@ impl ControlService {
         peers: &BTreeSet<String>,
     ) -> Result<Service, Error> {
         let now_ns = self.env.clock.now_ns();
-        let is_reached_as_before = stored.endpoint.is_some()
+        let is_endpoint_unchanged = stored.endpoint.is_some()
             && stored.spec.endpoint == updated.spec.endpoint
             && stored.spec.task.networks == updated.spec.task.networks;
-        let refused = |error: Error| {
+        let wrap_error = |error: Error| {
             if request.abort || request.rollback { rollback_error(stored, &error) } else { error }
         };
-        super::proxy_options::check_task_secrets(view, &updated.spec).map_err(refused)?;
-        let route_ports = self.check_routes(view, &updated, peers).map_err(refused)?;
-        let mut updated = if is_reached_as_before && route_ports == stored.route_ports() {
+        super::proxy_options::check_task_secrets(view, &updated.spec).map_err(wrap_error)?;
+        let route_ports = self.check_routes(view, &updated, peers).map_err(wrap_error)?;
+        let mut updated = if is_endpoint_unchanged && route_ports == stored.route_ports() {
             updated
         } else {
-            with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default()).map_err(refused)?
+            with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default()).map_err(wrap_error)?
         };
         // A rollback to a spec that was forced earlier does not count as a forced update.
         let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
@@ -342,11 +344,11 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
     // Jobs have neither rolling updates nor rolling rollbacks.
     service.update_status = None;
     let Some(schedule) = service.spec.schedule.clone() else { return service.start_job(now_ns) };
-    let times = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
-    let before = previous.and_then(|previous| previous.spec.schedule.as_ref());
-    if before.map(times) != Some(times(&schedule)) {
-        let next = Timetable::from_schedule(&schedule).map(|timetable| timetable.next_run_after(now_ns));
-        service.job_status.get_or_insert_default().next_execution_ns = next.unwrap_or(i64::MAX);
+    let cron_and_zone = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
+    let previous_schedule = previous.and_then(|previous| previous.spec.schedule.as_ref());
+    if previous_schedule.map(cron_and_zone) != Some(cron_and_zone(&schedule)) {
+        let next_run = Timetable::from_schedule(&schedule).map(|timetable| timetable.next_run_after(now_ns));
+        service.job_status.get_or_insert_default().next_execution_ns = next_run.unwrap_or(i64::MAX);
     }
     if is_forced {
         service.start_job(now_ns);
@@ -364,18 +366,18 @@ fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
 
 /// The ID of the service or task whose logs `reference` names.
 fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error> {
-    let in_slot = || {
+    let resolve_slot = || {
         latest_task_in_slot(view, reference)
             .ok_or_else(|| Error::not_found(format!("no such task or service: {reference}")))
     };
     match refs::resolve_service(view, reference) {
         Ok(service) => Ok(service.id.to_string()),
         // In SERVICE.SLOT, the number is not the prefix of a task ID.
-        Err(_) if reference.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => in_slot(),
+        Err(_) if reference.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => resolve_slot(),
         Err(no_service) => match refs::resolve_task(view, reference) {
             Ok(task) => Ok(task.id.to_string()),
             Err(_) if no_service.kind() != ErrorKind::NotFound => Err(no_service),
-            Err(_) => in_slot(),
+            Err(_) => resolve_slot(),
         },
     }
 }
@@ -388,8 +390,8 @@ pub(super) fn apply_spec_update(
 ) -> Result<Service, Error> {
     spec::check_service(view, &mut new_spec, Some(&stored.id))?;
     let previous = &stored.spec;
-    let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
-    if kind(previous) != kind(&new_spec) {
+    let mode_kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
+    if mode_kind(previous) != mode_kind(&new_spec) {
         return Err(Error::not_supported(format!(
             "service mode change is not allowed: remove service {} and create it again",
             stored.name()
@@ -425,11 +427,13 @@ pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCoun
 
 /// The service's routing mesh ports that a node does not forward because a local process listens on them.
 fn blocked_ingress_ports(view: &View, service: &Service) -> impl Iterator<Item = KeptPort> {
-    let meshed = service.allocated_ports().iter().filter(|port| port.is_ingress());
-    let meshed: BTreeSet<(PortProtocol, u32)> = meshed.map(|port| (port.protocol, port.published_port)).collect();
+    let ingress_ports = service.allocated_ports().iter().filter(|port| port.is_ingress());
+    let ingress_ports: BTreeSet<(PortProtocol, u32)> =
+        ingress_ports.map(|port| (port.protocol, port.published_port)).collect();
     view.nodes().values().flat_map(move |node| {
-        let listened = node.network_report.iter().flat_map(|report| &report.listened);
-        let blocked: Vec<_> = listened.filter(|port| meshed.contains(&(port.protocol(), port.port))).collect();
+        let listening_ports = node.network_report.iter().flat_map(|report| &report.listened);
+        let blocked: Vec<_> =
+            listening_ports.filter(|port| ingress_ports.contains(&(port.protocol(), port.port))).collect();
         blocked.into_iter().map(move |port| KeptPort {
             node_id: node.id.to_string(),
             hostname: node.hostname().to_owned(),

@@ -18,8 +18,8 @@ impl ControlService {
     ) -> Result<Stream<SaveSnapshotResponse>, Error> {
         let view = self.read_linearizable_view().await?;
         let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.env.clock.now_ns())?;
-        let parts: Vec<_> =
+        let chunks: Vec<_> =
             file.chunks(PART_BYTES).map(|data| Ok(SaveSnapshotResponse { data: data.to_vec() })).collect();
-        Ok(futures::stream::iter(parts).boxed())
+        Ok(futures::stream::iter(chunks).boxed())
     }
 }

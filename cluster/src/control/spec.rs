@@ -227,24 +227,24 @@ fn check_task_spec(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
         if PREDEFINED_NETWORKS.contains(&attachment.target.as_str()) {
             continue;
         }
-        let found = resolve_network(view, &attachment.target)?;
-        if found.spec.ingress {
+        let network = resolve_network(view, &attachment.target)?;
+        if network.spec.ingress {
             return Err(invalid_argument_error(format!(
                 "Service cannot be explicitly attached to the ingress network {:?}",
-                found.name()
+                network.name()
             )));
         }
-        if !attachment.virtual_address.is_empty() && !found.is_overlay() {
-            let (name, address) = (found.name(), &attachment.virtual_address);
+        if !attachment.virtual_address.is_empty() && !network.is_overlay() {
+            let (name, address) = (network.name(), &attachment.virtual_address);
             return Err(invalid_argument_error(format!(
                 "network {name}: addresses are assigned by each node, so a virtual IP cannot be set: leave out \
                  {address}"
             )));
         }
-        attachment.target = found.id.clone();
+        attachment.target = network.id.clone();
     }
-    let unique: BTreeSet<_> = task.networks.iter().map(|attachment| attachment.target.as_str()).collect();
-    if unique.len() < task.networks.len() {
+    let unique_networks: BTreeSet<_> = task.networks.iter().map(|attachment| attachment.target.as_str()).collect();
+    if unique_networks.len() < task.networks.len() {
         return Err(invalid_argument_error("a service cannot be attached to the same network twice"));
     }
     Ok(())
@@ -293,7 +293,7 @@ fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result
 }
 
 fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
-    let refused = |error: limits::LimitError| invalid_argument_error(error.to_string());
+    let limit_error = |error: limits::LimitError| invalid_argument_error(error.to_string());
     let check_cpus = |resources: &Resources| {
         if resources.nano_cpus != 0 && resources.nano_cpus < NANO_CPUS_MIN {
             #[allow(clippy::cast_precision_loss)]
@@ -316,18 +316,18 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     check_cpus(&requirements.limits)?;
     check_cpus(&requirements.reservations)?;
     let (memory, reserved) = (requirements.limits.memory_bytes, requirements.reservations.memory_bytes);
-    limits::check_memory(Some(memory)).map_err(refused)?;
-    limits::check_reservation(Some(memory), Some(reserved)).map_err(refused)?;
+    limits::check_memory(Some(memory)).map_err(limit_error)?;
+    limits::check_reservation(Some(memory), Some(reserved)).map_err(limit_error)?;
     if reserved < 0 {
-        return Err(refused(limits::LimitError::ReservationTooSmall));
+        return Err(limit_error(limits::LimitError::ReservationTooSmall));
     }
     if memory == 0 && requirements.swap_bytes.is_some_and(|swap| swap > 0) {
-        return Err(refused(limits::LimitError::SwapWithoutMemory));
+        return Err(limit_error(limits::LimitError::SwapWithoutMemory));
     }
     if requirements.swap_bytes.is_some_and(|swap| swap < -1) {
         return Err(invalid_argument_error("invalid swap limit: expected a number of bytes, or -1 for unlimited"));
     }
-    limits::check_swappiness(requirements.memory_swappiness).map_err(refused)?;
+    limits::check_swappiness(requirements.memory_swappiness).map_err(limit_error)?;
     if requirements.limit_pids < 0 {
         return Err(invalid_argument_error("the limit of processes cannot be negative"));
     }
@@ -372,8 +372,8 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
                 port.host_ip
             )));
         }
-        let ingress = port.is_ingress();
-        if ingress && endpoint.mode == EndpointMode::Dnsrr {
+        let is_ingress = port.is_ingress();
+        if is_ingress && endpoint.mode == EndpointMode::Dnsrr {
             return Err(invalid_argument_error(format!(
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode: publish {} with mode=host, or \
                  use --endpoint-mode vip",

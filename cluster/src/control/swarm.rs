@@ -40,13 +40,13 @@ impl ControlService {
         options: Option<&ProxyOptionsChange>,
     ) -> Result<UpdateClusterResponse, Error> {
         if let Some(spec) = &mut request.spec {
-            // Default settings need no schema level.
+            // Store default proxy settings as unset, so that they do not require a newer state schema version.
             spec.proxy.take_if(|proxy| *proxy == ProxySpec::default());
         }
         if let Some(spec) = &request.spec {
             spec::check_encoded_size("the swarm", spec)?;
-            let minimum = nanoseconds(NODE_VALIDITY_MIN);
-            if spec.node_cert_expiry_ns != 0 && spec.node_cert_expiry_ns < minimum {
+            let min_validity_ns = nanoseconds(NODE_VALIDITY_MIN);
+            if spec.node_cert_expiry_ns != 0 && spec.node_cert_expiry_ns < min_validity_ns {
                 return Err(Error::bad_argument("minimum certificate expiry time must be: 1h0m0s"));
             }
             check_heartbeat_period(spec.dispatcher_heartbeat_ns).map_err(Error::bad_argument)?;
@@ -61,16 +61,16 @@ impl ControlService {
         let now = self.env.clock.now();
         let next_root = request.rotate_root.as_ref().map(|rotation| ca::requested_root_ca(rotation, now));
         let next_root = next_root.transpose().map_err(ca_error_to_api)?;
-        let certified = match &next_root {
-            Some(next) => self.fetch_external_ca_signatures(request.spec.as_ref(), next).await?,
+        let external_signatures = match &next_root {
+            Some(new_root) => self.fetch_external_ca_signatures(request.spec.as_ref(), new_root).await?,
             None => ExternalSignatures::default(),
         };
         let proxy = request.spec.as_ref().and_then(|spec| spec.proxy.as_ref()).filter(|proxy| proxy.enabled);
         let decide = |view: &View| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
-            let stored = cluster.meta.version;
+            let stored_version = cluster.meta.version;
             // A rotation alone overwrites nothing that a client may have read, so it needs no version check.
-            if request.spec.is_some() && request.version != stored {
+            if request.spec.is_some() && request.version != stored_version {
                 return Err(out_of_sequence_error("the swarm"));
             }
             proxy.map_or(Ok(()), |proxy| check_proxy_can_start(view, proxy))?;
@@ -81,21 +81,23 @@ impl ControlService {
             }
             update_unlock_key(&mut cluster, request.rotate_unlock_key, &unlock_key)?;
             let root = cluster.root_ca.get_or_insert_default();
-            if let Some(next) = &next_root {
-                *root = ca::start_rotation(root.clone(), next.clone(), &certified, now).map_err(ca_error_to_api)?;
+            if let Some(new_root) = &next_root {
+                *root = ca::start_rotation(root.clone(), new_root.clone(), &external_signatures, now)
+                    .map_err(ca_error_to_api)?;
             }
             ca::fill_in_ca_certs(&mut cluster.spec, root);
             if root.has_no_key() && ca::external_ca_urls(&cluster.spec, root.signer()).is_empty() {
                 return Err(ca_error_to_api(CaError::NoSigner));
             }
             let digest = root.cert_digest.clone();
-            let token = |secret: &String| JoinToken { digest: digest.clone(), secret: secret.clone() }.to_string();
+            let format_token =
+                |secret: &String| JoinToken { digest: digest.clone(), secret: secret.clone() }.to_string();
             let tokens = root.join_tokens.get_or_insert_default();
             if let Some(secret) = &secrets.0 {
-                tokens.worker = token(secret);
+                tokens.worker = format_token(secret);
             }
             if let Some(secret) = &secrets.1 {
-                tokens.manager = token(secret);
+                tokens.manager = format_token(secret);
             }
             let record =
                 options.map_or(Ok(None), |it| self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), it))?;
@@ -114,15 +116,15 @@ impl ControlService {
     async fn fetch_external_ca_signatures(
         &self,
         spec: Option<&ClusterSpec>,
-        next: &RootCa,
+        next_root: &RootCa,
     ) -> Result<ExternalSignatures, Error> {
         let view = self.read_linearizable_view().await?;
         let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
         cluster.spec = spec.cloned().unwrap_or(cluster.spec);
-        if let Some(present) = &cluster.root_ca {
-            ca::fill_in_ca_certs(&mut cluster.spec, present);
+        if let Some(current_root) = &cluster.root_ca {
+            ca::fill_in_ca_certs(&mut cluster.spec, current_root);
         }
-        ca::request_external_signatures(&cluster, next, self.outside.as_ref()).await.map_err(ca_error_to_api)
+        ca::request_external_signatures(&cluster, next_root, self.outside.as_ref()).await.map_err(ca_error_to_api)
     }
 }
 
@@ -131,7 +133,7 @@ fn ca_error_to_api(error: CaError) -> Error {
 }
 
 /// Creates or removes the swarm's unlock key, according to its settings.
-fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new: &UnlockKey) -> Result<(), Error> {
+fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new_key: &UnlockKey) -> Result<(), Error> {
     if rotate && !cluster.spec.autolock {
         return Err(Error::conflict(
             "cannot rotate because autolock is not turned on: \"skep swarm update --autolock\" does it",
@@ -139,7 +141,7 @@ fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new: &UnlockKey) -> Re
     }
     let is_locked = !cluster.unlock_key.is_empty();
     if is_locked != cluster.spec.autolock || rotate {
-        cluster.unlock_key = if cluster.spec.autolock { new.to_string() } else { String::new() };
+        cluster.unlock_key = if cluster.spec.autolock { new_key.to_string() } else { String::new() };
         cluster.unlock_version += 1;
     }
     Ok(())

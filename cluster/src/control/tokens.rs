@@ -30,7 +30,7 @@ impl ControlService {
             ));
         }
         let now_ns = self.env.clock.now_ns();
-        let mut created = LimitedToken {
+        let mut new_token = LimitedToken {
             id: self.env.chance.id(),
             role: request.role,
             expires_at_ns: lifetime.map(|lifetime| now_ns.saturating_add(duration::nanoseconds(lifetime))),
@@ -38,23 +38,24 @@ impl ControlService {
             ..LimitedToken::default()
         };
         let secret = generate_token_secret();
-        let noted = self.decide_and_commit(|view| {
+        let committed = self.decide_and_commit(|view| {
             let mut cluster = clone_cluster_object(view)?;
             let digest = cluster.root_ca.clone().unwrap_or_default().cert_digest;
-            created.token = JoinToken { digest, secret: secret.clone() }.to_string();
+            new_token.token = JoinToken { digest, secret: secret.clone() }.to_string();
             cluster.limited_tokens.retain(|token| !is_expired_or_used_up(token, now_ns));
             if cluster.limited_tokens.len() >= TOKENS_MAX {
                 return Err(Error::conflict(format!(
                     "the maximum of {TOKENS_MAX} expiring or limited-use join tokens is reached: remove one with \"skep swarm join-token rm\""
                 )));
             }
-            cluster.limited_tokens.push(created.clone());
-            Ok((vec![update(cluster)], created.id.clone()))
+            cluster.limited_tokens.push(new_token.clone());
+            Ok((vec![update(cluster)], new_token.id.clone()))
         });
         // Differs from the ID generated here if the request is a retry.
-        let id = noted.await?;
-        let noted = clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
-        Ok(CreateJoinTokenResponse { token: Some(noted.unwrap_or(created)) })
+        let id = committed.await?;
+        let committed =
+            clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
+        Ok(CreateJoinTokenResponse { token: Some(committed.unwrap_or(new_token)) })
     }
 
     pub(super) async fn remove_join_token(
@@ -64,10 +65,10 @@ impl ControlService {
         let id = request.into_inner().id;
         self.decide_and_commit(|view| {
             let mut cluster = clone_cluster_object(view)?;
-            let named = |token: &LimitedToken| !id.is_empty() && token.id.starts_with(&id);
-            match cluster.limited_tokens.iter().filter(|token| named(token)).count() {
+            let matches_id = |token: &LimitedToken| !id.is_empty() && token.id.starts_with(&id);
+            match cluster.limited_tokens.iter().filter(|token| matches_id(token)).count() {
                 0 => return Err(Error::not_found(format!("join token {id} not found"))),
-                1 => cluster.limited_tokens.retain(|token| !named(token)),
+                1 => cluster.limited_tokens.retain(|token| !matches_id(token)),
                 count => {
                     return Err(Error::bad_argument(format!("join token {id} is ambiguous ({count} matches found)")));
                 }

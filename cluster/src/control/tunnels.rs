@@ -43,35 +43,36 @@ impl ControlService {
 /// Resolves SERVICE, SERVICE.SLOT, SERVICE.NODE (for a global service) or a task reference. Among several running
 /// tasks, picks the lowest slot.
 fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
-    let unfound = |error: &Error| error.kind() == ErrorKind::NotFound;
+    let is_not_found = |error: &Error| error.kind() == ErrorKind::NotFound;
     let candidates = match refs::resolve_service(view, reference) {
         Ok(service) => filter_service_tasks(view, &service, |_| true),
-        Err(error) if !unfound(&error) => return Err(error),
+        Err(error) if !is_not_found(&error) => return Err(error),
         Err(_) => {
             let slot_or_node = reference.rsplit_once('.');
             match slot_or_node.map(|(name, slot_or_node)| (refs::resolve_service(view, name), slot_or_node)) {
                 Some((Ok(service), slot_or_node)) => {
                     filter_service_tasks(view, &service, |task| is_in_slot_or_node(view, task, slot_or_node))
                 }
-                _ => vec![refs::resolve_task(view, reference).map_err(|error| match unfound(&error) {
+                _ => vec![refs::resolve_task(view, reference).map_err(|error| match is_not_found(&error) {
                     true => Error::not_found(format!("no such task or service: {reference}")),
                     false => error,
                 })?],
             }
         }
     };
-    let is_lost = |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.is_down());
-    let runs = |task: &&Arc<Task>| task.state() == TaskState::Running || crate::one_off::awaits_client(task);
-    let is_doubted =
+    let is_node_down = |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.is_down());
+    let is_running = |task: &&Arc<Task>| task.state() == TaskState::Running || crate::one_off::awaits_client(task);
+    let is_node_not_ready =
         |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.status.state != NodeState::Ready);
-    let order = |task: &Task| (is_lost(task), is_doubted(task), task.desired_state > TaskState::Running, task.slot);
-    let first = |a: &&Arc<Task>, b: &&Arc<Task>| {
-        order(a).cmp(&order(b)).then_with(|| a.creation_order_key().cmp(&b.creation_order_key()))
+    let sort_key =
+        |task: &Task| (is_node_down(task), is_node_not_ready(task), task.desired_state > TaskState::Running, task.slot);
+    let compare_tasks = |a: &&Arc<Task>, b: &&Arc<Task>| {
+        sort_key(a).cmp(&sort_key(b)).then_with(|| a.creation_order_key().cmp(&b.creation_order_key()))
     };
-    let Some(task) = candidates.iter().filter(runs).min_by(first) else {
+    let Some(task) = candidates.iter().filter(is_running).min_by(compare_tasks) else {
         return Err(Error::conflict(format!("no task of {reference} is running: see `skep service ps`")));
     };
-    if is_lost(task) {
+    if is_node_down(task) {
         let name = view.nodes().get(&task.node_id).map_or("", |node| node.hostname());
         let reason = format!("{reference} runs on node {name}, which is down: see `skep node ls`");
         return Err(Error::new(ErrorKind::Unavailable, reason));

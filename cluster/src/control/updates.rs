@@ -1,8 +1,8 @@
 //! Pure functions that compute a service's update status and rollback spec when it gets a new spec, or is promoted,
 //! aborted or rolled back.
 //!
-//! Invariant: while an update is paused by a failure, has an unpromoted canary, or waits for its dependencies, no
-//! change makes its spec the previous one.
+//! Invariant: while an update is paused by a failure, has an unpromoted canary, or waits for its dependencies, its spec never becomes the
+//! service's `previous_spec` (the rollback target).
 
 use std::collections::BTreeSet;
 
@@ -18,17 +18,17 @@ use crate::store::{AdmissionState, View};
 pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
     let has_failed = view.has_failed_update(stored, now_ns);
     let mut service = Service { spec: new_spec, spec_version: view.version() + 1, ..stored.clone() };
-    let (present, new_spec) = (&stored.spec, &service.spec);
+    let (current_spec, new_spec) = (&stored.spec, &service.spec);
     let redeploys = starts_new_update(view, stored, &service);
-    let is_unproved = has_failed || is_held_back(view, stored);
+    let is_failed_or_held = has_failed || is_held_back(view, stored);
     match &stored.previous_spec {
         // A rollback undoes the unfinished update, not other changes made meanwhile.
-        Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
-            let mut rollback_spec = before.clone();
-            copy_if_changed(&mut rollback_spec.mode, &present.mode, &new_spec.mode);
+        Some(prior_spec) if is_failed_or_held || stored.phase() != Phase::Idle && !redeploys => {
+            let mut rollback_spec = prior_spec.clone();
+            copy_if_changed(&mut rollback_spec.mode, &current_spec.mode, &new_spec.mode);
             if !redeploys {
-                carry_into_rollback_spec(&mut rollback_spec, present, new_spec);
-                let with_settings = carry_service_settings_into_rollback(rollback_spec.clone(), present, new_spec);
+                carry_into_rollback_spec(&mut rollback_spec, current_spec, new_spec);
+                let with_settings = carry_service_settings_into_rollback(rollback_spec.clone(), current_spec, new_spec);
                 // The carried settings may depend on a limit or volume that only the update has, so validate them.
                 if with_settings != rollback_spec
                     && spec::check_service(view, &mut with_settings.clone(), Some(&stored.id)).is_ok()
@@ -40,9 +40,9 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec
         }
         None if has_only_held_tasks(view, stored) => {}
         // Submitting the same spec again must not overwrite the previous spec.
-        _ if !present.has_same_settings(new_spec) => {
+        _ if !current_spec.has_same_settings(new_spec) => {
             service.previous_spec_version = stored.spec_version;
-            service.previous_spec = Some(present.clone());
+            service.previous_spec = Some(current_spec.clone());
         }
         _ => {}
     }
@@ -51,9 +51,9 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec
         service.volume_nodes.clear();
     }
     // A replica count that the user sets holds until the autoscaler's next measurement.
-    if present.mode != new_spec.mode || new_spec.autoscale.is_none() {
+    if current_spec.mode != new_spec.mode || new_spec.autoscale.is_none() {
         service.autoscale = None;
-    } else if present.autoscale != new_spec.autoscale {
+    } else if current_spec.autoscale != new_spec.autoscale {
         // The load has not changed, so keep the replica count.
         let keep_replicas = |status: AutoscaleStatus| AutoscaleStatus {
             replicas: stored.effective_replicas(status.replicas),
@@ -75,11 +75,11 @@ fn starts_new_update(view: &View, stored: &Service, changed: &Service) -> bool {
     }
     let mut placed_alike = changed.spec.clone();
     placed_alike.task.placement.clone_from(&stored.spec.task.placement);
-    let has_to_go = |task: &Task| {
+    let becomes_outdated = |task: &Task| {
         task.is_desired_to_run() && !view.is_task_outdated(stored, task) && view.is_task_outdated(changed, task)
     };
     requires_replacement(&stored.spec, &placed_alike)
-        || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| has_to_go(task))
+        || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| becomes_outdated(task))
 }
 
 /// Copies a setting that changes now into the rollback spec.
@@ -89,34 +89,41 @@ fn copy_if_changed<T: PartialEq + Clone>(rollback: &mut T, present: &T, updated:
     }
 }
 
-/// The same, port by port. A port whose target only the update's tasks listen on belongs to the update.
-fn copy_changed_ports(rollback: &mut Vec<PortConfig>, present: &[PortConfig], updated: &[PortConfig]) {
-    let has_same_target = |ports: &[PortConfig], new: &PortConfig| {
-        ports.iter().any(|port| (port.protocol, port.target_port) == (new.protocol, new.target_port))
+/// Copies the ports that change now into the rollback spec. A port whose target only the update's tasks listen on is part of the update,
+/// and is not copied.
+fn copy_changed_ports(rollback: &mut Vec<PortConfig>, current: &[PortConfig], updated: &[PortConfig]) {
+    let has_same_target = |ports: &[PortConfig], new_port: &PortConfig| {
+        ports.iter().any(|port| (port.protocol, port.target_port) == (new_port.protocol, new_port.target_port))
     };
-    let is_meshed = rollback.iter().any(PortConfig::is_ingress);
-    let is_carried = |new: &&PortConfig| {
-        is_meshed && !present.contains(new) && (has_same_target(rollback, new) || !has_same_target(present, new))
+    let has_ingress_ports = rollback.iter().any(PortConfig::is_ingress);
+    let should_copy = |new_port: &&PortConfig| {
+        has_ingress_ports
+            && !current.contains(new_port)
+            && (has_same_target(rollback, new_port) || !has_same_target(current, new_port))
     };
-    let added: Vec<&PortConfig> = updated.iter().filter(is_carried).collect();
-    rollback.retain(|port| updated.contains(port) || !present.contains(port));
-    for new in added {
-        if !rollback.iter().any(|existing| existing == new || new.published_port != 0 && existing.is_same_port(new)) {
-            rollback.push(new.clone());
+    let added: Vec<&PortConfig> = updated.iter().filter(should_copy).collect();
+    rollback.retain(|port| updated.contains(port) || !current.contains(port));
+    for new_port in added {
+        if !rollback
+            .iter()
+            .any(|existing| existing == new_port || new_port.published_port != 0 && existing.is_same_port(new_port))
+        {
+            rollback.push(new_port.clone());
         }
     }
 }
 
-/// The same, route by route. A route that the update itself added, changed or removed belongs to the update.
-fn copy_changed_routes(rollback: &mut Vec<String>, present: &[String], updated: &[String]) {
-    if present == updated {
+/// Copies the routes that change now into the rollback spec. A route that the update itself added, changed or removed is not copied.
+fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated: &[String]) {
+    if current == updated {
         return;
     }
-    let name = |route: &String| skep_routes::route_name(route).ok();
-    let (before, during) = (BTreeSet::from_iter(rollback.iter()), BTreeSet::from_iter(present));
-    let of_update: BTreeSet<_> = before.symmetric_difference(&during).copied().map(name).collect();
-    rollback.retain(|route| of_update.contains(&name(route)));
-    rollback.extend(updated.iter().filter(|route| !of_update.contains(&name(route))).cloned());
+    let name_of = |route: &String| skep_routes::route_name(route).ok();
+    let (rollback_routes, current_routes) = (BTreeSet::from_iter(rollback.iter()), BTreeSet::from_iter(current));
+    let changed_by_update: BTreeSet<_> =
+        rollback_routes.symmetric_difference(&current_routes).copied().map(name_of).collect();
+    rollback.retain(|route| changed_by_update.contains(&name_of(route)));
+    rollback.extend(updated.iter().filter(|route| !changed_by_update.contains(&name_of(route))).cloned());
 }
 
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
@@ -153,39 +160,39 @@ fn carry_service_settings_into_rollback(
     rollback_spec
 }
 
-/// Whether its spec still needs a promotion or its dependencies before all tasks may get it.
+/// Whether the service's spec must wait for a canary promotion or for its dependencies before all tasks may get it.
 fn is_held_back(view: &View, service: &Service) -> bool {
     has_unpromoted_canary(service)
         || view.admission(service) == AdmissionState::Withheld
         || has_only_held_tasks(view, service)
 }
 
-/// Whether its tasks still wait for their first start. A rollback to its spec would bypass their conditions.
+/// Whether the service's tasks still wait for their first start. A rollback to this spec would bypass their start conditions.
 fn has_only_held_tasks(view: &View, service: &Service) -> bool {
     !service.spec.mode.is_job()
         && view.admission(service) == AdmissionState::Never
         && view.tasks_of_service(&service.id).next().is_some()
 }
 
-/// Whether its running or paused update has an unpromoted canary.
+/// Whether the service's running or paused update has an unpromoted canary.
 fn has_unpromoted_canary(service: &Service) -> bool {
-    let is_open = |status: &UpdateStatus| {
+    let is_unpromoted = |status: &UpdateStatus| {
         matches!(status.state, UpdateState::Updating | UpdateState::Canary | UpdateState::Paused) && !status.promoted
     };
-    canary_count(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_open)
+    canary_count(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_unpromoted)
 }
 
-/// Ports and secret or config versions that change during an update survive its rollback: clients and passwords have
-/// moved on. Resource limits do not, as only the update's own tasks get them.
-fn carry_into_rollback_spec(rollback_spec: &mut ServiceSpec, present: &ServiceSpec, new_spec: &ServiceSpec) {
-    if rollback_spec.endpoint == present.endpoint && rollback_spec.task.networks == present.task.networks {
+/// Ports and secret or config versions that change during an update survive its rollback, because the new ports and passwords are already
+/// in use. Resource limits do not, because only the update's own tasks get them.
+fn carry_into_rollback_spec(rollback_spec: &mut ServiceSpec, current_spec: &ServiceSpec, new_spec: &ServiceSpec) {
+    if rollback_spec.endpoint == current_spec.endpoint && rollback_spec.task.networks == current_spec.task.networks {
         rollback_spec.endpoint.clone_from(&new_spec.endpoint);
     }
     fn files(spec: &ServiceSpec) -> impl Iterator<Item = &BlobReference> {
         spec.task.container.secrets.iter().chain(&spec.task.container.configs)
     }
     let container = &mut rollback_spec.task.container;
-    for (_, new) in files(present).zip(files(new_spec)).filter(|(old, new)| old.version != new.version) {
+    for (_, new) in files(current_spec).zip(files(new_spec)).filter(|(old, new)| old.version != new.version) {
         let reference = container.secrets.iter_mut().chain(&mut container.configs);
         for reference in
             reference.filter(|reference| reference.blob_id == new.blob_id && !reference.updates_in_running_task())
@@ -203,22 +210,22 @@ fn continued_update_status(
     has_failed: bool,
     now_ns: i64,
 ) -> Option<UpdateStatus> {
-    let (status, present, new_spec) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
+    let (status, current_spec, new_spec) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
-    // A user who scales up after a failed update needs tasks that work.
-    let only_scales = present.mode != new_spec.mode
-        && ServiceSpec { mode: new_spec.mode, ..present.clone() }.has_same_settings(new_spec);
+    // Scaling alone does not resume a failed update, because the user needs the added tasks to work.
+    let only_scales = current_spec.mode != new_spec.mode
+        && ServiceSpec { mode: new_spec.mode, ..current_spec.clone() }.has_same_settings(new_spec);
     let has_old_tasks = || {
         view.tasks_of_service(&stored.id).any(|task| task.is_desired_to_run() && view.is_task_outdated(changed, task))
     };
     match status.state {
         // Existing canary tasks count towards the new number.
-        UpdateState::Canary if canary_count(present) != canary_count(new_spec) => {
+        UpdateState::Canary if canary_count(current_spec) != canary_count(new_spec) => {
             Some(UpdateStatus { state, message, ..status })
         }
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
         UpdateState::Paused if has_failed => {
-            if only_scales || present.task == new_spec.task && !has_old_tasks() {
+            if only_scales || current_spec.task == new_spec.task && !has_old_tasks() {
                 return Some(status);
             }
             let since_version = changed.spec_version;
@@ -275,7 +282,8 @@ pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message
     spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| rollback_error(stored, &error))?;
     view.force_update_to_change_egress(&stored.spec, &mut previous);
     let mut service = stored.clone();
-    // Going back once more would give it to all tasks, without a canary or its conditions.
+    // Do not keep a held-back spec as the previous one. A second rollback would give it to all tasks, bypassing its canary and its
+    // dependencies.
     (service.previous_spec, service.previous_spec_version) = match is_held_back(view, stored) {
         true => (None, 0),
         false => (Some(stored.spec.clone()), stored.spec_version),

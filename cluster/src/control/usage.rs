@@ -34,7 +34,7 @@ async fn stream_usage(
     sender: mpsc::Sender<Result<WatchUsageResponse, Error>>,
 ) {
     let subscription = control.usage_hub.subscribe();
-    for pause in usage_sample_intervals() {
+    for interval in usage_sample_intervals() {
         let sums = filter.sum_usage_by_scope(&control.store.view(), &subscription.latest_reports());
         if sender.send(Ok(WatchUsageResponse { sums })).await.is_err() {
             return;
@@ -46,7 +46,7 @@ async fn stream_usage(
                 let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
-            () = control.env.clock.sleep(pause) => {}
+            () = control.env.clock.sleep(interval) => {}
         }
     }
 }
@@ -63,11 +63,11 @@ impl UsageFilter {
     /// There is no such service or node.
     fn from_request(view: &View, request: &WatchUsageRequest) -> Result<Self, Error> {
         let scope = request.scope();
-        let id = |reference: &String| match scope {
+        let resolve_id = |reference: &String| match scope {
             UsageScope::Services => refs::resolve_service(view, reference).map(|service| service.id.to_string()),
             UsageScope::Nodes => refs::resolve_node(view, reference).map(|node| node.id.to_string()),
         };
-        Ok(Self { scope, ids: request.refs.iter().map(id).collect::<Result<_, _>>()? })
+        Ok(Self { scope, ids: request.refs.iter().map(resolve_id).collect::<Result<_, _>>()? })
     }
 
     fn sum_usage_by_scope(&self, view: &View, reports: &UsageByNode) -> Vec<UsageSum> {
@@ -115,7 +115,7 @@ fn sum_usage<'a>(
         sum.running += 1;
         let limit = task.spec.resources.limits.memory_bytes.max(0).unsigned_abs();
         sum.memory_limit_bytes += if limit == 0 { node_memory_bytes(node) } else { limit.min(node_memory_bytes(node)) };
-        let Some(usage) = reports.get(&task.node_id).and_then(|of_node| of_node.get(&task.id)) else { continue };
+        let Some(usage) = reports.get(&task.node_id).and_then(|node_usage| node_usage.get(&task.id)) else { continue };
         sum.measured += 1;
         sum.nano_cpus += usage.nano_cpus;
         sum.memory_bytes += usage.memory_bytes;

@@ -19,7 +19,7 @@ use crate::store::{View, update};
 
 /// How many versions are retained. Older ones are kept in addition if a task or a service's rollback spec uses them.
 const VERSIONS_MAX: usize = 5;
-/// The total size of the versions of one secret or config that releases keep.
+/// The limit on the total size of the versions of one secret or config that are retained for stack releases.
 const RELEASE_VERSIONS_BYTES_MAX: usize = 2 << 20;
 
 impl ControlService {
@@ -56,7 +56,7 @@ impl ControlService {
             return Err(out_of_sequence_error(&format!("{kind} {}", stored.name())));
         }
         let mut updated = with_new_labels(&stored, request.annotations.as_ref())?;
-        if keeps_data || updated.version(updated.version).is_some_and(|present| present.data == request.data) {
+        if keeps_data || updated.version(updated.version).is_some_and(|current| current.data == request.data) {
             if request.annotations.is_none() {
                 return Ok(reapply_version(view, updated, &request.except_service_ids, now_ns));
             }
@@ -65,9 +65,9 @@ impl ControlService {
             return Ok((actions, response));
         }
         super::backups::check_not_a_repository_password(view, &updated)?;
-        let number = updated.versions.last().map_or(0, |last| last.number) + 1;
-        updated.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
-        (updated.version, updated.on_change) = (number, on_change.clone());
+        let next_version = updated.versions.last().map_or(0, |last| last.number) + 1;
+        updated.versions.push(BlobVersion { number: next_version, created_at_ns: now_ns, data: request.data.clone() });
+        (updated.version, updated.on_change) = (next_version, on_change.clone());
         check_env_references(view, &updated, &request.except_service_ids)?;
         self.check_secret_fits_routes(view, &updated, &request.except_service_ids)?;
         self.check_secret_fits_options(view, &updated)?;
@@ -127,12 +127,12 @@ fn with_new_labels(stored: &Blob, requested: Option<&Annotations>) -> Result<Blo
 
 /// The requested version; 0 means the newest one before the current version.
 fn resolve_rollback_version(object: &Blob, requested: u64) -> Result<u64, Error> {
-    let (kind, name, present) = (object.kind, object.name(), object.version);
+    let (kind, name, current_version) = (object.kind, object.name(), object.version);
     let mut numbers = object.versions.iter().map(|version| version.number);
     match requested {
-        0 => numbers
-            .rfind(|number| *number < present)
-            .ok_or_else(|| Error::conflict(format!("{kind} {name} has no version before {present} to roll back to"))),
+        0 => numbers.rfind(|number| *number < current_version).ok_or_else(|| {
+            Error::conflict(format!("{kind} {name} has no version before {current_version} to roll back to"))
+        }),
         _ => numbers.find(|number| *number == requested).ok_or_else(|| {
             Error::not_found(format!("{kind} {name} has no version {requested}: see `skep {kind} history {name}`"))
         }),
@@ -160,11 +160,11 @@ fn empty_version_change(object: &Blob) -> VersionChange {
 
 /// Reapplies the current version to services that were rolled back to another one.
 fn reapply_version(view: &View, object: Blob, except: &[String], now_ns: i64) -> VersionChange {
-    let nothing = empty_version_change(&object);
+    let no_change = empty_version_change(&object);
     // One action always updates the secret or config itself.
     Some(activate_version(view, object, false, except, now_ns))
         .filter(|(actions, _)| actions.len() > 1)
-        .unwrap_or(nothing)
+        .unwrap_or(no_change)
 }
 
 /// Moves every service on another version to the current one, as a normal update that can be paused and rolled back.
@@ -172,7 +172,7 @@ fn activate_version(view: &View, mut object: Blob, is_new: bool, except: &[Strin
     let mut response = VersionResult { version: object.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
     // The version that was current until now is the rollback target of services that track the current version.
-    let mut needed = BTreeSet::from_iter(view.blobs().get(&object.id).map(|before| before.version));
+    let mut needed_versions = BTreeSet::from_iter(view.blobs().get(&object.id).map(|before| before.version));
     for stored in view.services().values().filter(|service| !service.pending_delete) {
         let mut new_spec = stored.spec.clone();
         let mut has_other =
@@ -189,15 +189,15 @@ fn activate_version(view: &View, mut object: Blob, is_new: bool, except: &[Strin
             if is_new && !is_excepted && reports_template_errors(view, stored, &object) {
                 response.service_ids.push(stored.id.to_string());
             }
-            needed.extend(versions_in_use(view, stored, &object.id));
+            needed_versions.extend(versions_in_use(view, stored, &object.id));
             continue;
         }
         let mut service = with_new_spec(view, stored, new_spec, now_ns);
-        // A user who swaps a file may not know that an update is paused.
+        // Keep a paused update paused, because the user who changes a secret or config may not know about it.
         if stored.phase() == Phase::Paused && !requires_replacement(&stored.spec, &service.spec) {
             service.update_status.clone_from(&stored.update_status);
         }
-        needed.extend(versions_in_use(view, &service, &object.id));
+        needed_versions.extend(versions_in_use(view, &service, &object.id));
         // A job's tasks are not replaced. Only tasks that start later get the new version.
         response.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
@@ -205,29 +205,29 @@ fn activate_version(view: &View, mut object: Blob, is_new: bool, except: &[Strin
     // The history of a large config must not outgrow a Raft entry: its oldest versions go first.
     let (release_versions, mut bytes) = (view.versions_kept_by_releases(&object.id), 0);
     let newest_first = object.versions.iter().rev().filter(|version| release_versions.contains(&version.number));
-    let fitting = newest_first.take_while(|version| {
+    let within_size_limit = newest_first.take_while(|version| {
         bytes += version.data.len();
         bytes <= RELEASE_VERSIONS_BYTES_MAX
     });
-    needed.extend(fitting.map(|version| version.number));
-    let old = object.versions.len().saturating_sub(VERSIONS_MAX);
+    needed_versions.extend(within_size_limit.map(|version| version.number));
+    let excess_count = object.versions.len().saturating_sub(VERSIONS_MAX);
     let mut index = 0;
     object.versions.retain(|version| {
         index += 1;
-        index > old || version.number == object.version || needed.contains(&version.number)
+        index > excess_count || version.number == object.version || needed_versions.contains(&version.number)
     });
     actions.push(update(object));
     (actions, response)
 }
 
-/// Whether a client that waits for the service learns if the template expands, and is blocked by nothing else.
+/// Whether a client can wait for this service to learn if the templated secret or config expands, without being blocked by anything else.
 fn reports_template_errors(view: &View, service: &Service, object: &Blob) -> bool {
     if object.template_driver.is_empty() || !tracks_current_version(&service.spec.task.container, &object.id) {
         return false;
     }
     let counts = count_service_tasks(view, service);
-    let is_at_rest = !service.spec.mode.is_job() && service.phase() == Phase::Idle;
-    is_at_rest && counts.running > 0 && counts.running == counts.desired
+    let is_idle_service = !service.spec.mode.is_job() && service.phase() == Phase::Idle;
+    is_idle_service && counts.running > 0 && counts.running == counts.desired
 }
 
 /// Whether a container follows the current version instead of pinning one.
@@ -237,8 +237,8 @@ fn tracks_current_version(container: &ContainerSpec, id: &str) -> bool {
 
 /// A container's references that are pinned to a version.
 fn pinned_references<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<Item = &'a mut BlobReference> {
-    let all = container.secrets.iter_mut().chain(&mut container.configs);
-    all.filter(move |reference| reference.blob_id == id && !reference.updates_in_running_task())
+    let references = container.secrets.iter_mut().chain(&mut container.configs);
+    references.filter(move |reference| reference.blob_id == id && !reference.updates_in_running_task())
 }
 
 /// The versions that a service or its tasks use, or that it may roll back to.

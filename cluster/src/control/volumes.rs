@@ -85,7 +85,7 @@ impl ControlService {
     async fn cancel_operation(&self, request: OperationRequest) -> Result<CancelOperationResponse, Error> {
         let id = self.decide_and_commit(|view| {
             let operation = resolve_operation(view, &request.r#ref)?;
-            let refusal = match () {
+            let reason = match () {
                 () if operation.has_ended() => "it has ended",
                 () if operation.is_installing_restore() => {
                     "it is already replacing the volume; if its node is lost, run `skep node rm`"
@@ -107,7 +107,7 @@ impl ControlService {
                     ));
                 }
             };
-            Err(Error::conflict(format!("cannot cancel the {} {}: {refusal}", operation.kind_name(), operation.id)))
+            Err(Error::conflict(format!("cannot cancel the {} {}: {reason}", operation.kind_name(), operation.id)))
         });
         Ok(CancelOperationResponse { id: id.await? })
     }
@@ -117,7 +117,8 @@ pub(super) fn require_level(view: &View, level: u32, feature: &str) -> Result<()
     require_min_schema_level(view, level, feature).map_err(|error| Error::conflict(error.to_string()))
 }
 
-/// A host that has joined again has two nodes with its name. This finds the new one. `None` for an empty reference.
+/// Resolves a node reference; `None` if it is empty. A host that has rejoined the swarm has two nodes with its name, and this returns the
+/// new one.
 pub(super) fn resolve_current_node<'a>(view: &'a View, reference: &str) -> Result<Option<&'a Node>, Error> {
     if reference.is_empty() {
         return Ok(None);
@@ -153,18 +154,18 @@ fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
     }
 }
 
-/// By ID, by the name of a volume that it is working on, or by a prefix of its ID.
+/// Finds an operation by ID, by the name of a volume that it is working on, or by a prefix of its ID.
 pub(super) fn resolve_operation<'a>(view: &'a View, reference: &str) -> Result<&'a VolumeOperation, Error> {
     if let Some(operation) = view.volume_operations().get(reference) {
         return Ok(operation);
     }
     let is_active = |it: &&VolumeOperation| it.is_running() || !it.has_ended() && !it.is_recurring();
-    let mut found =
+    let mut candidates =
         view.operations().filter(is_active).filter(|it| it.volumes.iter().any(|name| name == reference)).collect_vec();
-    if found.is_empty() && !reference.is_empty() && view.copies_of_volume(reference).next().is_none() {
-        found.extend(view.operations().filter(|operation| operation.id.starts_with(reference)));
+    if candidates.is_empty() && !reference.is_empty() && view.copies_of_volume(reference).next().is_none() {
+        candidates.extend(view.operations().filter(|operation| operation.id.starts_with(reference)));
     }
-    match found[..] {
+    match candidates[..] {
         [operation] => Ok(operation),
         [] => Err(Error::not_found(format!("no operation in progress matches {reference}: see `skep volume ps`"))),
         _ => Err(Error::bad_argument(format!("several operations match {reference}: use an ID from `skep volume ps`"))),

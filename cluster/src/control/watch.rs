@@ -24,8 +24,8 @@ impl ControlService {
     ) -> Result<Stream<WatchServiceResponse>, Error> {
         let view = self.read_linearizable_view().await?;
         let id = refs::resolve_service(&view, &request.r#ref)?.id.clone();
-        let build_response = move |before: Option<&View>, view: &View| match before {
-            Some(before) => service_changes_since(before, view, &id)
+        let build_response = move |previous_view: Option<&View>, view: &View| match previous_view {
+            Some(previous_view) => service_changes_since(previous_view, view, &id)
                 .map(|response| if request.changes { response } else { full_snapshot(view, &id) }),
             None => Some(full_snapshot(view, &id)),
         };
@@ -52,14 +52,14 @@ async fn stream_changes<T: Send>(
     is_last: fn(&T) -> bool,
 ) {
     let mut views = control.store.watch();
-    let mut before: Option<Arc<View>> = None;
+    let mut previous_view: Option<Arc<View>> = None;
     loop {
         let view = views.borrow_and_update().clone();
-        let response = build_response(before.as_deref(), &view);
-        before = Some(view);
+        let response = build_response(previous_view.as_deref(), &view);
+        previous_view = Some(view);
         if let Some(response) = response {
-            let is_over = is_last(&response);
-            if sender.send(Ok(response)).await.is_err() || is_over {
+            let is_final = is_last(&response);
+            if sender.send(Ok(response)).await.is_err() || is_final {
                 return;
             }
         }
@@ -84,17 +84,19 @@ fn full_snapshot(view: &View, id: &ServiceId) -> WatchServiceResponse {
 /// The changes since an older state; `None` if none concerns the service.
 fn service_changes_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
     let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
-    let of_service = |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();
-    let tasks: Vec<Arc<Task>> = changed.tasks.iter().filter_map(|task| of_service(view, task)).collect();
-    let is_gone = |task: &&TaskId| of_service(view, task).is_none() && of_service(before, task).is_some();
+    let service_task =
+        |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();
+    let tasks: Vec<Arc<Task>> = changed.tasks.iter().filter_map(|task| service_task(view, task)).collect();
+    let is_gone = |task: &&TaskId| service_task(view, task).is_none() && service_task(before, task).is_some();
     let gone_task_ids: Vec<String> = changed.tasks.iter().filter(is_gone).map(ToString::to_string).collect();
     let has_task = |node: &&NodeId| view.tasks_of_node(node).any(|task| task.service_id == *id);
     // A node is sent with its first task.
     let node_ids: BTreeSet<&NodeId> =
         changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
-    let is_same = !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
-    let response = || build_watch_response(view, id, tasks.iter(), node_ids);
-    (!is_same).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..response() })
+    let is_unchanged =
+        !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
+    let build_response = || build_watch_response(view, id, tasks.iter(), node_ids);
+    (!is_unchanged).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..build_response() })
 }
 
 fn build_watch_response<'a>(

@@ -42,9 +42,9 @@ pub(crate) struct SentAssignments {
     computed_at: u64,
     /// The tables of the node's networks, as last sent to it.
     tables: BTreeMap<NetworkId, Table>,
-    /// The configuration of its proxy, likewise.
+    /// The configuration of the node's proxy, as last sent to it.
     proxy: Option<Table>,
-    /// Changes in its last message, cached for other nodes that get the same ones.
+    /// The encoded changes in the node's last message, cached for other nodes that get the same ones.
     shared: Vec<EncodedChanges>,
     /// The sequence number of the node's assignment set.
     pub(crate) sequence: u64,
@@ -76,14 +76,14 @@ impl SentAssignments {
             AssignmentKey::Network(id) => Some(id),
             _ => None,
         });
-        let carried = networks.filter_map(|id| Some((id.clone(), tables.network_table(id)?.clone()))).collect();
-        let mut shared = self.diff_network_tables(carried, &mut changes);
-        let previous = std::mem::replace(&mut self.proxy, tables.proxy_table(node_id).cloned());
+        let node_tables = networks.filter_map(|id| Some((id.clone(), tables.network_table(id)?.clone()))).collect();
+        let mut shared_changes = self.diff_network_tables(node_tables, &mut changes);
+        let previous_proxy = std::mem::replace(&mut self.proxy, tables.proxy_table(node_id).cloned());
         match &self.proxy {
-            Some(table) => shared.extend(table.changes_since(previous.as_ref())),
-            None => changes.extend(previous.iter().flat_map(Table::changes_removing_all_entries)),
+            Some(table) => shared_changes.extend(table.changes_since(previous_proxy.as_ref())),
+            None => changes.extend(previous_proxy.iter().flat_map(Table::changes_removing_all_entries)),
         }
-        self.build_update(changes, shared)
+        self.build_update(changes, shared_changes)
     }
 
     fn diff_node_assignments(&mut self, mut desired: Assignments) -> Vec<Change> {
@@ -119,21 +119,21 @@ impl SentAssignments {
     }
 
     fn build_update(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
-        let first = self.is_empty();
-        if changes.is_empty() && shared.is_empty() && !first {
+        let is_first = self.is_empty();
+        if changes.is_empty() && shared.is_empty() && !is_first {
             return None;
         }
         let applies_to = self.sequence.to_string();
         self.sequence += 1;
         self.shared.clone_from(&shared);
-        let batch = Batch { complete: first, applies_to, results_in: self.sequence.to_string(), changes };
+        let batch = Batch { complete: is_first, applies_to, results_in: self.sequence.to_string(), changes };
         Some(AssignmentUpdate { batch, shared })
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
     fn defer_excess_secrets(&mut self, desired: &mut Assignments) {
         let mut bytes = 0;
-        let before = desired.len();
+        let original_count = desired.len();
         desired.retain(|key, assignment| match assignment {
             Assignment::Blob(secret) if !self.node_assignments.contains_key(key) => {
                 let fits = bytes == 0 || bytes + secret.data.len() <= BLOB_BYTES_MAX;
@@ -142,7 +142,7 @@ impl SentAssignments {
             }
             _ => true,
         });
-        self.has_more = desired.len() < before;
+        self.has_more = desired.len() < original_count;
     }
 }
 

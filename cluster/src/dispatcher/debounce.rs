@@ -32,8 +32,7 @@ impl Debouncer {
         if self.haste.try_skip_debounce(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
     }
 
-    /// The same for node reports. A node sends no more until it gets a response, so a long wait is pointless with few
-    /// nodes.
+    /// How long to wait for more node reports. A node sends no more until it gets a response, so a long wait is pointless with few nodes.
     pub(super) fn delay_for_reports(&mut self, view: &View, now: Instant) -> Duration {
         let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
         self.next_batch_delay(view, now).min(FAST_DELAY.saturating_mul(nodes))

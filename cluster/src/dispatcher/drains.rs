@@ -42,30 +42,31 @@ impl ApplyProgress {
         Self { acknowledges, ..Self::default() }
     }
 
-    /// Records that the tables of `version` were sent; `part` is the number of the set that changes the node's
-    /// networks, if any.
-    pub(super) fn record_sent(&mut self, version: u64, part: Option<u64>) {
-        if let Some(part) = part.filter(|_| self.acknowledges) {
+    /// Records that the tables of `version` were sent. `set_number` is the number of the assignment set that changes the node's networks,
+    /// if any.
+    pub(super) fn record_sent(&mut self, version: u64, set_number: Option<u64>) {
+        if let Some(set_number) = set_number.filter(|_| self.acknowledges) {
             let is_full = self.pending.len() >= PENDING_SETS_MAX;
             match self.pending.back_mut().filter(|_| is_full) {
-                Some(last) => last.1 = part,
-                None => self.pending.push_back((self.sent_version, part)),
+                Some(last) => last.1 = set_number,
+                None => self.pending.push_back((self.sent_version, set_number)),
             }
         }
         self.sent_version = version;
     }
 
     /// Records that the node has applied this set and all earlier ones.
-    pub(super) fn record_applied(&mut self, part: u64) {
+    pub(super) fn record_applied(&mut self, set_number: u64) {
         self.hangs = false;
-        while self.pending.front().is_some_and(|(_, first)| *first <= part) {
+        while self.pending.front().is_some_and(|(_, oldest_set)| *oldest_set <= set_number) {
             self.pending.pop_front();
         }
     }
 
     /// Whether the node has applied, or at least been sent, the tables of `version`.
     fn has_applied_version(&self, version: u64) -> bool {
-        self.sent_version >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
+        self.sent_version >= version
+            && self.pending.front().is_none_or(|(applied_version, _)| *applied_version >= version)
     }
 }
 
@@ -82,7 +83,7 @@ async fn wait_for_applied_version(
         biased;
         _ = applied_or_hung => {}
         () = timeout => {
-            // A node with nothing pending would send no acknowledgement to clear the flag.
+            // Mark the node as hung only if a set is pending. Otherwise it would send no acknowledgement to clear the flag.
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
     }
@@ -100,13 +101,13 @@ impl Shared {
 
     async fn wait_for_acknowledgements(&self, task: &Task) -> bool {
         let version = self.store.view().version();
-        let mut newest = self.tables.subscribe();
+        let mut tables_receiver = self.tables.subscribe();
         let Ok(tables) =
-            newest.wait_for(|tables| tables.view().version() >= version).await.map(|tables| tables.clone())
+            tables_receiver.wait_for(|tables| tables.view().version() >= version).await.map(|tables| tables.clone())
         else {
             return true;
         };
-        let (mut unsure, mut waiting, mut proxies) = (false, Vec::new(), Vec::new());
+        let (mut is_unconfirmed, mut balancer_waits, mut proxies) = (false, Vec::new(), Vec::new());
         for network in &task.networks {
             let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
@@ -115,7 +116,7 @@ impl Shared {
                     continue;
                 }
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
-                unsure |= !session.progress.borrow().acknowledges;
+                is_unconfirmed |= !session.progress.borrow().acknowledges;
                 let acknowledged = async move {
                     let timeout = self.env.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
@@ -126,11 +127,11 @@ impl Shared {
                         () = session.ended.cancelled() => true,
                     }
                 };
-                waiting.push(acknowledged);
+                balancer_waits.push(acknowledged);
             }
         }
-        let (balancers, proxies) = tokio::join!(join_all(waiting), join_all(proxies));
-        balancers.contains(&false) || proxies.contains(&false) || unsure
+        let (balancers, proxies) = tokio::join!(join_all(balancer_waits), join_all(proxies));
+        balancers.contains(&false) || proxies.contains(&false) || is_unconfirmed
     }
 
     /// Whether a node with a proxy applies the tables of `version`, or is marked as down, in time. The end of a session does

@@ -19,7 +19,7 @@ impl Shared {
     /// might retry only after it has been marked down.
     ///
     /// # Errors
-    /// If that session lasts longer than one with a dead connection could.
+    /// The session from the other address lasts longer than one with a dead connection could.
     pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
         let (clock, timing) = (&self.env.clock, self.timing);
         let deadline = clock.instant()
@@ -38,16 +38,16 @@ impl Shared {
         Ok(())
     }
 
-    /// The address of a conflicting session, if any. A manager that calls from its Raft address is the original,
-    /// whichever came first.
+    /// The address of a conflicting session, if any. A manager that calls from its Raft address counts as the original node, even if its
+    /// clone registered first.
     fn conflicting_session_address(&self, caller: &Caller) -> Option<String> {
         let view = self.store.view();
         let node = view.nodes().get(&caller.node_id)?;
         let ip = caller.addr?.ip().to_canonical();
-        let from = node.display_address(ip);
-        let member = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
-        let is_known =
-            node.status.addr.parse::<IpAddr>().ok() == Some(from) || member.is_some_and(|addr| addr.ip() == from);
+        let source_address = node.display_address(ip);
+        let raft_address = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
+        let is_known = node.status.addr.parse::<IpAddr>().ok() == Some(source_address)
+            || raft_address.is_some_and(|addr| addr.ip() == source_address);
         (!is_known && self.sessions.has_session_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
     }
 }

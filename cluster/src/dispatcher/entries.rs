@@ -22,11 +22,11 @@ const NAME_BYTES_MAX: usize = 253;
 /// The entries of those `objects` that exist in `view`.
 pub(super) fn build_network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
     let mut entries = EntriesBuilder { view, all: Assignments::new() };
-    objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|found| entries.add_service(found));
-    objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|found| entries.add_node(found));
-    objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|found| entries.add_task(found));
+    objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|object| entries.add_service(object));
+    objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|object| entries.add_node(object));
+    objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|object| entries.add_task(object));
     let attachments = objects.attachments.iter().filter_map(|id| view.attachments().get(id));
-    attachments.for_each(|found| entries.add_attachment(found));
+    attachments.for_each(|object| entries.add_attachment(object));
     entries.all
 }
 
@@ -113,7 +113,7 @@ impl EntriesBuilder<'_> {
             let vip = endpoint.virtual_ip_on(network);
             vip.filter(|_| endpoint.mode == EndpointMode::Vip).map(strip_prefix_len).unwrap_or_default()
         };
-        let mut add = |network: &NetworkId, aliases: Vec<String>, ports| {
+        let mut add_entry = |network: &NetworkId, aliases: Vec<String>, ports| {
             let entry = NetworkService {
                 network_id: network.clone(),
                 service_id: service.id.clone(),
@@ -127,7 +127,7 @@ impl EntriesBuilder<'_> {
             self.insert_assignment(Assignment::Service(Arc::new(entry)));
         };
         for network in networks {
-            add(&network.target, network.aliases.clone(), Vec::new());
+            add_entry(&network.target, network.aliases.clone(), Vec::new());
         }
         // Without virtual IPs, only the update state shows that tasks may still serve on a network that the service has left.
         let is_completed = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
@@ -137,18 +137,19 @@ impl EntriesBuilder<'_> {
             .flat_map(|spec| &spec.task.networks)
             .filter(|network| !service.is_attached_to_network(&network.target))
         {
-            add(&network.target, network.aliases.clone(), Vec::new());
+            add_entry(&network.target, network.aliases.clone(), Vec::new());
         }
         // A rolled-back service keeps the virtual IPs of its update until it gets new ones. They forward to no ports.
         for vip in &endpoint.virtual_ips {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
-                add(&vip.network_id, Vec::new(), ports.collect());
+                add_entry(&vip.network_id, Vec::new(), ports.collect());
             } else if !service.is_attached_to_network(&vip.network_id) {
                 // Tasks that the update has not replaced yet still serve on this network.
-                let mut before = service.previous_spec.iter().flat_map(|spec| &spec.task.networks);
-                let aliases = before.find(|network| network.target == vip.network_id).map(|it| it.aliases.clone());
-                add(&vip.network_id, aliases.unwrap_or_default(), Vec::new());
+                let mut previous_networks = service.previous_spec.iter().flat_map(|spec| &spec.task.networks);
+                let aliases =
+                    previous_networks.find(|network| network.target == vip.network_id).map(|it| it.aliases.clone());
+                add_entry(&vip.network_id, aliases.unwrap_or_default(), Vec::new());
             }
         }
     }
@@ -195,9 +196,9 @@ impl EntriesBuilder<'_> {
 
     /// The task's port for each target port of routes, if proxies reach it on this network.
     fn route_ports(&self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
-        let (view, open) = (self.view, &task.endpoint.route_ports);
+        let (view, task_ports) = (self.view, &task.endpoint.route_ports);
         let is_ingress = || view.networks().get(network).is_some_and(|network| network.spec.ingress);
-        if open.is_empty() || !is_ingress() || !view.node_of(task).is_some_and(Node::supports_routes) {
+        if task_ports.is_empty() || !is_ingress() || !view.node_of(task).is_some_and(Node::supports_routes) {
             return BTreeMap::new();
         }
         let Some(service) = view.services().get(&task.service_id) else { return BTreeMap::new() };

@@ -25,9 +25,9 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 impl Shared {
     /// Runs `work` on the blocking pool; `None` if the runtime shuts down.
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let done = self.env.run_blocking(work).await;
-        let failed = "cannot compute the assignments for the nodes";
-        done.inspect_err(|error| tracing::error!(%error, "{failed}")).ok()
+        let result = self.env.run_blocking(work).await;
+        let failure_message = "cannot compute the assignments for the nodes";
+        result.inspect_err(|error| tracing::error!(%error, "{failure_message}")).ok()
     }
 
     /// Keeps the tables at the newest view and wakes the affected sessions, for as long as it is polled.
@@ -37,10 +37,10 @@ impl Shared {
         let Some(mut directory) = self.run_blocking(|| Directory::new(view)).await else { return };
         self.tables.send_replace(Arc::new(directory.tables()));
         self.sessions.notify_affected_sessions(&AffectedNodes::All);
-        let (clock, mut pacing) = (&self.env.clock, Debouncer::default());
+        let (clock, mut debouncer) = (&self.env.clock, Debouncer::default());
         while watch.changed().await.is_ok() {
-            let wait = pacing.next_batch_delay(&watch.borrow(), clock.instant());
-            clock.sleep(wait).await;
+            let delay = debouncer.next_batch_delay(&watch.borrow(), clock.instant());
+            clock.sleep(delay).await;
             let view = watch.borrow_and_update().clone();
             let advanced = self.run_blocking(move || {
                 let affected = directory.advance_to_view(view);
@@ -100,9 +100,9 @@ impl SessionSnapshot {
         node.description = None;
         node.status = None;
         node.authority = None;
-        let carried =
+        let attached_networks =
             object.attachments.iter().filter_map(|attachment| tables.view().networks().get(&attachment.network_id));
-        let encrypts = carried.into_iter().any(|network| network.is_encrypted());
+        let encrypts = attached_networks.into_iter().any(|network| network.is_encrypted());
         Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_usage_watched }
     }
 
@@ -120,20 +120,20 @@ impl SessionSnapshot {
     }
 
     fn message(&self, session: &Session) -> SessionMessage {
-        let common = self.common.as_ref().clone();
+        let settings = self.common.as_ref().clone();
         SessionMessage {
             session_id: session.id.clone(),
             node: Some(self.node.clone()),
-            managers: common.managers,
-            root_ca_pem: common.root_ca_pem,
-            data_path_port: common.data_path_port,
-            signer: common.signer,
-            keeps_source: common.keeps_source,
-            underlay_mtu: common.underlay_mtu,
-            untranslated: common.untranslated,
-            network_keys: if self.encrypts { common.network_keys } else { Vec::new() },
+            managers: settings.managers,
+            root_ca_pem: settings.root_ca_pem,
+            data_path_port: settings.data_path_port,
+            signer: settings.signer,
+            keeps_source: settings.keeps_source,
+            underlay_mtu: settings.underlay_mtu,
+            untranslated: settings.untranslated,
+            network_keys: if self.encrypts { settings.network_keys } else { Vec::new() },
             is_looked_at: self.is_usage_watched,
-            is_alone: common.is_alone,
+            is_alone: settings.is_alone,
         }
     }
 }
@@ -147,7 +147,7 @@ pub(super) async fn stream_session_messages(
     sender: Sender<SessionMessage>,
 ) {
     let (mut updates, mut usage_watchers) = (session.updates.subscribe(), shared.usage_hub.watch_subscriber_count());
-    let mut last: Option<SessionSnapshot> = None;
+    let mut last_sent: Option<SessionSnapshot> = None;
     while let Some(tables) = shared.wait_for_tables_version(version, session, &sender).await {
         let Some(node) = tables.view().nodes().get(node_id) else {
             shared.sessions.remove_node_session(node_id);
@@ -156,13 +156,13 @@ pub(super) async fn stream_session_messages(
             return;
         };
         let is_usage_watched = *usage_watchers.borrow_and_update() > 0;
-        if !last.as_ref().is_some_and(|last| last.is_up_to_date(&tables, node, is_usage_watched)) {
+        if !last_sent.as_ref().is_some_and(|last_sent| last_sent.is_up_to_date(&tables, node, is_usage_watched)) {
             let snapshot = SessionSnapshot::new(&tables, node, is_usage_watched);
-            let has_changed = !last.as_ref().is_some_and(|last| last.has_same_content(&snapshot));
+            let has_changed = !last_sent.as_ref().is_some_and(|last_sent| last_sent.has_same_content(&snapshot));
             if has_changed && sender.send(Ok(snapshot.message(session))).await.is_err() {
                 return;
             }
-            last = Some(snapshot);
+            last_sent = Some(snapshot);
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
@@ -224,8 +224,8 @@ fn message(
     session: &Session,
 ) -> Option<SplicedAssignments> {
     let update = sent.compute_next_update(tables, node_id);
-    let part = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent.sequence);
-    session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), part));
+    let set_number = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent.sequence);
+    session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), set_number));
     let update = update?;
     log_sent_tasks(&update.batch);
     Some(update.into())

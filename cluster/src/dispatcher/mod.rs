@@ -143,24 +143,23 @@ impl Dispatcher {
         self.shared.loads.snapshot()
     }
 
-    /// Watches heartbeats and commits the nodes' reports until `stop`. `fallen` yields the previous leader once it is
-    /// known to be unreachable: that node gets no grace period, unlike the others, which have to find this leader
-    /// first.
-    pub(crate) async fn run(&self, fallen: impl Future<Output = Option<NodeId>>) {
+    /// Watches heartbeats and commits the nodes' reports until `stop`. `unreachable_leader` yields the previous leader once it is known to
+    /// be unreachable. That node gets no grace period, unlike the others, which have to find this leader first.
+    pub(crate) async fn run(&self, unreachable_leader: impl Future<Output = Option<NodeId>>) {
         let shared = &self.shared;
-        let minding = async {
+        let monitor_nodes = async {
             let restarting = shared.require_nodes_to_reregister().await;
-            let missing = async {
-                if let Some(node) = fallen.await.filter(|node| !restarting.contains(node)) {
+            let expire_previous_leader = async {
+                if let Some(node) = unreachable_leader.await.filter(|node| !restarting.contains(node)) {
                     shared.sessions.expire_unregistered_node(&node);
                     shared.expire_silent_nodes().await;
                 }
             };
-            tokio::join!(missing, shared.watch_heartbeats());
+            tokio::join!(expire_previous_leader, shared.watch_heartbeats());
         };
         tokio::select! {
             () = shared.stop.cancelled() => {}
-            () = minding => {}
+            () = monitor_nodes => {}
             () = shared.run_stall_detector() => {}
             () = shared.nodes.run_commit_loop(shared.store.as_ref()) => {}
             () = shared.commit_task_status_reports() => {}
@@ -175,8 +174,9 @@ impl Dispatcher {
 impl Shared {
     /// The time between two heartbeats of a node.
     fn heartbeat_period(&self) -> Duration {
-        let set = self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat_period(cluster));
-        self.timing.scale_duration(set)
+        let configured_period =
+            self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat_period(cluster));
+        self.timing.scale_duration(configured_period)
     }
 
     /// Another live node with the data path address that this one claims. A silent one may be the same host, which has
@@ -198,12 +198,12 @@ impl Shared {
         let view = self.store.view();
         let restarting = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
         let restarting = restarting.map(|node| node.id.clone()).collect();
-        let alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
-        let ids: Vec<NodeId> = view.nodes().values().filter(alive).map(|node| node.id.clone()).collect();
+        let is_alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
+        let ids: Vec<NodeId> = view.nodes().values().filter(is_alive).map(|node| node.id.clone()).collect();
         self.sessions.await_node_registration(ids.iter(), self.heartbeat_period());
         let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.update_nodes(ids, move |node| {
+        let mark_unknown = self.nodes.update_nodes(ids, move |node| {
             if !sessions.has_session(&node.id) && node.status.state == NodeState::Ready {
                 set_node_state(
                     node,
@@ -213,7 +213,7 @@ impl Shared {
                 );
             }
         });
-        if let Err(error) = doubted.await {
+        if let Err(error) = mark_unknown.await {
             tracing::debug!(
                 error = crate::error::format_error_chain(&error),
                 "cannot set the status of nodes to unknown"
@@ -234,19 +234,19 @@ impl Shared {
     async fn watch_heartbeats(&self) {
         let clock = self.env.clock.as_ref();
         loop {
-            let next = crate::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
+            let next_deadline = crate::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
             clock
-                .sleep(
-                    next.map_or(TICK_INTERVAL, |at| at.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)),
-                )
+                .sleep(next_deadline.map_or(TICK_INTERVAL, |deadline| {
+                    deadline.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)
+                }))
                 .await;
         }
     }
 
     /// Marks the nodes whose heartbeats have timed out. Returns the next deadline.
     async fn expire_silent_nodes(&self) -> Option<Instant> {
-        let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
-        let expired = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), managers > 2);
+        let manager_count = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
+        let expired = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), manager_count > 2);
         if !expired.doubted.is_empty() {
             self.mark_nodes_unknown(&expired.doubted).await;
         }
@@ -266,12 +266,12 @@ impl Shared {
         );
         let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.update_nodes(silent.to_vec(), move |node| {
+        let mark_unknown = self.nodes.update_nodes(silent.to_vec(), move |node| {
             if sessions.is_node_suspected_down(&node.id) {
                 set_node_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
             }
         });
-        if let Err(error) = doubted.await {
+        if let Err(error) = mark_unknown.await {
             tracing::debug!(
                 error = crate::error::format_error_chain(&error),
                 "cannot set the status of nodes to unknown"
@@ -289,12 +289,12 @@ impl Shared {
         }
         let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
-        let changed = self.nodes.update_nodes(expired.to_vec(), move |node| {
+        let node_update = self.nodes.update_nodes(expired.to_vec(), move |node| {
             if !sessions.has_session(&node.id) {
                 set_node_state(node, NodeState::Down, "heartbeat failure", now_ns);
             }
         });
-        match changed.await {
+        match node_update.await {
             Ok(()) => {
                 let view = self.store.view();
                 for id in expired {
@@ -325,24 +325,24 @@ impl Shared {
     ) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
-        let is_doubted = node.status.state != NodeState::Ready;
+        let is_not_ready = node.status.state != NodeState::Ready;
         let network_report = network_report.filter(fits_size_limit);
         // Network reports are stored only once every manager supports them.
         let changed_report = network_report
             .filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_same_network_report(report));
-        if !is_doubted && changed_report.is_none() && node.has_equivalent_status_message(&message) {
+        if !is_not_ready && changed_report.is_none() && node.has_equivalent_status_message(&message) {
             return Ok(());
         }
         let now_ns = self.env.clock.now_ns();
-        let changed = self.nodes.update_nodes(vec![id.clone()], move |node| {
+        let node_update = self.nodes.update_nodes(vec![id.clone()], move |node| {
             // A registration that found the node Ready wrote nothing, so it did not cancel a new leader's pending change to Unknown.
             set_node_state(node, NodeState::Ready, &message, now_ns);
             if changed_report.is_some() {
                 node.network_report.clone_from(&changed_report);
             }
         });
-        match changed.await {
-            Err(error) if is_doubted => Err(Status::unavailable(error.to_string())),
+        match node_update.await {
+            Err(error) if is_not_ready => Err(Status::unavailable(error.to_string())),
             Err(error) => {
                 tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "a network report is not stored");
                 Ok(())
@@ -370,11 +370,11 @@ impl Shared {
     }
 
     async fn commit_task_status_reports(&self) {
-        let (clock, mut pacing) = (&self.env.clock, Debouncer::default());
+        let (clock, mut debouncer) = (&self.env.clock, Debouncer::default());
         loop {
             self.reports.arrived.notified().await;
-            let wait = pacing.delay_for_reports(&self.store.view(), clock.instant());
-            clock.sleep(wait).await;
+            let delay = debouncer.delay_for_reports(&self.store.view(), clock.instant());
+            clock.sleep(delay).await;
             self.reports.commit_pending_reports(self.store.as_ref(), self.env.clock.as_ref()).await;
         }
     }
@@ -443,8 +443,8 @@ fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> Conne
 /// The kernel allows any bytes in a host name, and Docker's clients print it as it is. Refusing the node would stop its tasks.
 fn printable_hostname(reported: &str) -> String {
     const DNS_NAME_MAX: usize = 253;
-    let printable = |c: char| if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() { c } else { '?' };
-    reported.chars().take(DNS_NAME_MAX).map(printable).collect()
+    let to_printable = |c: char| if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() { c } else { '?' };
+    reported.chars().take(DNS_NAME_MAX).map(to_printable).collect()
 }
 
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -532,14 +532,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let (sender, receiver) = mpsc::channel(STREAM_DEPTH);
         let span = session.span(&caller.node_id);
         let shared = self.shared.clone();
-        let sending = async move {
+        let send_messages = async move {
             feeds::stream_session_messages(&shared, &caller.node_id, &session, version, sender).await;
             if !session.ended.is_cancelled() {
                 let timeout = shared.timing.node_reconnect_timeout();
                 shared.sessions.mark_disconnected(&caller.node_id, &session.id, timeout);
             }
         };
-        self.shared.streams.spawn(sending.instrument(span));
+        self.shared.streams.spawn(send_messages.instrument(span));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -548,7 +548,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let period = self.shared.heartbeat_period();
         let HeartbeatRequest {
             session_id,
-            returns,
+            returns: is_restarting,
             network_report,
             usage,
             busy_quarters,
@@ -556,9 +556,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             restart_pending,
             health,
         } = request.into_inner();
-        let session = self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, returns, period)?;
+        let session =
+            self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, is_restarting, period)?;
         let store = self.shared.store.as_ref();
-        if store.level() > session.level && !returns {
+        if store.level() > session.level && !is_restarting {
             // The fields that the older schema dropped from the node's registration can be stored now.
             return Err(Status::failed_precondition(
                 "all managers have been upgraded since this node registered: register again",
@@ -567,7 +568,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let view = store.view();
         self.shared.usages.record(&view, &caller.node_id, usage);
         self.shared.loads.record(&view, &caller.node_id, busy_quarters);
-        if !returns {
+        if !is_restarting {
             self.shared.node_reports.record(&caller.node_id, health, self.shared.env.clock.now_ns());
         }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
@@ -576,12 +577,12 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             false => Node::disk_error_message(&disk_error),
         };
         self.shared.record_heartbeat(&caller.node_id, network_report, message).await?;
-        if returns {
+        if is_restarting {
             self.shared.record_agent_restart(&caller.node_id).await;
         }
         // Add jitter, or all nodes would send heartbeats at once after a leader change.
-        let next = period.mul_f64(self.shared.env.chance.within(0.9..1.1));
-        Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next), measured_tasks }))
+        let next_period = period.mul_f64(self.shared.env.chance.within(0.9..1.1));
+        Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next_period), measured_tasks }))
     }
 
     async fn assignments(
@@ -593,8 +594,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let (sender, receiver) = mpsc::channel(STREAM_DEPTH);
         let span = session.span(&caller.node_id);
         let version = self.shared.store.view().version();
-        let sending = feeds::send_assignments(self.shared.clone(), caller.node_id, session, version, sender);
-        self.shared.streams.spawn(sending.instrument(span));
+        let send_task = feeds::send_assignments(self.shared.clone(), caller.node_id, session, version, sender);
+        self.shared.streams.spawn(send_task.instrument(span));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -613,10 +614,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let reports = self.shared.validate_task_status_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {
             let committed = self.shared.reports.enqueue_reports(reports);
-            let not_leading = || Status::unavailable("this manager lost leadership");
+            let not_leader_error = || Status::unavailable("this manager lost leadership");
             tokio::select! {
-                () = self.shared.stop.cancelled() => return Err(not_leading()),
-                outcome = committed => outcome.map_err(|_| not_leading())??,
+                () = self.shared.stop.cancelled() => return Err(not_leader_error()),
+                outcome = committed => outcome.map_err(|_| not_leader_error())??,
             }
         }
         Ok(Response::new(UpdateTaskStatusResponse {}))
@@ -639,14 +640,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = authenticated_caller(&request)?;
         let DrainedRequest { session_id, task_id } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
-        let unsure = match self.shared.store.view().tasks().get(task_id.as_str()) {
+        let is_unconfirmed = match self.shared.store.view().tasks().get(task_id.as_str()) {
             Some(task) if task.node_id != caller.node_id => {
                 return Err(self.shared.reject_foreign_task(&caller.node_id, &task_id));
             }
             Some(task) => self.shared.wait_for_task_drained(task).await,
             None => false,
         };
-        Ok(Response::new(DrainedResponse { unsure }))
+        Ok(Response::new(DrainedResponse { unsure: is_unconfirmed }))
     }
 
     async fn tell_usage(&self, request: Request<TellUsageRequest>) -> Result<Response<TellUsageResponse>, Status> {
@@ -661,10 +662,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = authenticated_caller(&request)?;
         self.shared.sessions.remove_node_session(&caller.node_id);
         let now_ns = self.shared.env.clock.now_ns();
-        let changed = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
+        let node_update = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
             set_node_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
         });
-        changed.await.map_err(|error| Status::unavailable(error.to_string()))?;
+        node_update.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, "node left");
         Ok(Response::new(SignOffResponse {}))
     }

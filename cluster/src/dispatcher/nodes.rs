@@ -62,9 +62,9 @@ impl NodeChanges {
                 self.arrived.notified().await;
                 continue;
             }
-            let refused = commit_node_changes(store, &requests).await;
+            let errors_by_node = commit_node_changes(store, &requests).await;
             for Request { nodes, reply, .. } in requests {
-                let error = nodes.iter().find_map(|id| refused.get(id)).cloned();
+                let error = nodes.iter().find_map(|id| errors_by_node.get(id)).cloned();
                 // A caller that no longer listens will retry.
                 let _ = reply.send(error.map_or(Ok(()), Err));
             }
@@ -83,7 +83,7 @@ async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMa
     for request in requests {
         request.nodes.iter().for_each(|id| remaining.entry(id).or_default().push(&request.change));
     }
-    let mut refused = BTreeMap::new();
+    let mut errors_by_node = BTreeMap::new();
     loop {
         let view = store.view();
         let changed = remaining.iter().filter_map(|(id, changes)| {
@@ -94,22 +94,22 @@ async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMa
         });
         let (ids, changed): (Vec<&NodeId>, Vec<Node>) = changed.unzip();
         let units = changed.into_iter().map(|node| vec![update(node)]);
-        let Some(part) = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else {
-            return refused;
+        let Some(transaction) = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else {
+            return errors_by_node;
         };
-        let ids = ids.into_iter().take(part.units);
-        match store.propose(part.actions).await {
+        let ids = ids.into_iter().take(transaction.units);
+        match store.propose(transaction.actions).await {
             Ok(_) => ids.for_each(|id| _ = remaining.remove(id)),
             Err(ProposeError::Conflict(_)) => {}
-            Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) if part.units == 1 => {
+            Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) if transaction.units == 1 => {
                 for id in ids {
                     remaining.remove(id);
-                    refused.insert(id.clone(), error.clone());
+                    errors_by_node.insert(id.clone(), error.clone());
                 }
             }
             Err(error) => {
-                refused.extend(remaining.into_keys().map(|id| (id.clone(), error.clone())));
-                return refused;
+                errors_by_node.extend(remaining.into_keys().map(|id| (id.clone(), error.clone())));
+                return errors_by_node;
             }
         }
     }

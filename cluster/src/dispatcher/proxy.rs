@@ -26,13 +26,13 @@ pub(super) struct ProxyConfig {
     resolver: RouteResolver,
     resolved: Arc<Resolved>,
     options: ProxyOptions,
-    /// By secret name.
+    /// The users for basic authentication, by secret name.
     users: Cache<Blob, Result<Redacted, String>>,
-    /// By secret name.
+    /// The CA certificates for connections to tasks, by secret name.
     roots: Cache<Blob, Result<String, String>>,
-    /// By host.
+    /// The certificates that come from secrets, by host.
     from_secrets: Cache<Blob, Option<Arc<Entry>>>,
-    /// By host.
+    /// The issued certificates and their challenges, by host.
     issued: Cache<RouteCertificate, Vec<Arc<Entry>>>,
 }
 
@@ -57,8 +57,10 @@ impl ProxyConfig {
             return None;
         }
         self.options = view.proxy_options().clone();
-        // The control API has validated them.
-        let settings = spec.settings().and_then(|rest| Ok(Settings { front: self.options.front_settings()?, ..rest }));
+        // The control API has already validated the settings.
+        let settings = spec
+            .settings()
+            .and_then(|base_settings| Ok(Settings { front: self.options.front_settings()?, ..base_settings }));
         let mut entries = Vec::from_iter(settings.map(|settings| Arc::new(Entry::Settings(settings))));
         entries.extend(self.fallback_entry(view));
         entries
@@ -160,9 +162,10 @@ impl Proxies for Dispatcher {
     /// A hung node is skipped after the drain timeout, so that it cannot block all renewals.
     async fn wait_applied(&self, version: u64) {
         let shared = &self.shared;
-        let mut newest = shared.tables.subscribe();
-        // The sender is in `shared`.
-        while let Ok(tables) = newest.wait_for(|it| it.view().version() >= version).await.map(|it| it.clone()) {
+        let mut tables_receiver = shared.tables.subscribe();
+        // The wait cannot fail, because `shared` holds the channel's sender.
+        while let Ok(tables) = tables_receiver.wait_for(|it| it.view().version() >= version).await.map(|it| it.clone())
+        {
             // Sessions are woken only by changes that affect them, so they may never reach the store's version.
             let proxies = tables.proxy_nodes().iter().filter_map(|node| {
                 let version = tables.proxy_table(node)?.version();

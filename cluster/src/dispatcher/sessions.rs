@@ -20,9 +20,8 @@ use crate::transport::ConnectionLiveness;
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// The number of heartbeat periods that may be missed after a leader change.
 const MISSED_BY_NEW_LEADER: u32 = 6;
-/// Up to half of all nodes, and always one, may be declared dead at once. If more are silent, this manager's own
-/// network may be at fault: nodes are then marked down only after as long as a new leader would wait, at most one in
-/// this many at a time.
+/// Up to half of all nodes, and always at least one, may be marked down at once. If more are silent, this manager's own network may be at
+/// fault. Nodes are then marked down only after a new leader's grace period, and at most `1 / MASS_FAILURE_STEPS` of them at a time.
 const MASS_FAILURE_STEPS: usize = 10;
 /// In small swarms this many nodes may fail together, given evidence that this manager's own network works.
 const SMALL_FAILURE_MAX: usize = 4;
@@ -43,7 +42,7 @@ pub(super) struct Session {
     pub ended: CancellationToken,
     /// Notifies the session's streams of updates for the node.
     pub updates: watch::Sender<()>,
-    /// How much of what was sent the node has applied.
+    /// The node's progress in applying the assignments sent to it.
     pub progress: watch::Sender<ApplyProgress>,
     /// The state schema version that the node's registration could write.
     pub level: u32,
@@ -95,7 +94,7 @@ struct Entry {
     line: ConnectionLiveness,
     /// The source address of its registration. The store gets it later, if at all.
     from: Option<IpAddr>,
-    /// Since when it has timed out without being marked down, because too many others are silent.
+    /// Since when the node has been timed out without being marked down, because too many other nodes are silent.
     doubted: Option<Instant>,
     /// When the node was declared down, while that still counts as recent.
     declared_down_at: Option<Instant>,
@@ -112,7 +111,7 @@ impl Entry {
         self.session.is_some() || self.sign.is_some() || self.declared_down_at.is_some()
     }
 
-    /// Until when it is presumed alive; `None` if it is not, or no heartbeat is expected.
+    /// Until when the node is presumed alive; `None` if it is not presumed alive, or no heartbeat is expected.
     fn deadline(&self) -> Option<Instant> {
         [self.sign.map(LastHeartbeat::expiry_time), self.lost].into_iter().flatten().min()
     }
@@ -123,7 +122,7 @@ impl Entry {
         let is_idle = || last_seen().is_some_and(|last| now.saturating_duration_since(last) > idle_timeout);
         self.lost.is_some()
             || self.declared_down_at.is_some()
-            || self.sign.is_some_and(|sign| sign.is_late(now))
+            || self.sign.is_some_and(|heartbeat| heartbeat.is_late(now))
             || is_idle()
     }
 
@@ -193,8 +192,8 @@ fn invalid_session_error() -> Status {
 impl Sessions {
     /// Creates an empty session table.
     pub(super) fn new(env: AgentEnv, timing: Timing) -> Self {
-        let turned = Mutex::new(env.clock.instant());
-        Self { env, timing, nodes: Mutex::default(), turned }
+        let last_tick = Mutex::new(env.clock.instant());
+        Self { env, timing, nodes: Mutex::default(), turned: last_tick }
     }
 
     fn now(&self) -> Instant {
@@ -227,7 +226,11 @@ impl Sessions {
         self.with_entries(|nodes| {
             let entry = nodes.entry(node.clone()).or_default();
             (entry.lost, entry.returns) = (None, false);
-            while entry.registrations.front().is_some_and(|at| now.duration_since(*at) > RATE_WINDOW) {
+            while entry
+                .registrations
+                .front()
+                .is_some_and(|registered_at| now.duration_since(*registered_at) > RATE_WINDOW)
+            {
                 entry.registrations.pop_front();
             }
             if entry.registrations.len() >= REGISTRATIONS_MAX {
@@ -236,8 +239,8 @@ impl Sessions {
                 ));
             }
             entry.registrations.push_back(now);
-            if let Some(old) = entry.session.take() {
-                old.ended.cancel();
+            if let Some(previous_session) = entry.session.take() {
+                previous_session.ended.cancel();
             }
             let session = Session {
                 id: self.env.chance.id(),
@@ -279,7 +282,7 @@ impl Sessions {
         self.with_entries(|nodes| nodes.get(node).and_then(|entry| entry.session.clone()))
     }
 
-    /// Records a heartbeat; `returns` means that the agent is restarting. Returns the node's session.
+    /// Records a heartbeat, which may announce that the agent is restarting. Returns the node's session.
     ///
     /// # Errors
     /// If the session is not the node's: it has to register again.
@@ -287,14 +290,14 @@ impl Sessions {
         &self,
         node: &NodeId,
         session: &str,
-        returns: bool,
+        is_restarting: bool,
         period: Duration,
     ) -> Result<Session, Status> {
         self.with_entries(|nodes| {
             let entry = nodes.get_mut(node).ok_or_else(invalid_session_error)?;
             let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session_error)?;
             entry.record_heartbeat(self.now(), period);
-            entry.returns = returns;
+            entry.returns = is_restarting;
             Ok(session)
         })
     }
@@ -314,12 +317,12 @@ impl Sessions {
 
     /// Gives nodes a grace period to register with a new leader.
     pub(super) fn await_node_registration<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
-        let sign = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
+        let last_heartbeat = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
         self.with_entries(|nodes| {
             for id in ids {
                 let entry = nodes.entry(id.clone()).or_default();
                 if entry.session.is_none() {
-                    entry.sign = sign;
+                    entry.sign = last_heartbeat;
                 }
             }
         });
@@ -339,16 +342,17 @@ impl Sessions {
     /// restart.
     pub(super) fn compensate_for_process_stall(&self) {
         let now = self.now();
-        let last = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);
-        let away = now.saturating_duration_since(last);
-        if away > LATE_TICK_THRESHOLD {
+        let last_tick = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let gap = now.saturating_duration_since(last_tick);
+        if gap > LATE_TICK_THRESHOLD {
             let until = now + self.timing.node_reconnect_timeout();
-            let returns = |entry: &mut Entry| entry.lost.iter_mut().for_each(|lost| *lost = until.max(*lost));
-            self.with_entries(|nodes| nodes.values_mut().for_each(returns));
+            let extend_reconnect_deadline =
+                |entry: &mut Entry| entry.lost.iter_mut().for_each(|lost| *lost = until.max(*lost));
+            self.with_entries(|nodes| nodes.values_mut().for_each(extend_reconnect_deadline));
         }
-        if away > STALL_THRESHOLD {
-            let signs = |entry: &mut Entry| entry.sign.iter_mut().for_each(|sign| sign.at = now);
-            self.with_entries(|nodes| nodes.values_mut().for_each(signs));
+        if gap > STALL_THRESHOLD {
+            let reset_heartbeat = |entry: &mut Entry| entry.sign.iter_mut().for_each(|heartbeat| heartbeat.at = now);
+            self.with_entries(|nodes| nodes.values_mut().for_each(reset_heartbeat));
         }
     }
 
@@ -367,33 +371,37 @@ impl Sessions {
             let silent = count(&|entry| entry.has_missed_heartbeats(now, idle_limit));
             let vanished =
                 count(&|entry| entry.has_missed_heartbeats(now, idle_limit) && !entry.line.is_closed_by_peer());
-            let are_gone = SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure();
-            // A few are waited for as long as Docker does: moving their tasks costs less than the requests that they lose.
-            let are_few = silent <= SMALL_FAILURE_MAX;
+            let is_node_failure =
+                SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure();
+            // If only a few nodes are silent, wait no longer than Docker does. Rescheduling their tasks costs less than losing the requests
+            // sent to them.
+            let are_few_silent = silent <= SMALL_FAILURE_MAX;
             let mut budget = match count(&|entry| entry.declared_down_at.is_some()) {
-                _ if are_gone || are_few => usize::MAX,
+                _ if is_node_failure || are_few_silent => usize::MAX,
                 0 => (nodes.len() / MASS_FAILURE_STEPS).max(1),
                 _ => 0,
             };
-            if are_gone {
+            if is_node_failure {
                 // Each step declares down a fraction of the nodes that were tracked when the silence began.
                 nodes.retain(|_, entry| entry.is_tracked());
             }
-            let returned = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
+            let latest_registration = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
             let mut expired = ExpiredNodes::default();
             for (id, entry) in nodes.iter_mut() {
                 let Some(at) = entry.deadline() else { continue };
-                let deadline =
-                    entry.sign.map(|sign| if are_few { sign.expiry_time() } else { sign.mass_failure_deadline() });
+                let deadline = entry.sign.map(|heartbeat| {
+                    if are_few_silent { heartbeat.expiry_time() } else { heartbeat.mass_failure_deadline() }
+                });
                 let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
-                expired.next = [expired.next, deadline.filter(|at| are_few && *at > now)].into_iter().flatten().min();
+                expired.next =
+                    [expired.next, deadline.filter(|at| are_few_silent && *at > now)].into_iter().flatten().min();
                 if at > now {
                     expired.next = [expired.next, Some(at)].into_iter().flatten().min();
-                } else if are_gone && entry.doubted.is_some_and(|since| returned > Some(since)) {
+                } else if is_node_failure && entry.doubted.is_some_and(|since| latest_registration > Some(since)) {
                     // Other nodes have reconnected, so this one may too: give it a new timeout.
                     entry.restart_timeout(now, period);
                     expired.next = [expired.next, entry.deadline()].into_iter().flatten().min();
-                } else if budget > 0 && (are_gone || is_long_silent) {
+                } else if budget > 0 && (is_node_failure || is_long_silent) {
                     budget -= 1;
                     entry.mark_down(now);
                     expired.declared_down.push(id.clone());

@@ -12,7 +12,7 @@ use crate::store::{ProposeError, Store, View, batch_into_transactions, update};
 
 /// The maximum number of reports in one transaction.
 const BATCH: usize = 200;
-/// A volume is a directory, whose name cannot be longer.
+/// The longest volume name. A volume is a directory, so the file name limit applies.
 const VOLUME_NAME_BYTES_MAX: usize = 255;
 
 /// Reports that wait to be committed.
@@ -86,27 +86,27 @@ async fn commit_task_statuses(
 ) -> Result<(), Status> {
     let newest: Vec<(TaskId, TaskReport)> = newest.into_iter().collect();
     for chunk in newest.chunks(BATCH) {
-        let mut done = BTreeSet::new();
-        let changes = |view: &View, done: &BTreeSet<TaskId>| {
-            let changed =
+        let mut processed_ids = BTreeSet::new();
+        let pending_changes = |view: &View, processed_ids: &BTreeSet<TaskId>| {
+            let updated_task =
                 |(id, status): &(TaskId, TaskReport)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
-            let pending = chunk.iter().filter(|(id, _)| !done.contains(id));
-            pending.filter_map(changed).collect::<Vec<_>>()
+            let pending = chunk.iter().filter(|(id, _)| !processed_ids.contains(id));
+            pending.filter_map(updated_task).collect::<Vec<_>>()
         };
         loop {
-            let tasks = changes(&store.view(), &done);
+            let tasks = pending_changes(&store.view(), &processed_ids);
             let ids: Vec<TaskId> = tasks.iter().map(|task| task.id.clone()).collect();
-            let Some(first) = ids.first().cloned() else { break };
+            let Some(first_id) = ids.first().cloned() else { break };
             let units = tasks.into_iter().map(|task| vec![update(task)]);
             // Reports that do not fit are picked up by the next iteration.
-            let Some(part) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
-            match store.propose(part.actions).await {
+            let Some(transaction) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
+            match store.propose(transaction.actions).await {
                 // Mark them done: a field that is dropped for an older manager would otherwise look changed forever.
-                Ok(_) => done.extend(ids.into_iter().take(part.units)),
+                Ok(_) => processed_ids.extend(ids.into_iter().take(transaction.units)),
                 Err(ProposeError::Conflict(_)) => {}
-                Err(error @ ProposeError::TooLarge { .. }) if part.units == 1 => {
-                    tracing::error!(task.id = %first, error = crate::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
-                    done.insert(first);
+                Err(error @ ProposeError::TooLarge { .. }) if transaction.units == 1 => {
+                    tracing::error!(task.id = %first_id, error = crate::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
+                    processed_ids.insert(first_id);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }

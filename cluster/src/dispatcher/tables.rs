@@ -50,15 +50,19 @@ pub(crate) struct Table {
 struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
 impl DeltaCache {
-    fn get_or_encode_delta(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
+    fn get_or_encode_delta(
+        &self,
+        version: Option<u64>,
+        compute_changes: impl FnOnce() -> Vec<Change>,
+    ) -> EncodedChanges {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(cached) = lock().get(&version).and_then(Weak::upgrade) {
             return cached;
         }
-        let changes = find().into_iter().map(Into::into).collect();
-        let found = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
-        lock().insert(version, Arc::downgrade(&found));
-        found
+        let changes = compute_changes().into_iter().map(Into::into).collect();
+        let encoded = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
+        lock().insert(version, Arc::downgrade(&encoded));
+        encoded
     }
 }
 
@@ -68,7 +72,7 @@ impl Table {
         self.version
     }
 
-    /// An empty table. A table known from before `version` is a different one.
+    /// An empty table created at `version`. It is unrelated to any table that a node received before that version.
     fn new(version: u64) -> Self {
         Self { version, entries: OrdMap::new(), recent: ChangeLog::starting_after(version), steps: Arc::default() }
     }
@@ -89,14 +93,15 @@ impl Table {
     /// Replaces all entries; returns whether any changed.
     fn replace_entries(&mut self, entries: &Assignments, version: u64) -> bool {
         let removed: Vec<Key> = self.entries.keys().filter(|key| !entries.contains_key(key)).cloned().collect();
-        let all = removed.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
-        let changed: Vec<Key> =
-            all.filter(|(key, entry)| self.set_or_remove_entry(key, *entry)).map(|(key, _)| key.clone()).collect();
-        if changed.is_empty() {
+        let updates =
+            removed.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
+        let changed_keys: Vec<Key> =
+            updates.filter(|(key, entry)| self.set_or_remove_entry(key, *entry)).map(|(key, _)| key.clone()).collect();
+        if changed_keys.is_empty() {
             return false;
         }
         (self.version, self.steps) = (version, Arc::default());
-        self.recent.record_changed_keys(version, changed, entries.len().max(RECENT_MIN));
+        self.recent.record_changed_keys(version, changed_keys, entries.len().max(RECENT_MIN));
         true
     }
 
@@ -185,7 +190,7 @@ pub(crate) struct Tables {
     by_network: OrdMap<NetworkId, Table>,
     /// The proxies' configuration; `None` while the proxy is off.
     proxy: Option<Table>,
-    /// The nodes that receive it.
+    /// The nodes that receive the proxy configuration.
     proxy_nodes: OrdSet<NodeId>,
     /// The version in which each node's own assignments last changed.
     own: OrdMap<NodeId, u64>,
@@ -232,38 +237,39 @@ impl Tables {
         let node_assignments = tasks()
             .map(|task| Assignment::Task(task.clone()))
             .chain(tasks().flat_map(|task| secret_assignments_for_task(view, task)));
-        let mut all: Assignments = node_assignments.map(|assignment| (assignment.key(), assignment)).collect();
+        let mut assignments: Assignments = node_assignments.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
                 let assigned = to_assigned_network(network, strip_prefix_len(&attachment.address));
-                all.entry(Key::Network(network.id.clone())).or_insert(Assignment::Network(Arc::new(assigned)));
+                assignments.entry(Key::Network(network.id.clone())).or_insert(Assignment::Network(Arc::new(assigned)));
             }
         }
-        all
+        assignments
     }
 
     /// Updates the tables from the changed objects; returns the networks whose tables changed.
     fn update_tables(&mut self, before: &View, changed: &ChangedObjects) -> BTreeSet<NetworkId> {
         let version = self.view.version();
-        let (old, new) = (build_network_entries(before, changed), build_network_entries(&self.view, changed));
-        let keys: BTreeSet<&Key> = old.keys().chain(new.keys()).collect();
+        let (old_entries, new_entries) =
+            (build_network_entries(before, changed), build_network_entries(&self.view, changed));
+        let keys: BTreeSet<&Key> = old_entries.keys().chain(new_entries.keys()).collect();
         let mut by_network: BTreeMap<&NetworkId, Vec<&Key>> = BTreeMap::new();
         for key in keys {
             if let Key::Endpoint(network, _) | Key::Service(network, _) = key {
                 by_network.entry(network).or_default().push(key);
             }
         }
-        let mut different = BTreeSet::new();
+        let mut changed_networks = BTreeSet::new();
         for (network, keys) in by_network {
             let existing = self.by_network.get(network).cloned();
             let is_new = existing.is_none();
             let mut table = existing.unwrap_or_else(|| Table::new(version));
-            let set: Vec<Key> =
-                keys.into_iter().filter(|key| table.set_or_remove_entry(key, new.get(key))).cloned().collect();
-            if set.is_empty() {
+            let changed_keys: Vec<Key> =
+                keys.into_iter().filter(|key| table.set_or_remove_entry(key, new_entries.get(key))).cloned().collect();
+            if changed_keys.is_empty() {
                 continue;
             }
-            different.insert(network.clone());
+            changed_networks.insert(network.clone());
             if table.entries.is_empty() {
                 self.by_network.remove(network);
                 continue;
@@ -271,11 +277,11 @@ impl Tables {
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
                 let limit = table.entries.len().max(RECENT_MIN);
-                table.recent.record_changed_keys(version, set, limit);
+                table.recent.record_changed_keys(version, changed_keys, limit);
             }
             self.by_network.insert(network.clone(), table);
         }
-        different
+        changed_networks
     }
 }
 
@@ -301,9 +307,9 @@ impl Directory {
     /// Builds the tables and index from `view`.
     pub(crate) fn new(view: Arc<View>) -> Self {
         let mut directory = Self::default();
-        let everything = ChangedObjects::all(&view);
+        let all_objects = ChangedObjects::all(&view);
         directory.tables.base_version = view.version();
-        directory.apply_changes(view, everything);
+        directory.apply_changes(view, all_objects);
         directory
     }
 
@@ -328,37 +334,41 @@ impl Directory {
     }
 
     fn apply_changes(&mut self, view: Arc<View>, mut changed: ChangedObjects) -> AffectedNodes {
-        let before = std::mem::replace(&mut self.tables.view, view.clone());
-        self.index_tasks_by_secret(&before, &changed);
+        let previous_view = std::mem::replace(&mut self.tables.view, view.clone());
+        self.index_tasks_by_secret(&previous_view, &changed);
         let mut nodes = changed.nodes.clone();
         for id in &changed.tasks {
-            nodes
-                .extend(tasks_to_resend(before.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()));
+            nodes.extend(
+                tasks_to_resend(previous_view.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()),
+            );
         }
         for task in changed.blobs.iter().filter_map(|secret| self.users.get(secret)).flatten() {
             nodes.extend(view.tasks().get(task).map(|task| task.node_id.clone()));
         }
-        let is_manager = |view: &View, id: &NodeId| view.nodes().get(id).and_then(|node| node.manager_status.clone());
-        let other_managers = changed.nodes.iter().any(|id| is_manager(&before, id) != is_manager(&view, id));
-        let carriers = |networks: &BTreeSet<NetworkId>| {
-            let carriers = networks.iter().flat_map(|network| view.nodes_of_network(network));
-            carriers.map(|node| node.id.clone()).collect::<Vec<_>>()
+        let manager_status_of =
+            |view: &View, id: &NodeId| view.nodes().get(id).and_then(|node| node.manager_status.clone());
+        let other_managers =
+            changed.nodes.iter().any(|id| manager_status_of(&previous_view, id) != manager_status_of(&view, id));
+        let attached_nodes = |networks: &BTreeSet<NetworkId>| {
+            let attached_nodes = networks.iter().flat_map(|network| view.nodes_of_network(network));
+            attached_nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
         };
         let path_settings = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
             Some((requires_source_nat(node), node.description.as_ref().map(|description| description.underlay_mtu)))
         };
-        let paths_changed = changed.nodes.iter().any(|id| path_settings(&before, id) != path_settings(&view, id));
-        nodes.extend(carriers(&changed.networks));
+        let paths_changed =
+            changed.nodes.iter().any(|id| path_settings(&previous_view, id) != path_settings(&view, id));
+        nodes.extend(attached_nodes(&changed.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
-        include_objects_of_moved_nodes(&before, &view, &mut changed);
-        include_tasks_of_rerouted_services(&before, &view, &mut changed);
+        include_objects_of_moved_nodes(&previous_view, &view, &mut changed);
+        include_tasks_of_rerouted_services(&previous_view, &view, &mut changed);
         nodes.extend(self.update_proxy_table(&changed));
-        nodes.extend(carriers(&self.tables.update_tables(&before, &changed)));
+        nodes.extend(attached_nodes(&self.tables.update_tables(&previous_view, &changed)));
         if changed.cluster || other_managers || paths_changed {
-            let common = ClusterSettings::new(&view);
-            if *self.tables.common != common {
-                self.tables.common = Arc::new(common);
+            let settings = ClusterSettings::new(&view);
+            if *self.tables.common != settings {
+                self.tables.common = Arc::new(settings);
                 return AffectedNodes::All;
             }
         }
@@ -446,8 +456,8 @@ fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut Chan
     for id in &moved {
         changed.tasks.extend(view.tasks_of_node(id).map(|task| task.id.clone()));
     }
-    let theirs = view.attachments().values().filter(|attachment| moved.contains(&attachment.node_id));
-    changed.attachments.extend(theirs.map(|attachment| attachment.id.clone()));
+    let moved_attachments = view.attachments().values().filter(|attachment| moved.contains(&attachment.node_id));
+    changed.attachments.extend(moved_attachments.map(|attachment| attachment.id.clone()));
 }
 
 /// When a service's route ports or its spec change, marks its tasks as changed too: their endpoints map the
@@ -475,8 +485,8 @@ fn tasks_to_resend<'a>(
             && needed_secret_references(before).eq(needed_secret_references(after))
             && before.assignment_fields() == after.assignment_fields()
     });
-    let placed = move |task: &&Arc<Task>| !is_unchanged && !task.node_id.is_empty();
-    before.into_iter().chain(after).filter(placed)
+    let should_resend = move |task: &&Arc<Task>| !is_unchanged && !task.node_id.is_empty();
+    before.into_iter().chain(after).filter(should_resend)
 }
 
 /// The IDs and versions of a task's secrets, configs and registry credentials.
@@ -504,7 +514,7 @@ fn secret_assignments_for_task<'a>(view: &'a View, task: &'a Task) -> impl Itera
 fn to_assigned_network(network: &Network, lb_address: String) -> AssignedNetwork {
     let mut subnets = network.ipam.iter();
     let ipam = subnets.next().cloned().unwrap_or_default();
-    let with_length = |ipam: &IpamConfig| Some(format!("{}/{}", ipam.gateway, ipam.subnet.split_once('/')?.1));
+    let gateway_cidr = |ipam: &IpamConfig| Some(format!("{}/{}", ipam.gateway, ipam.subnet.split_once('/')?.1));
     AssignedNetwork {
         id: network.id.clone(),
         name: network.name().to_owned(),
@@ -518,7 +528,7 @@ fn to_assigned_network(network: &Network, lb_address: String) -> AssignedNetwork
         driver: if network.is_overlay() { String::new() } else { network.spec.driver.clone() },
         config_from: network.spec.config_from.clone(),
         ipv6_subnet: network.spec.ipv6_subnet.clone(),
-        more_subnets: subnets.filter_map(with_length).collect(),
+        more_subnets: subnets.filter_map(gateway_cidr).collect(),
     }
 }
 

@@ -33,8 +33,8 @@ impl Usages {
     }
 }
 
-/// Each node's last reported CPU load, in quarters of its CPUs. Reads copy nothing, because one is made for every
-/// service with tasks to schedule.
+/// Each node's last reported CPU load, in quarters of its CPUs. Reading does not copy the map, because it is read for every service with
+/// tasks to schedule.
 #[derive(Debug, Default)]
 pub(super) struct Loads(Mutex<Arc<BTreeMap<NodeId, u32>>>);
 
@@ -55,11 +55,11 @@ impl Loads {
 
 /// The tasks whose usage the node must report.
 pub(super) fn autoscaled_task_ids(view: &View, node: &NodeId) -> Vec<String> {
-    let follows = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
+    let is_autoscaled = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
     if view.services_in_group(&ServiceGroup::Autoscaled).next().is_none() {
         return Vec::new();
     }
-    let tasks = view.tasks_of_node(node).filter(|task| task.is_running_as_desired() && follows(&task.service_id));
+    let tasks = view.tasks_of_node(node).filter(|task| task.is_running_as_desired() && is_autoscaled(&task.service_id));
     tasks.map(|task| task.id.to_string()).collect()
 }
 
@@ -67,16 +67,16 @@ impl Shared {
     /// Scales autoscaled services to their load, until this manager loses leadership.
     pub(super) async fn run_autoscaler(&self) {
         loop {
-            let pause: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;
-            self.env.clock.sleep(pause).await;
+            let interval: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;
+            self.env.clock.sleep(interval).await;
             let usages = self.usages.take();
             if usages.is_empty() {
                 continue;
             }
             let view = self.store.view();
-            for changed in compute_autoscaled_services(&view, &usages, self.env.clock.now_ns()) {
-                let id = changed.id.clone();
-                match self.store.propose(vec![update(changed)]).await {
+            for scaled_service in compute_autoscaled_services(&view, &usages, self.env.clock.now_ns()) {
+                let id = scaled_service.id.clone();
+                match self.store.propose(vec![update(scaled_service)]).await {
                     // A concurrent change of the service wins; the next evaluation comes soon.
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
@@ -92,16 +92,16 @@ impl Shared {
 }
 
 fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Vec<Service> {
-    let follow = |service: &Service| {
+    let autoscale_service = |service: &Service| {
         let Mode::Replicated(replicas) = service.spec.mode else { return None };
         let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
-        let load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
-        let loads: Vec<Load> = tasks.filter_map(|task| Some(load(usages.get(&task.id)?, task))).collect();
+        let to_load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
+        let loads: Vec<Load> = tasks.filter_map(|task| Some(to_load(usages.get(&task.id)?, task))).collect();
         let status = service.next_autoscale_status(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
         Some(Service { autoscale: Some(status), ..service.clone() })
     };
     let services = view.services_in_group(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
-    services.filter_map(|service| follow(service)).collect()
+    services.filter_map(|service| autoscale_service(service)).collect()
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub trait AcmeClient: Send + Sync + 'static {
         Err(AcmeError::Unreachable("the leader's ACME client cannot revoke certificates".to_owned()))
     }
 
-    /// Deactivates the account for good, and with it the authorizations that it holds.
+    /// Permanently deactivates the account and the authorizations that it holds.
     async fn deactivate_account(&self, _account: &AcmeAccount) -> Result<(), AcmeError> {
         Err(AcmeError::Unreachable("the leader's ACME client cannot deactivate accounts".to_owned()))
     }
@@ -64,9 +64,9 @@ pub trait AcmeClient: Send + Sync + 'static {
 /// An ACME server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeServer {
-    /// The URL of its directory.
+    /// The URL of the server's ACME directory.
     pub directory: String,
-    /// The root certificates of its API; empty for the host's.
+    /// The root certificates that verify the server's API. If empty, the host's root certificates are used.
     pub ca_pem: String,
 }
 
@@ -96,7 +96,7 @@ impl fmt::Debug for AccountBinding {
 /// A registered account.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AcmeAccount {
-    /// Where it is registered.
+    /// The server at which the account is registered.
     pub server: AcmeServer,
     /// The account's URL.
     pub url: String,
@@ -152,7 +152,7 @@ pub struct OfferedChallenge {
 pub struct RenewalInfo {
     /// When to renew, in nanoseconds since the Unix epoch.
     pub window_ns: Range<i64>,
-    /// When to ask again.
+    /// How long to wait before requesting the renewal information again.
     pub retry_after: Duration,
 }
 

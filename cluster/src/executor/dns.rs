@@ -15,7 +15,7 @@ pub trait DnsClient: Send + Sync + 'static {
     /// The name of the record that validates `host` or `*.host`, after following CNAMEs. It changes nothing.
     async fn record_name(&self, secret: &[u8], host: &str) -> Result<String, String>;
 
-    /// Adds a value beside the name's other values. It may be repeated.
+    /// Adds a TXT value to `name` and keeps its other values. Idempotent.
     async fn add(&self, secret: &[u8], name: &str, value: &str) -> Result<(), String>;
 
     /// Queries all authoritative servers once. The error says which of them does not serve the value yet.
@@ -31,7 +31,7 @@ pub trait DnsClient: Send + Sync + 'static {
 pub struct DnsTiming {
     /// How long [`DnsClient::check`] may keep failing.
     pub timeout: Duration,
-    /// The pause between its success and the validation.
+    /// The delay between a successful DNS check and the ACME validation.
     pub delay: Duration,
 }
 

@@ -42,7 +42,7 @@ pub trait ImagePeers: Send + Sync + 'static {
 /// How hard to try to reach the nodes that have an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effort {
-    /// The registry may have it too: try each node once, and skip those that timed out recently.
+    /// The registry may have the image too, so try each node once and skip those that timed out recently.
     Quick,
     /// The registry has failed: try every node, for as long as an agent takes to restart.
     LastResort,
@@ -53,7 +53,7 @@ pub enum Effort {
 pub struct ImageSources {
     /// The connected peers, best first.
     pub peers: Vec<Arc<dyn ImagePeer>>,
-    /// For each of the others, a sentence with its name and the reason.
+    /// One message for each node that has the image but is unreachable, with the node's name and the reason.
     pub unreachable: Vec<String>,
 }
 

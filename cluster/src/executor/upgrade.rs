@@ -10,7 +10,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use super::ExecutorError;
 use crate::api::BinaryStatus;
 
-/// The metadata of `GetBinary`'s response. Unlike a new service, it passes through a manager that runs 0.2.0.
+/// The metadata key for the rollback state in the `GetBinary` response. Unlike a new gRPC service, metadata passes through a manager that
+/// runs 0.2.0.
 const ROLLBACK_KEY: &str = "skep-rollback-bin";
 
 /// Whether a node returns to its old binary when a new agent fails.
@@ -59,7 +60,7 @@ pub trait Upgrader: Send + Sync + 'static {
     /// Which binary runs and which is installed. The caller fills in [`BinaryStatus::is_connected`].
     ///
     /// # Errors
-    /// One of them cannot be read.
+    /// The running or the installed binary cannot be read.
     async fn status(&self) -> Result<BinaryStatus, ExecutorError>;
 
     /// Whether the installed file is no longer the running one. Called at every heartbeat.
@@ -72,7 +73,7 @@ pub trait Upgrader: Send + Sync + 'static {
     /// binary is unchanged then.
     async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError>;
 
-    /// Has the agent stop and execute the installed binary.
+    /// Makes the agent stop and execute the installed binary.
     ///
     /// # Errors
     /// The installed binary does not run here. The agent keeps running then.
@@ -86,7 +87,7 @@ pub trait Upgrader: Send + Sync + 'static {
         self.restart().await
     }
 
-    /// The state of that rollback.
+    /// The state of the automatic rollback to the previous binary.
     ///
     /// # Errors
     /// The rollback state cannot be read.

@@ -18,7 +18,7 @@ pub trait WebhookSender: Send + Sync + 'static {
 pub struct WebhookRequest {
     /// The URL, which must be kept secret.
     pub url: String,
-    /// Names and ASCII values.
+    /// HTTP header names and their ASCII values.
     pub headers: Vec<(&'static str, String)>,
     /// The body of a POST; `None` for a GET.
     pub body: Option<String>,

@@ -72,18 +72,18 @@ fn container_image_names(container: &ContainerSpec) -> impl Iterator<Item = &Str
     mounted.map(|mount| &mount.source).chain([&container.image])
 }
 
-/// The digests of those that are pinned.
+/// The digests of those images of a container that are pinned.
 fn container_image_digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
     container_image_names(container).filter_map(|name| pinned_image_digest(name))
 }
 
-/// Whether a node has a task that needs an image, or is receiving the volumes of one.
+/// Whether a node has a task that needs the image, or is receiving the volumes of such a task.
 fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
     let moves = view.operations().filter(|operation| operation.is_running() && operation.destination == node);
-    let arriving = moves.flat_map(|operation| view.tasks_using_volumes(&operation.volumes, &operation.source));
+    let incoming_tasks = moves.flat_map(|operation| view.tasks_using_volumes(&operation.volumes, &operation.source));
     view.tasks_of_node(node)
         .map(AsRef::as_ref)
-        .chain(arriving)
+        .chain(incoming_tasks)
         .any(|task| task.is_desired_to_run() && container_image_digests(&task.spec.container).any(|it| it == image))
 }
 
@@ -91,10 +91,11 @@ fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
 fn sort_used_images_first(view: &View, mut report: TellImagesRequest) -> TellImagesRequest {
     if report.images.len().max(report.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let mut used: BTreeSet<&str> = specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
-        used.extend(view.release_images().into_iter().filter_map(|name| pinned_image_digest(name)));
-        report.images.sort_by_key(|image| !used.contains(image.as_str()));
-        report.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
+        let mut used_digests: BTreeSet<&str> =
+            specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
+        used_digests.extend(view.release_images().into_iter().filter_map(|name| pinned_image_digest(name)));
+        report.images.sort_by_key(|image| !used_digests.contains(image.as_str()));
+        report.tagged.sort_by_key(|image| !used_digests.contains(image.digest.as_str()));
     }
     report
 }
@@ -105,10 +106,10 @@ fn reachable_node_address(node: &Node) -> Option<&str> {
 }
 
 /// Whether two nodes select the same variant of a multi-platform image, as far as is known.
-fn have_same_platform(one: &Node, other: &Node) -> bool {
-    let (Some(one), Some(other)) = (one.platform(), other.platform()) else { return true };
-    one.os.eq_ignore_ascii_case(&other.os)
-        && normalize_architecture(&one.architecture) == normalize_architecture(&other.architecture)
+fn have_same_platform(first: &Node, second: &Node) -> bool {
+    let (Some(first), Some(second)) = (first.platform(), second.platform()) else { return true };
+    first.os.eq_ignore_ascii_case(&second.os)
+        && normalize_architecture(&first.architecture) == normalize_architecture(&second.architecture)
 }
 
 /// The node's host name, or its ID if it has reported none.
@@ -119,10 +120,10 @@ fn node_display_name(node: &Node) -> &str {
 /// The nodes that have the image with this full name, by digest. Platforms are taken from managers only: a worker's
 /// claim could keep a service off all nodes.
 fn locate_image(view: &View, locations: &ImageLocations, reference: &str) -> Vec<ImagePlaces> {
-    let mut found: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
+    let mut by_digest: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
     for node in view.nodes().values().filter(|node| reachable_node_address(node).is_some()) {
         let Some((digest, platforms)) = locations.find_image_on_node(&node.id, reference) else { continue };
-        let image = found.entry(digest).or_default();
+        let image = by_digest.entry(digest).or_default();
         image.here.push(node_display_name(node).to_owned());
         if node.role == NodeRole::Manager {
             image.managers.push(node_display_name(node).to_owned());
@@ -134,7 +135,7 @@ fn locate_image(view: &View, locations: &ImageLocations, reference: &str) -> Vec
     }
     let with_name =
         |(digest, image)| ImagePlaces { name: reference.to_owned(), digest: str::to_owned(digest), ..image };
-    found.into_iter().map(with_name).collect()
+    by_digest.into_iter().map(with_name).collect()
 }
 
 fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
@@ -161,8 +162,8 @@ impl images_server::Images for Broker {
                 locations.set_tags(&caller.node_id, tagged);
             }
             (true, [image]) => {
-                let is_here = locations.holders_and_downloaders(image).0.contains(&&caller.node_id);
-                if !is_here {
+                let caller_has_image = locations.holders_and_downloaders(image).0.contains(&&caller.node_id);
+                if !caller_has_image {
                     locations.record_download_start(&caller.node_id, image, now);
                 }
             }
@@ -188,12 +189,12 @@ impl images_server::Images for Broker {
             requester.zip(view.nodes().get(id)).is_none_or(|(requester, other)| have_same_platform(requester, other))
         };
         let is_usable = |id: &NodeId| address_of(id).is_some() && has_same_platform(id);
-        let found = self.lock_image_locations().choose_sources(&node, &image, is_usable, self.clock.instant());
-        let source = |id: NodeId| {
+        let source_ids = self.lock_image_locations().choose_sources(&node, &image, is_usable, self.clock.instant());
+        let to_source = |id: NodeId| {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
         };
-        let sources = found.into_iter().filter_map(source).collect();
+        let sources = source_ids.into_iter().filter_map(to_source).collect();
         Ok(Response::new(SeekImageResponse { sources, service_images: None }))
     }
 
@@ -209,17 +210,17 @@ impl images_server::Images for Broker {
     async fn list(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
         let (view, reference) = (self.store.view(), request.into_inner().sought);
         if !reference.is_empty() {
-            let found = locate_image(&view, &self.lock_image_locations(), &reference);
-            return Ok(Response::new(ListImagesResponse { found, ..ListImagesResponse::default() }));
+            let matching_images = locate_image(&view, &self.lock_image_locations(), &reference);
+            return Ok(Response::new(ListImagesResponse { found: matching_images, ..ListImagesResponse::default() }));
         }
         let images = view.services().values().map(|service| service.spec.task.container.image.rsplit_once('@'));
         let pinned: BTreeSet<(&str, &str)> = images.flatten().collect();
-        let hostname = |id: &&NodeId| Some(node_display_name(view.nodes().get(*id)?).to_owned());
+        let hostname_of = |id: &&NodeId| Some(node_display_name(view.nodes().get(*id)?).to_owned());
         let locations = self.lock_image_locations();
         let locations_of = |(name, digest): &(&str, &str)| {
             let (holders, downloaders) = locations.holders_and_downloaders(digest);
             let names = |nodes: Vec<&NodeId>| {
-                let mut names: Vec<String> = nodes.iter().filter_map(hostname).collect();
+                let mut names: Vec<String> = nodes.iter().filter_map(hostname_of).collect();
                 names.sort();
                 names
             };

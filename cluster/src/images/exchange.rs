@@ -38,9 +38,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const SINGLE_NODE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// After a connection to a node has timed out, pulls ask the registry first for this long: a firewall may drop the packets.
 const AVOID_PERIOD: Duration = Duration::from_secs(300);
-/// Longest wait for a connection to another node, milliseconds before they are scaled.
+/// The timeout for connecting to another node, in milliseconds before time scaling.
 const CONNECT_TIMEOUT_MS: u64 = 2000;
-/// How long the last sources of an image are retried, and the pause between attempts; milliseconds before they are scaled.
+/// How long the last-resort sources of an image are retried, and the pause between attempts. Both are in milliseconds before time scaling.
 const RETRY_MS: u64 = 10_000;
 const RETRY_PAUSE_MS: u64 = 500;
 
@@ -95,16 +95,16 @@ impl ImageExchange {
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
         let routes = other_routes.add_service(LayersServer::new(self.clone())).prepare();
-        let serving =
+        let server =
             transport::serve_grpc_over_tls(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
-        let reporting = async {
+        let reporter = async {
             // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = self.run_image_reporter(session) => {}
             }
         };
-        if let (Err(error), ()) = tokio::join!(serving, reporting) {
+        if let (Err(error), ()) = tokio::join!(server, reporter) {
             tracing::error!(
                 error = crate::error::format_error_chain(&error),
                 "the image server failed; other nodes cannot fetch images from this one"
@@ -115,13 +115,13 @@ impl ImageExchange {
     async fn run_image_reporter(&self, mut session: watch::Receiver<Option<SessionMessage>>) {
         loop {
             // A new leader means a new session ID.
-            let session_id_of = |now: &SessionMessage| now.session_id.clone();
-            let leader = session.wait_for(Option::is_some).await.map(|now| now.as_ref().map(session_id_of));
-            let Ok(Some(leader)) = leader else { return };
-            let now = (leader, self.shared.store.images().await);
+            let session_id_of = |current: &SessionMessage| current.session_id.clone();
+            let session_id = session.wait_for(Option::is_some).await.map(|current| current.as_ref().map(session_id_of));
+            let Ok(Some(session_id)) = session_id else { return };
+            let current = (session_id, self.shared.store.images().await);
             // Recorded first, so that anything the leader forgets meanwhile is reported again.
-            let before = self.shared.lock_last_image_report().replace(now.clone());
-            if before.as_ref() != Some(&now) && !self.report_images(now.1).await {
+            let previous_report = self.shared.lock_last_image_report().replace(current.clone());
+            if previous_report.as_ref() != Some(&current) && !self.report_images(current.1).await {
                 *self.shared.lock_last_image_report() = None;
             }
             wait_for_next_poll(&self.shared.clock, &mut session).await;
@@ -147,12 +147,12 @@ impl ImageExchange {
 
 /// Waits until the next poll is due. In a single-node swarm, returns as soon as another node joins.
 async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<SessionMessage>>) {
-    let has_company = |now: &Option<SessionMessage>| now.as_ref().is_some_and(|now| !now.is_alone);
-    if has_company(&session.borrow()) {
+    let has_peers = |message: &Option<SessionMessage>| message.as_ref().is_some_and(|message| !message.is_alone);
+    if has_peers(&session.borrow()) {
         clock.sleep(POLL_INTERVAL).await;
     } else {
         // The node keeps the sender for as long as this runs.
-        let _ = clock.timeout(SINGLE_NODE_POLL_INTERVAL, session.wait_for(has_company)).await;
+        let _ = clock.timeout(SINGLE_NODE_POLL_INTERVAL, session.wait_for(has_peers)).await;
     }
 }
 
@@ -195,9 +195,9 @@ impl Shared {
 
     fn has_node_timed_out_recently(&self, node: &NodeId) -> bool {
         let now = self.clock.instant();
-        let mut avoided = self.lock_timed_out_nodes();
-        avoided.retain(|_, since| now.saturating_duration_since(*since) < AVOID_PERIOD);
-        avoided.contains_key(node)
+        let mut timed_out_nodes = self.lock_timed_out_nodes();
+        timed_out_nodes.retain(|_, timed_out_at| now.saturating_duration_since(*timed_out_at) < AVOID_PERIOD);
+        timed_out_nodes.contains_key(node)
     }
 
     /// Connects to one source. The error names the node and the reason.
@@ -231,10 +231,10 @@ impl Shared {
     /// Asks the leader which nodes have an image.
     async fn request_image_sources(&self, image: &str) -> Vec<ImageSource> {
         let request = SeekImageRequest { image: image.to_owned(), ..SeekImageRequest::default() };
-        let found = async { self.call_with_timeout(self.connect_to_leader().await?.seek(request)).await }.await;
+        let response = async { self.call_with_timeout(self.connect_to_leader().await?.seek(request)).await }.await;
         // The leader now assumes that this node no longer has the image.
         *self.lock_last_image_report() = None;
-        found.map(|found| found.sources).unwrap_or_else(|status| {
+        response.map(|response| response.sources).unwrap_or_else(|status| {
             tracing::debug!(
                 image,
                 reason = transport::describe_status(&status),
@@ -269,22 +269,22 @@ impl ImagePeers for ImageExchange {
         let sources = shared.request_image_sources(image).await;
         let deadline = shared.clock.instant() + shared.timing.scaled_millis(RETRY_MS);
         loop {
-            let mut found = ImageSources::default();
+            let mut image_sources = ImageSources::default();
             for connected in
                 join_all(sources.iter().map(|source| shared.connect_to_image_source(source, image, effort))).await
             {
                 match connected {
-                    Ok(peer) => found.peers.push(peer),
-                    Err(reason) => found.unreachable.push(reason),
+                    Ok(peer) => image_sources.peers.push(peer),
+                    Err(reason) => image_sources.unreachable.push(reason),
                 }
             }
-            let is_lacking = found.peers.is_empty() && !found.unreachable.is_empty();
-            if effort == Effort::Quick || !is_lacking || shared.clock.instant() >= deadline {
-                found
+            let all_unreachable = image_sources.peers.is_empty() && !image_sources.unreachable.is_empty();
+            if effort == Effort::Quick || !all_unreachable || shared.clock.instant() >= deadline {
+                image_sources
                     .unreachable
                     .iter()
                     .for_each(|reason| tracing::info!(image, reason, "skipped a source of an image"));
-                return found;
+                return image_sources;
             }
             shared.clock.sleep(shared.timing.scaled_millis(RETRY_PAUSE_MS)).await;
         }
@@ -312,12 +312,12 @@ impl Layers for ImageExchange {
         {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));
         }
-        let parts = self.shared.store.part(&image, &digest).map(move |part| {
+        let chunks = self.shared.store.part(&image, &digest).map(move |chunk| {
             // Holds the permit for as long as the stream is read.
             let _permit = &permit;
-            part.map(|data| LayerPart { data }).map_err(|error| Status::not_found(error.to_string()))
+            chunk.map(|data| LayerPart { data }).map_err(|error| Status::not_found(error.to_string()))
         });
-        Ok(Response::new(parts.boxed()))
+        Ok(Response::new(chunks.boxed()))
     }
 }
 

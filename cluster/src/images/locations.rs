@@ -64,14 +64,14 @@ impl ImageLocations {
     /// Looks up an image on a node by tag or digest. Returns the digest and the platforms that the node reported.
     pub(super) fn find_image_on_node<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
         let by_digest = pinned_image_digest(name);
-        let is_it = |image: &&ImagePlaces| match by_digest {
+        let is_match = |image: &&ImagePlaces| match by_digest {
             Some(digest) => image.digest == digest,
             None => image.name == name,
         };
-        let tagged = self.tagged.get(node).and_then(|images| images.iter().find(is_it));
+        let tagged = self.tagged.get(node).and_then(|images| images.iter().find(is_match));
         let digest = by_digest.or_else(|| Some(tagged?.digest.as_str()))?;
-        let is_here = self.images_by_node.get(node).is_some_and(|images| images.contains(digest));
-        is_here.then(|| (digest, tagged.map(|image| image.platforms.as_slice()).unwrap_or_default()))
+        let node_has_image = self.images_by_node.get(node).is_some_and(|images| images.contains(digest));
+        node_has_image.then(|| (digest, tagged.map(|image| image.platforms.as_slice()).unwrap_or_default()))
     }
 
     /// Forgets the nodes that are gone.
@@ -97,18 +97,18 @@ impl ImageLocations {
         }
         let index = self.record_download_start(node, image, now);
         let Some(downloads) = self.downloads.get_mut(image) else { return Vec::new() };
-        let burden = |other: &NodeId| {
+        let load = |other: &NodeId| {
             downloads.iter().filter(|download| download.node != *node && download.from.first() == Some(other)).count()
         };
-        let waiting = nodes_waiting_for(downloads, node);
+        let waiting_nodes = nodes_waiting_for(downloads, node);
         let holders = self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(other, _)| other);
         let downloaders = downloads.iter().take(index).map(|download| &download.node);
-        let found = holders.chain(downloaders).filter(|other| is_usable(other) && !waiting.contains(other));
-        let mut found: Vec<(usize, NodeId)> = found.map(|other| (burden(other), other.clone())).collect();
+        let candidates = holders.chain(downloaders).filter(|other| is_usable(other) && !waiting_nodes.contains(other));
+        let mut candidates: Vec<(usize, NodeId)> = candidates.map(|other| (load(other), other.clone())).collect();
         // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
         // later ones.
-        found.sort_by_key(|(burden, _)| burden / DOWNLOADERS_PER_SOURCE);
-        let sources: Vec<NodeId> = found.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
+        candidates.sort_by_key(|(load, _)| load / DOWNLOADERS_PER_SOURCE);
+        let sources: Vec<NodeId> = candidates.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
         if let Some(entry) = downloads.get_mut(index) {
             entry.from.clone_from(&sources);
         }

@@ -38,11 +38,11 @@ impl Peer {
     async fn with_idle_timeout<T>(&self, response: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
         let mut response = pin!(response);
         loop {
-            let before = self.received.load(Ordering::Relaxed);
+            let received_before = self.received.load(Ordering::Relaxed);
             if let Ok(response) = self.clock.timeout(self.idle_timeout, response.as_mut()).await {
                 return response.map_err(|status| io::Error::other(transport::describe_status(&status)));
             }
-            if self.received.load(Ordering::Relaxed) == before {
+            if self.received.load(Ordering::Relaxed) == received_before {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     format!("timed out waiting for data from node {}", self.node),
@@ -56,18 +56,18 @@ impl ImagePeer for Peer {
     fn part(&self, digest: &str) -> BoxStream<'static, io::Result<Bytes>> {
         let request = FetchLayerRequest { image: self.image.clone(), digest: digest.to_owned() };
         let (peer, mut client) = (self.clone(), LayersClient::new(self.channel.clone()));
-        let fetching = async move {
-            let pieces = peer.with_idle_timeout(client.fetch(request)).await?.into_inner();
-            Ok::<_, io::Error>(stream::try_unfold((peer, pieces), next_chunk))
+        let open_stream = async move {
+            let chunks = peer.with_idle_timeout(client.fetch(request)).await?.into_inner();
+            Ok::<_, io::Error>(stream::try_unfold((peer, chunks), next_chunk))
         };
-        stream::once(fetching).try_flatten().boxed()
+        stream::once(open_stream).try_flatten().boxed()
     }
 }
 
-async fn next_chunk((peer, mut pieces): Reading) -> io::Result<Option<(Bytes, Reading)>> {
-    let piece = peer.with_idle_timeout(pieces.message()).await?;
-    peer.received.fetch_add(piece.as_ref().map_or(0, |piece| piece.data.len()), Ordering::Relaxed);
-    Ok(piece.map(|piece| (piece.data, (peer, pieces))))
+async fn next_chunk((peer, mut chunks): Reading) -> io::Result<Option<(Bytes, Reading)>> {
+    let chunk = peer.with_idle_timeout(chunks.message()).await?;
+    peer.received.fetch_add(chunk.as_ref().map_or(0, |chunk| chunk.data.len()), Ordering::Relaxed);
+    Ok(chunk.map(|chunk| (chunk.data, (peer, chunks))))
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ pub(super) struct Listener {
     pub(super) number: u64,
 }
 
-/// The service; cheap to clone.
+/// The log broker's gRPC service. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogBroker {
     pub(super) shared: Arc<Shared>,
@@ -104,8 +104,8 @@ impl LogBroker {
         Ok(self.spawn_reader(Reader::new(self.shared.clone(), target, options, last, None)))
     }
 
-    /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks. If neither the store nor a node
-    /// knows the target, the stream yields that error.
+    /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks. If neither the store nor a node knows the
+    /// target, the stream yields a not-found error.
     pub(crate) fn search_logs(
         &self,
         target: LogTarget,
@@ -196,8 +196,8 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let caller = authenticated_caller(&request)?;
         let (sender, receiver) = mpsc::channel(NODE_DEPTH);
         let number = self.shared.listeners.fetch_add(1, Ordering::Relaxed);
-        let cut = CancellationToken::new();
-        let listener = Listener { sender: sender.clone(), cut: cut.clone(), number };
+        let cancel_stream = CancellationToken::new();
+        let listener = Listener { sender: sender.clone(), cut: cancel_stream.clone(), number };
         let view = self.shared.store.view();
         self.shared
             .lock_node_listeners()
@@ -207,7 +207,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
         self.shared.streams.spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                () = cut.cancelled() => {}
+                () = cancel_stream.cancelled() => {}
                 () = stop.cancelled() => {
                     // A stream that is full or closed ends anyway.
                     let _ = sender.try_send(Err(Status::aborted("this manager lost leadership")));
@@ -262,31 +262,31 @@ impl LogBroker {
         stream: &mut Streaming<PublishLogsMessage>,
         unfinished: &mut Option<mpsc::Sender<SubscriptionEvent>>,
     ) -> Result<(), Status> {
-        let disconnected = || Status::cancelled("the log reader has disconnected");
+        let disconnected_error = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager lost leadership")),
-                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(disconnected()),
+                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(disconnected_error()),
                 message = stream.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
             let LogBatch { id: subscription, mut lines, end } = message.into();
-            // An older release takes a tunnel request for a subscription without tasks: fail the waiting client.
+            // A node of an older release mistakes a tunnel request for a subscription without tasks, so fail the waiting client.
             self.fail_unsupported_tunnel(node, &subscription);
             let reader =
-                self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected)?;
+                self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected_error)?;
             unfinished.get_or_insert_with(|| reader.clone());
-            // A node speaks for its own tasks only. Only the node knows its removed ones.
+            // A node may send lines only for its own tasks. Removed tasks cannot be checked, because only the node knows them.
             let view = self.shared.store.view();
             lines.retain(|line| {
                 view.tasks().get(&line.task_id).map_or(line.origin.is_some(), |task| task.node_id == *node)
             });
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
             // An empty batch shows that a search makes progress.
-            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected())?;
+            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected_error())?;
             if let Some(error) = end {
                 *unfinished = None;
-                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected())?;
+                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected_error())?;
                 return Ok(());
             }
         }

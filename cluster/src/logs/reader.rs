@@ -66,7 +66,7 @@ struct Subscription {
     task_ids: Vec<TaskId>,
     /// The tasks that were not yet running when subscribed to: the node may have had no logs to read.
     early: Vec<TaskId>,
-    /// The removed tasks whose remaining lines it reads.
+    /// The removed tasks whose remaining lines this subscription reads.
     removed: Vec<TaskId>,
     events: mpsc::Receiver<SubscriptionEvent>,
     /// Lines buffered until older lines from other subscriptions have been sent.
@@ -97,9 +97,9 @@ pub(super) struct Reader {
     subscribed: BTreeSet<TaskId>,
     /// Tasks of a search that have not been followed to their end, and their nodes.
     unfinished: BTreeMap<TaskId, NodeId>,
-    /// Until then, wait for a node that is not connected: it reconnects shortly after it or its manager has restarted.
+    /// The deadline for waiting for a node that is not connected. A node reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
-    /// A node is being waited for.
+    /// Whether the reader is waiting for a node to connect.
     awaits: bool,
     /// Tasks to subscribe to again at the next poll.
     early: Vec<TaskId>,
@@ -184,7 +184,7 @@ impl Reader {
 
     pub(super) async fn stream_merged_logs(mut self, output: Output) {
         let mut watch = self.shared.store.watch();
-        let mut ended = None;
+        let mut end_reason = None;
         loop {
             self.poll_subscriptions();
             let view = watch.borrow_and_update().clone();
@@ -201,18 +201,18 @@ impl Reader {
                 }
                 continue;
             }
-            let idle = self.open.is_empty() && !self.awaits;
-            if idle && (!self.options.follow || !self.target.exists(&self.shared.store.view())) {
+            let is_idle = self.open.is_empty() && !self.awaits;
+            if is_idle && (!self.options.follow || !self.target.exists(&self.shared.store.view())) {
                 break;
             }
-            if idle && !self.live {
+            if is_idle && !self.live {
                 self.live = true;
                 self.subscribed.clear();
                 continue;
             }
             tokio::select! {
                 () = self.shared.stop.cancelled() => {
-                    ended = Some("the swarm has another leader now: ask again".to_owned());
+                    end_reason = Some("the swarm has another leader now: ask again".to_owned());
                     break;
                 }
                 () = output.closed() => break,
@@ -222,9 +222,9 @@ impl Reader {
             }
         }
         self.close_subscriptions();
-        // The others have been sent as notices.
+        // Keep only the reasons that have not already been sent as notices.
         self.missing.retain(|node, _| !self.options.follow && !self.optional_nodes.contains(node));
-        let mut reasons: Vec<String> = self.missing.into_values().chain(ended).collect();
+        let mut reasons: Vec<String> = self.missing.into_values().chain(end_reason).collect();
         if !self.is_found {
             let error = self.target.not_found_error();
             if reasons.is_empty() {
@@ -245,12 +245,13 @@ impl Reader {
         if self.unasked_nodes.is_empty() {
             return;
         }
-        // For nodes that cannot search. There, a task that the client has lines of continues in the live phase.
+        // These task lists are for nodes that cannot search. On such a node, a task whose lines the client has partly received is resumed
+        // in the live phase instead.
         let mut tasks: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view).into_iter().filter(|task| !self.last.contains_key(&task.id)) {
             tasks.entry(task.node_id.clone()).or_default().push(task.id.clone());
         }
-        let is_patient = self.shared.env.clock.instant() < self.patient_until;
+        let may_wait = self.shared.env.clock.instant() < self.patient_until;
         for node in std::mem::take(&mut self.unasked_nodes) {
             let is_up = view.nodes().get(&node).is_some_and(|node| !node.is_down());
             let listener = self.shared.lock_node_listeners().get(&node).cloned();
@@ -258,7 +259,7 @@ impl Reader {
             if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, None, &task_ids)) {
                 continue;
             }
-            if is_patient && is_up {
+            if may_wait && is_up {
                 self.unasked_nodes.insert(node);
             } else {
                 self.record_missing_node_logs(&node, "is not available");
@@ -271,7 +272,7 @@ impl Reader {
     fn read_removed_tasks(&mut self, view: &View) {
         let Some(pattern) = self.pattern_search() else { return };
         self.unfinished.retain(|_, node| view.nodes().get(&*node).is_some());
-        let followed: BTreeSet<_> = self.open.values().flat_map(|open| &open.task_ids).collect();
+        let followed: BTreeSet<_> = self.open.values().flat_map(|subscription| &subscription.task_ids).collect();
         let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for (id, node) in &self.unfinished {
             // Without the time of a task's last line, its new lines cannot be distinguished from those that `--tail 0` excluded.
@@ -281,7 +282,9 @@ impl Reader {
             }
         }
         // One search at a time on each node.
-        by_node.retain(|node, _| self.open.values().all(|open| open.node != *node || open.removed.is_empty()));
+        by_node.retain(|node, _| {
+            self.open.values().all(|subscription| subscription.node != *node || subscription.removed.is_empty())
+        });
         for (node, removed) in by_node {
             let Some(listener) = self.shared.lock_node_listeners().get(&node).cloned() else { continue };
             let search = LogSearch {
@@ -291,8 +294,8 @@ impl Reader {
             };
             let options = LogOptions { follow: false, tail: None, ..self.options.clone() };
             // Without task IDs, a node that cannot search sends nothing.
-            if let Some(open) = self.open_subscription(view, &node, &listener, &[], options, Some(search)) {
-                open.removed = removed;
+            if let Some(subscription) = self.open_subscription(view, &node, &listener, &[], options, Some(search)) {
+                subscription.removed = removed;
             }
         }
     }
@@ -318,15 +321,16 @@ impl Reader {
                 }
             }
         }
-        let is_patient = self.shared.env.clock.instant() < self.patient_until;
+        let may_wait = self.shared.env.clock.instant() < self.patient_until;
         self.awaits = false;
-        for ((node, last, _), task_ids) in groups {
+        for ((node, last_line_ns, _), task_ids) in groups {
             let listener = self.shared.lock_node_listeners().get(&node).cloned();
-            if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, last, &task_ids)) {
+            if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, last_line_ns, &task_ids))
+            {
                 self.subscribed.extend(task_ids);
                 continue;
             }
-            if is_patient && view.nodes().get(&node).is_some_and(|node| !node.is_down()) {
+            if may_wait && view.nodes().get(&node).is_some_and(|node| !node.is_down()) {
                 self.awaits = true;
                 continue;
             }
@@ -371,10 +375,10 @@ impl Reader {
         search: Option<LogSearch>,
     ) -> Option<&mut Subscription> {
         let id = self.shared.env.chance.id();
-        let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
+        let request = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
         let (sender, events) = mpsc::channel(DEPTH);
         self.shared.lock_subscription_readers().insert(id.clone(), sender);
-        if listener.sender.try_send(Ok(order.into())).is_err() {
+        if listener.sender.try_send(Ok(request.into())).is_err() {
             self.shared.lock_subscription_readers().remove(&id);
             return None;
         }
@@ -382,7 +386,7 @@ impl Reader {
             self.missing.remove(node);
         }
         let is_early = |id: &&TaskId| view.tasks().get(*id).is_some_and(|task| task.state() < TaskState::Running);
-        let open = Subscription {
+        let subscription = Subscription {
             node: node.clone(),
             listener: listener.number,
             early: task_ids.iter().filter(is_early).cloned().collect(),
@@ -393,7 +397,7 @@ impl Reader {
             silent_polls: 0,
             removed: Vec::new(),
         };
-        Some(self.open.entry(id).or_insert(open))
+        Some(self.open.entry(id).or_insert(subscription))
     }
 
     /// Records why a node's lines are missing; a following client is notified once.
@@ -416,29 +420,34 @@ impl Reader {
         }
         let mut lines = Vec::new();
         while lines.len() < BATCH {
-            self.open.retain(|_, open| !open.has_ended || !open.waiting.is_empty());
-            if !self.live && (self.awaits || self.open.values().any(|open| open.waiting.is_empty())) {
+            self.open.retain(|_, subscription| !subscription.has_ended || !subscription.waiting.is_empty());
+            if !self.live && (self.awaits || self.open.values().any(|subscription| subscription.waiting.is_empty())) {
                 break;
             }
-            let first = |open: &&mut Subscription| open.waiting.front().map(|line| line.line.timestamp_ns);
-            let oldest = self.open.values_mut().filter(|open| !open.waiting.is_empty()).min_by_key(first);
-            let Some(line) = oldest.and_then(|open| open.waiting.pop_front()) else { break };
+            let first_timestamp =
+                |subscription: &&mut Subscription| subscription.waiting.front().map(|line| line.line.timestamp_ns);
+            let oldest = self
+                .open
+                .values_mut()
+                .filter(|subscription| !subscription.waiting.is_empty())
+                .min_by_key(first_timestamp);
+            let Some(line) = oldest.and_then(|subscription| subscription.waiting.pop_front()) else { break };
             lines.push(line);
         }
         (!lines.is_empty()).then_some(LogOutput::Lines(lines))
     }
 
     fn handle_subscription_event(&mut self, id: &str, event: SubscriptionEvent) {
-        let Some(open) = self.open.get_mut(id) else { return };
+        let Some(subscription) = self.open.get_mut(id) else { return };
         match event {
             SubscriptionEvent::Lines(mut lines) => {
-                open.silent_polls = 0;
+                subscription.silent_polls = 0;
                 self.is_found |= !lines.is_empty();
                 let Some(search) = &self.search else {
                     lines.retain(|line| line.origin.is_none());
                     return self.queue_lines(id, lines);
                 };
-                // `until` can be applied here, unless the node has cut the tail before.
+                // The leader can apply `until` itself, unless the node has already limited the lines by `tail`.
                 let needs_node = search.pattern.is_some() || search.until_ns.is_some() && self.options.tail.is_some();
                 if needs_node && lines.iter().any(|line| line.origin.is_none()) {
                     return self.abandon_subscription(id, "is too old to filter logs: upgrade it");
@@ -447,16 +456,16 @@ impl Reader {
                 self.queue_lines(id, lines);
             }
             SubscriptionEvent::Done(error) => {
-                open.has_ended = true;
-                let node = open.node.clone();
+                subscription.has_ended = true;
+                let node = subscription.node.clone();
                 if self.live {
-                    // The node may have found no container of a task that was early, or has been removed since.
+                    // The node may have found no container for a task that was not yet running, or that has been removed since.
                     let view = self.shared.store.view();
-                    let is_read = |id: &TaskId| !open.early.contains(id) && view.tasks().get(id).is_some();
-                    for id in open.task_ids.drain(..).filter(is_read).chain(open.removed.drain(..)) {
+                    let is_read = |id: &TaskId| !subscription.early.contains(id) && view.tasks().get(id).is_some();
+                    for id in subscription.task_ids.drain(..).filter(is_read).chain(subscription.removed.drain(..)) {
                         self.unfinished.remove(&id);
                     }
-                    self.early.append(&mut open.early);
+                    self.early.append(&mut subscription.early);
                 }
                 self.shared.lock_subscription_readers().remove(id);
                 if !error.is_empty() {
@@ -470,19 +479,19 @@ impl Reader {
     /// A line without data only says how far a task's log has been searched.
     fn queue_lines(&mut self, id: &str, lines: Vec<TaskLine>) {
         for TaskLine { task_id, line, .. } in lines.iter().filter(|it| it.line.timestamp_ns != 0) {
-            let last = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
-            *last = line.timestamp_ns.max(*last);
+            let last_line_ns = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
+            *last_line_ns = line.timestamp_ns.max(*last_line_ns);
         }
-        if let Some(open) = self.open.get_mut(id) {
-            open.waiting.extend(lines.into_iter().filter(|it| !it.line.data.is_empty()));
+        if let Some(subscription) = self.open.get_mut(id) {
+            subscription.waiting.extend(lines.into_iter().filter(|it| !it.line.data.is_empty()));
         }
     }
 
     /// Continues without a node's lines, and does not ask again.
     fn abandon_subscription(&mut self, id: &str, reason: &str) {
-        let Some(open) = self.open.remove(id) else { return };
-        self.close_subscription(id, &open.node);
-        self.record_missing_node_logs(&open.node, reason);
+        let Some(subscription) = self.open.remove(id) else { return };
+        self.close_subscription(id, &subscription.node);
+        self.record_missing_node_logs(&subscription.node, reason);
     }
 
     /// Periodically checks that subscribed nodes are still connected, and retries tasks that were not running yet.
@@ -496,25 +505,31 @@ impl Reader {
             self.subscribed.remove(&id);
         }
         if self.search.is_some() && !self.live {
-            let (view, mut silent) = (self.shared.store.view(), Vec::new());
-            for (id, open) in
+            let (view, mut unresponsive) = (self.shared.store.view(), Vec::new());
+            for (id, subscription) in
                 self.open.iter_mut().filter(|(_, it)| !it.has_ended && it.waiting.is_empty() && it.events.is_empty())
             {
-                open.silent_polls += 1;
-                let is_down = view.nodes().get(&open.node).is_none_or(|node| node.is_down());
+                subscription.silent_polls += 1;
+                let is_down = view.nodes().get(&subscription.node).is_none_or(|node| node.is_down());
                 let limit = if is_down { SILENT_POLLS_MAX_IF_DOWN } else { SILENT_POLLS_MAX };
-                if open.silent_polls > limit {
-                    silent.push(id.clone());
+                if subscription.silent_polls > limit {
+                    unresponsive.push(id.clone());
                 }
             }
-            silent.iter().for_each(|id| self.abandon_subscription(id, "does not answer"));
+            unresponsive.iter().for_each(|id| self.abandon_subscription(id, "does not answer"));
         }
         let lost: Vec<String> = {
             let nodes = self.shared.lock_node_listeners();
-            let listens = |open: &Subscription| {
-                nodes.get(&open.node).is_some_and(|l| l.number == open.listener && !l.sender.is_closed())
+            let is_listening = |subscription: &Subscription| {
+                nodes
+                    .get(&subscription.node)
+                    .is_some_and(|l| l.number == subscription.listener && !l.sender.is_closed())
             };
-            self.open.iter().filter(|(_, open)| !open.has_ended && !listens(open)).map(|(id, _)| id.clone()).collect()
+            self.open
+                .iter()
+                .filter(|(_, subscription)| !subscription.has_ended && !is_listening(subscription))
+                .map(|(id, _)| id.clone())
+                .collect()
         };
         for id in lost {
             self.end_lost_subscription(&id, "is not available");
@@ -536,17 +551,17 @@ impl Reader {
     }
 
     fn close_subscriptions(&self) {
-        for (id, open) in self.open.iter().filter(|(_, open)| !open.has_ended) {
-            self.close_subscription(id, &open.node);
+        for (id, subscription) in self.open.iter().filter(|(_, subscription)| !subscription.has_ended) {
+            self.close_subscription(id, &subscription.node);
         }
     }
 
     fn close_subscription(&self, id: &str, node: &NodeId) {
         self.shared.lock_subscription_readers().remove(id);
-        let order = BrokerRequest::Close { id: id.to_owned() };
+        let request = BrokerRequest::Close { id: id.to_owned() };
         let mut nodes = self.shared.lock_node_listeners();
-        let has_it = |listener: &Listener| listener.sender.try_send(Ok(order.into())).is_ok();
-        if !nodes.get(node).is_none_or(has_it)
+        let try_send_close = |listener: &Listener| listener.sender.try_send(Ok(request.into())).is_ok();
+        if !nodes.get(node).is_none_or(try_send_close)
             && let Some(listener) = nodes.remove(node)
         {
             // A silent task would be followed forever: reset the node's stream, so that only active subscriptions

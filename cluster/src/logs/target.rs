@@ -13,7 +13,7 @@ pub(crate) enum LogTarget {
     Id(String),
     /// A stack, which may have been removed.
     Stack(String),
-    /// A name or an ID that only the nodes' archives may know.
+    /// The name or ID of a removed service or task, whose logs may exist only in the nodes' log archives.
     Removed(String),
 }
 

@@ -63,27 +63,34 @@ impl LogBroker {
     ) -> Result<Parts, Error> {
         let unavailable = |reason: String| Error::new(ErrorKind::Unavailable, reason);
         let name = self.node_display_name(node);
-        let away = || unavailable(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
-        let orders =
-            self.clock().timeout(RECONNECT_TIMEOUT, self.wait_for_node_listener(node)).await.map_err(|_| away())?;
-        let (called, call) = oneshot::channel();
+        let unreachable_error =
+            || unavailable(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
+        let request_tx = self
+            .clock()
+            .timeout(RECONNECT_TIMEOUT, self.wait_for_node_listener(node))
+            .await
+            .map_err(|_| unreachable_error())?;
+        let (callback_tx, callback_rx) = oneshot::channel();
         let guard = PendingTunnelGuard { broker: self, id: self.new_id() };
         let stop = self.stop_token();
-        let waiting =
-            PendingTunnel { node: node.clone(), parts: stream_until_leadership_lost(parts, stop.clone()), called };
-        self.pending_tunnels().insert(guard.id.clone(), waiting);
-        let order = BrokerRequest::Tunnel { id: guard.id.clone(), task_id, end };
-        orders.try_send(Ok(order.into())).map_err(|_| away())?;
+        let pending = PendingTunnel {
+            node: node.clone(),
+            parts: stream_until_leadership_lost(parts, stop.clone()),
+            called: callback_tx,
+        };
+        self.pending_tunnels().insert(guard.id.clone(), pending);
+        let request = BrokerRequest::Tunnel { id: guard.id.clone(), task_id, end };
+        request_tx.try_send(Ok(request.into())).map_err(|_| unreachable_error())?;
         // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
             () = stop.cancelled() => Err(unavailable(LEADER_CHANGED.to_owned())),
-            () = orders.closed() => Err(away()),
-            call = call => match call {
+            () = request_tx.closed() => Err(unreachable_error()),
+            callback_rx = callback_rx => match callback_rx {
                 Ok(answers) => {
                     // The node's stream error never gives a reason.
-                    let broke_off = unavailable(format!("node {name} broke off"));
-                    let lost = move |_: Status| Status::from(broke_off.clone());
-                    Ok(stream_until_leadership_lost(answers.map_err(lost).boxed(), stop.clone()))
+                    let interrupted_error = unavailable(format!("node {name} broke off"));
+                    let map_stream_error = move |_: Status| Status::from(interrupted_error.clone());
+                    Ok(stream_until_leadership_lost(answers.map_err(map_stream_error).boxed(), stop.clone()))
                 }
                 Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
             },
@@ -94,8 +101,8 @@ impl LogBroker {
     /// The request channel to a node, once it is listening.
     async fn wait_for_node_listener(&self, node: &NodeId) -> NodeSender {
         loop {
-            match self.node_sender(node).filter(|orders| !orders.is_closed()) {
-                Some(orders) => return orders,
+            match self.node_sender(node).filter(|request_tx| !request_tx.is_closed()) {
+                Some(request_tx) => return request_tx,
                 None => self.clock().sleep(POLL_INTERVAL).await,
             }
         }
@@ -104,7 +111,7 @@ impl LogBroker {
     /// Handles a node's callback for a tunnel. Returns the client's stream.
     ///
     /// # Errors
-    /// No client waits for it.
+    /// No client is waiting for this tunnel.
     pub(super) async fn accept_tunnel_callback(
         &self,
         node: &NodeId,
@@ -113,23 +120,23 @@ impl LogBroker {
         let Some(Part::Serves(id)) = parts.message().await?.and_then(|first| first.part) else {
             return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
-        let disconnected = || Status::cancelled("the tunnel's client has disconnected");
-        let mut waiting = self.pending_tunnels();
+        let disconnected_error = || Status::cancelled("the tunnel's client has disconnected");
+        let mut pending = self.pending_tunnels();
         // A node may accept tunnels only for its own tasks.
-        if waiting.get(&id).is_none_or(|client| client.node != *node) {
-            return Err(disconnected());
+        if pending.get(&id).is_none_or(|client| client.node != *node) {
+            return Err(disconnected_error());
         }
-        let client = waiting.remove(&id).ok_or_else(disconnected)?;
-        drop(waiting);
-        client.called.send(parts.boxed()).map_err(|_| disconnected())?;
+        let client = pending.remove(&id).ok_or_else(disconnected_error)?;
+        drop(pending);
+        client.called.send(parts.boxed()).map_err(|_| disconnected_error())?;
         Ok(client.parts)
     }
 
     /// Fails a tunnel whose node sent another kind of response because it does not support tunnels.
     pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
-        let mut waiting = self.pending_tunnels();
-        if waiting.get(id).is_some_and(|client| client.node == *node) {
-            waiting.remove(id);
+        let mut pending = self.pending_tunnels();
+        if pending.get(id).is_some_and(|client| client.node == *node) {
+            pending.remove(id);
         }
     }
 }
@@ -137,8 +144,8 @@ impl LogBroker {
 /// Forwards the stream until this manager loses leadership, then ends it with the reason.
 fn stream_until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
     let stopped = stop.clone();
-    let last = futures::stream::once(async move { stopped.is_cancelled() })
+    let final_status = futures::stream::once(async move { stopped.is_cancelled() })
         .filter(|stopped| std::future::ready(*stopped))
         .map(|_| Err(Error::new(ErrorKind::Unavailable, LEADER_CHANGED).into()));
-    parts.take_until(stop.cancelled_owned()).chain(last).boxed()
+    parts.take_until(stop.cancelled_owned()).chain(final_status).boxed()
 }

@@ -172,15 +172,15 @@ impl Assignment {
     /// Whether both assignments are equivalent for the node.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Task(one), Self::Task(other)) => {
-                Arc::ptr_eq(one, other) || one.assignment_fields() == other.assignment_fields()
+            (Self::Task(this), Self::Task(other)) => {
+                Arc::ptr_eq(this, other) || this.assignment_fields() == other.assignment_fields()
             }
-            (Self::Network(one), Self::Network(other)) => Arc::ptr_eq(one, other) || one == other,
-            (Self::Endpoint(one), Self::Endpoint(other)) => Arc::ptr_eq(one, other) || one == other,
-            (Self::Service(one), Self::Service(other)) => Arc::ptr_eq(one, other) || one == other,
-            (Self::Proxy(one), Self::Proxy(other)) => Arc::ptr_eq(one, other) || one == other,
+            (Self::Network(this), Self::Network(other)) => Arc::ptr_eq(this, other) || this == other,
+            (Self::Endpoint(this), Self::Endpoint(other)) => Arc::ptr_eq(this, other) || this == other,
+            (Self::Service(this), Self::Service(other)) => Arc::ptr_eq(this, other) || this == other,
+            (Self::Proxy(this), Self::Proxy(other)) => Arc::ptr_eq(this, other) || this == other,
             // A version of a secret or config is immutable.
-            (Self::Blob(one), Self::Blob(other)) => (&one.id, one.number) == (&other.id, other.number),
+            (Self::Blob(this), Self::Blob(other)) => (&this.id, this.number) == (&other.id, other.number),
             _ => false,
         }
     }

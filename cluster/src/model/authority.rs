@@ -3,7 +3,7 @@
 use super::{Node, NodeAuthority};
 
 impl Node {
-    /// Whether the node has reported this signer and these trusted roots.
+    /// Whether the node has reported the certificate signer and trusted roots in `desired`.
     pub(crate) fn has_reported_authority(&self, desired: &NodeAuthority) -> bool {
         self.authority.as_ref() == Some(desired)
     }

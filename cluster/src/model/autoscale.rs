@@ -11,7 +11,7 @@ const UP_PAUSE_NS: i64 = 30 * SECOND_NS;
 const DOWN_AFTER_NS: i64 = 300 * SECOND_NS;
 /// The load may deviate from its target by `1 / TOLERANCE` of the target.
 const TOLERANCE: u64 = 10;
-/// Smaller load changes, in percent of a task's allowance, are not stored.
+/// A load change smaller than this, in percent of a task's allowance, is not stored.
 const MIN_CHANGE_PERCENT: u32 = 5;
 /// CPU allowance of a task with neither a limit nor a reservation, in nano-CPUs.
 const NANO_CPUS_DEFAULT: i64 = 1_000_000_000;
@@ -34,19 +34,19 @@ impl Load {
     /// Computes a task's load from its usage in nano-CPUs and bytes.
     pub(crate) fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
         let resources = &task.spec.resources;
-        let allowed = |limit: i64, reserved: i64| if limit > 0 { limit } else { reserved };
-        let cpus = allowed(resources.limits.nano_cpus, resources.reservations.nano_cpus);
-        let memory = allowed(resources.limits.memory_bytes, resources.reservations.memory_bytes);
+        let allowance = |limit: i64, reserved: i64| if limit > 0 { limit } else { reserved };
+        let cpu_allowance = allowance(resources.limits.nano_cpus, resources.reservations.nano_cpus);
+        let memory_allowance = allowance(resources.limits.memory_bytes, resources.reservations.memory_bytes);
         Self {
-            cpu_percent: percent(nano_cpus, if cpus > 0 { cpus } else { NANO_CPUS_DEFAULT }),
-            memory_percent: if memory > 0 { percent(memory_bytes, memory) } else { 0 },
+            cpu_percent: percent(nano_cpus, if cpu_allowance > 0 { cpu_allowance } else { NANO_CPUS_DEFAULT }),
+            memory_percent: if memory_allowance > 0 { percent(memory_bytes, memory_allowance) } else { 0 },
         }
     }
 
     /// The average load of several tasks; `None` if there are none.
     pub(crate) fn average(loads: &[Self]) -> Option<Self> {
-        let mean = |part: fn(&Self) -> u32| {
-            let sum: u64 = loads.iter().map(|load| u64::from(part(load))).sum();
+        let mean = |metric: fn(&Self) -> u32| {
+            let sum: u64 = loads.iter().map(|load| u64::from(metric(load))).sum();
             u32::try_from(sum / loads.len().max(1) as u64).unwrap_or(u32::MAX)
         };
         (!loads.is_empty()).then(|| Self {
@@ -58,7 +58,7 @@ impl Load {
 
 /// The number of tasks that `load` requires, given the number now running.
 fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
-    let needed = |load: u32, target: u32| {
+    let needed_replicas = |load: u32, target: u32| {
         let (load, target) = (u64::from(load), u64::from(target));
         match target {
             0 => 0,
@@ -66,7 +66,8 @@ fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
             _ => running.saturating_mul(load).div_ceil(target),
         }
     };
-    needed(load.cpu_percent, limits.cpu_percent).max(needed(load.memory_percent, limits.memory_percent))
+    needed_replicas(load.cpu_percent, limits.cpu_percent)
+        .max(needed_replicas(load.memory_percent, limits.memory_percent))
 }
 
 impl Service {
@@ -87,24 +88,27 @@ impl Service {
         now_ns: i64,
     ) -> Option<AutoscaleStatus> {
         let limits = self.spec.autoscale.as_ref()?;
-        let now = self.effective_replicas(replicas);
-        let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
-        let mut status = AutoscaleStatus { replicas: now, ..before };
+        let current_replicas = self.effective_replicas(replicas);
+        let previous =
+            self.autoscale.unwrap_or(AutoscaleStatus { replicas: current_replicas, ..AutoscaleStatus::default() });
+        let mut status = AutoscaleStatus { replicas: current_replicas, ..previous };
         // These timestamps may come from a clock that was ahead.
         status.changed_at_ns = status.changed_at_ns.min(now_ns);
         status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
         let desired = match replicas_for_load(limits, load, running) {
             // The running tasks are overloaded, so do not scale down just because other replicas are missing.
-            needed if needed > running => replicas_for_load(limits, load, running.min(now)).max(now),
+            needed if needed > running => {
+                replicas_for_load(limits, load, running.min(current_replicas)).max(current_replicas)
+            }
             // A task that overlaps with the task that it replaces must not cause a scale-up.
-            enough => enough.min(now),
+            enough => enough.min(current_replicas),
         };
         // At most double the replicas, because the load of new tasks is not yet representative.
-        let desired = desired.min(now.saturating_mul(2).max(1));
+        let desired = desired.min(current_replicas.saturating_mul(2).max(1));
         let desired = desired.min(limits.max_replicas).max(limits.min_replicas);
-        if desired >= now {
+        if desired >= current_replicas {
             (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
-            if desired > now && now_ns >= before.changed_at_ns.saturating_add(UP_PAUSE_NS) {
+            if desired > current_replicas && now_ns >= previous.changed_at_ns.saturating_add(UP_PAUSE_NS) {
                 (status.replicas, status.changed_at_ns) = (desired, now_ns);
             }
         } else {
@@ -116,10 +120,10 @@ impl Service {
                 (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
             }
         }
-        let is_far = |old: u32, new: u32| old.abs_diff(new) >= MIN_CHANGE_PERCENT;
-        let load_changed =
-            is_far(before.cpu_percent, load.cpu_percent) || is_far(before.memory_percent, load.memory_percent);
-        if status == before && !load_changed && self.autoscale.is_some() {
+        let is_significant = |old: u32, new: u32| old.abs_diff(new) >= MIN_CHANGE_PERCENT;
+        let load_changed = is_significant(previous.cpu_percent, load.cpu_percent)
+            || is_significant(previous.memory_percent, load.memory_percent);
+        if status == previous && !load_changed && self.autoscale.is_some() {
             return None;
         }
         (status.cpu_percent, status.memory_percent) = (load.cpu_percent, load.memory_percent);

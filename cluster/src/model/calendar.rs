@@ -78,8 +78,8 @@ impl Calendar {
 
     /// Formats a time (nanoseconds since the epoch) in the schedule's time zone.
     pub(crate) fn format_time(&self, time_ns: i64) -> String {
-        let moment = Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_zoned(self.zone.clone());
-        moment.strftime("%Y-%m-%d %H:%M %Z").to_string()
+        let zoned_time = Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_zoned(self.zone.clone());
+        zoned_time.strftime("%Y-%m-%d %H:%M %Z").to_string()
     }
 }
 
@@ -89,10 +89,10 @@ struct CronTime(Zoned);
 
 impl CronDateTime for CronTime {
     fn to_civil(&self) -> CivilDateTime {
-        let number = |part: i8| u32::from(part.unsigned_abs());
+        let to_u32 = |part: i8| u32::from(part.unsigned_abs());
         let time = self.0.datetime();
-        let date = CivilDate::from_parts_unchecked(time.year().into(), number(time.month()), number(time.day()));
-        let clock = (number(time.hour()), number(time.minute()), number(time.second()));
+        let date = CivilDate::from_parts_unchecked(time.year().into(), to_u32(time.month()), to_u32(time.day()));
+        let clock = (to_u32(time.hour()), to_u32(time.minute()), to_u32(time.second()));
         CivilDateTime::new(date, CivilTime::from_parts_unchecked(clock.0, clock.1, clock.2))
     }
 
@@ -101,17 +101,19 @@ impl CronDateTime for CronTime {
     }
 
     fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
-        let invalid = |_| CronError::InvalidDate;
-        let part = |number: u32| i8::try_from(number).map_err(|_| CronError::InvalidDate);
+        let invalid_date = |_| CronError::InvalidDate;
+        let to_i8 = |number: u32| i8::try_from(number).map_err(|_| CronError::InvalidDate);
         let year = i16::try_from(civil.year()).map_err(|_| CronError::InvalidDate)?;
-        let (hour, minute, second) = (part(civil.hour())?, part(civil.minute())?, part(civil.second())?);
-        let time = DateTime::new(year, part(civil.month())?, part(civil.day())?, hour, minute, second, 0);
-        let found = self.0.time_zone().to_ambiguous_zoned(time.map_err(invalid)?);
-        Ok(match found.offset() {
-            AmbiguousOffset::Unambiguous { .. } => Resolution::Single(Self(found.unambiguous().map_err(invalid)?)),
+        let (hour, minute, second) = (to_i8(civil.hour())?, to_i8(civil.minute())?, to_i8(civil.second())?);
+        let time = DateTime::new(year, to_i8(civil.month())?, to_i8(civil.day())?, hour, minute, second, 0);
+        let ambiguous_time = self.0.time_zone().to_ambiguous_zoned(time.map_err(invalid_date)?);
+        Ok(match ambiguous_time.offset() {
+            AmbiguousOffset::Unambiguous { .. } => {
+                Resolution::Single(Self(ambiguous_time.unambiguous().map_err(invalid_date)?))
+            }
             AmbiguousOffset::Fold { .. } => {
-                let first = found.clone().earlier().map_err(invalid)?;
-                Resolution::Ambiguous(Self(first), Self(found.later().map_err(invalid)?))
+                let first = ambiguous_time.clone().earlier().map_err(invalid_date)?;
+                Resolution::Ambiguous(Self(first), Self(ambiguous_time.later().map_err(invalid_date)?))
             }
             AmbiguousOffset::Gap { .. } => Resolution::Gap,
         })

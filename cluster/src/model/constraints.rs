@@ -79,7 +79,7 @@ const SYMBOLS: [(&str, Comparison); 6] = [
 
 #[derive(Debug, Clone, PartialEq)]
 enum ConstraintPredicate {
-    /// The attribute must match one of the values, or none of them, depending on the flag.
+    /// The attribute must match one of the values if the boolean is true, or none of them if it is false.
     OneOf(bool, Vec<String>),
     Number(Comparison, f64),
     /// A constraint stored by an older release that this one cannot parse.
@@ -104,8 +104,9 @@ pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError>
 
 /// Like [`parse`], for a previously accepted spec: an unparsable constraint matches no node.
 pub(crate) fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
-    let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
-    constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| unread(text))).collect()
+    let never_matching =
+        |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
+    constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| never_matching(text))).collect()
 }
 
 fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
@@ -114,8 +115,8 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
         Comparison::In(_) => value.split(',').map(|value| value.trim().to_owned()).collect(),
         _ => vec![value.to_owned()],
     };
-    let allowed = |c: char| c.is_alphanumeric() || "-_.:/* ".contains(c);
-    if !values.iter().all(|value| !value.is_empty() && value.chars().all(allowed)) {
+    let is_allowed_char = |c: char| c.is_alphanumeric() || "-_.:/* ".contains(c);
+    if !values.iter().all(|value| !value.is_empty() && value.chars().all(is_allowed_char)) {
         return Err(ConstraintError::Value(text.into()));
     }
     let key = parse_key(key).ok_or_else(|| ConstraintError::Key(text.into()))?;
@@ -135,19 +136,20 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
 
 /// Splits a constraint into key, operator and value.
 fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
-    if let Some(at) = text.find(['=', '!', '<', '>']) {
-        let (key, rest) = text.split_at(at);
-        let found = SYMBOLS.iter().find_map(|(symbol, comparison)| Some((*comparison, rest.strip_prefix(symbol)?)));
-        return found.map(|(comparison, value)| (key.trim(), comparison, value.trim()));
+    if let Some(operator_index) = text.find(['=', '!', '<', '>']) {
+        let (key, rest) = text.split_at(operator_index);
+        let operator_and_value =
+            SYMBOLS.iter().find_map(|(symbol, comparison)| Some((*comparison, rest.strip_prefix(symbol)?)));
+        return operator_and_value.map(|(comparison, value)| (key.trim(), comparison, value.trim()));
     }
     let (key, rest) = text.trim().split_once(char::is_whitespace)?;
-    let (keyword, list) = rest.split_once('(')?;
+    let (keyword, value_list) = rest.split_once('(')?;
     let must_match = match keyword.trim() {
         "in" => true,
         "notin" | "not in" => false,
         _ => return None,
     };
-    Some((key, Comparison::In(must_match), list.strip_suffix(')')?))
+    Some((key, Comparison::In(must_match), value_list.strip_suffix(')')?))
 }
 
 fn parse_key(key: &str) -> Option<Key> {
@@ -161,12 +163,12 @@ fn parse_key(key: &str) -> Option<Key> {
         "node.platform.arch" => Key::Architecture,
         "service" => Key::Service,
         _ => {
-            let label = |prefix: &str| {
+            let label_after_prefix = |prefix: &str| {
                 (lower.starts_with(prefix) && key.len() > prefix.len()).then(|| key[prefix.len()..].to_owned())
             };
-            match label("node.labels.") {
+            match label_after_prefix("node.labels.") {
                 Some(name) => Key::Label(name),
-                None => Key::EngineLabel(label("engine.labels.")?),
+                None => Key::EngineLabel(label_after_prefix("engine.labels.")?),
             }
         }
     })
@@ -185,17 +187,17 @@ pub(crate) fn normalize_architecture(name: &str) -> String {
 /// Whether the text matches a pattern in which `*` is a wildcard.
 fn matches_glob(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.to_lowercase(), text.to_lowercase());
-    let mut parts = pattern.split('*');
-    let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
-    let mut parts: Vec<&str> = parts.collect();
-    let Some(last) = parts.pop() else { return rest.is_empty() };
-    for part in parts {
-        match rest.find(part) {
-            Some(at) => rest = &rest[at + part.len()..],
+    let mut literals = pattern.split('*');
+    let Some(mut unmatched) = text.strip_prefix(literals.next().unwrap_or_default()) else { return false };
+    let mut literals: Vec<&str> = literals.collect();
+    let Some(suffix) = literals.pop() else { return unmatched.is_empty() };
+    for literal in literals {
+        match unmatched.find(literal) {
+            Some(index) => unmatched = &unmatched[index + literal.len()..],
             None => return false,
         }
     }
-    rest.ends_with(last)
+    unmatched.ends_with(suffix)
 }
 
 impl Constraint {

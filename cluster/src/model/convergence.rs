@@ -15,7 +15,8 @@ use crate::api::{ServiceCheck, ServiceOutcome};
 /// The default limit on time without progress. A new task also has this long to listen on the port of a route.
 pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 180 * SECOND_NS;
 
-/// The warning of a port tunnel whose server is out of the HTTP proxy's reach. It is part of the protocol.
+/// The warning that a port tunnel sends if the task's server listens only on loopback, where the HTTP proxy cannot reach it. The text is
+/// part of the protocol.
 pub const LOOPBACK_ONLY: &str = "listens only on the loopback address";
 
 /// A service with its tasks and their nodes.
@@ -52,7 +53,7 @@ impl<'a> ServiceTasks<'a> {
                 newest.insert(task.task_slot(), task);
             }
         }
-        // A node that no longer meets a global service's constraints has only its history.
+        // Skip a node that no longer meets a global service's constraints: it has only old tasks from the task history.
         newest.retain(|_, task| task.slot > 0 || task.is_desired_to_run() || self.is_finished_without_restart(task));
         newest
     }
@@ -106,7 +107,7 @@ impl<'a> ServiceTasks<'a> {
         let policy = task.spec.restart;
         let is_limited = policy.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
         let runs_once = task.slot > 0 && policy.is_some_and(|it| it.condition == RestartCondition::None);
-        // Until it has the service's current settings, it may get another try.
+        // A task that lacks the service's current settings may still be retried.
         (runs_once || task.has_exited())
             && !task.is_desired_to_run()
             && is_limited
@@ -143,7 +144,7 @@ impl Service {
 }
 
 impl Task {
-    /// Whether it ended without being stopped.
+    /// Whether the task ended on its own, without being stopped.
     pub(crate) fn has_exited(&self) -> bool {
         matches!(self.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
     }
@@ -158,8 +159,8 @@ impl Task {
     }
 }
 
-/// Adds up the time for which a service has been stalled since its last progress. Work pauses the timer without resetting
-/// it, so a crash loop reaches any limit.
+/// Accumulates the time for which a service has been stalled since its last progress. Activity without progress pauses the timer but does
+/// not reset it, so a crash loop eventually reaches any limit.
 #[derive(Debug, Clone, Default)]
 pub struct StallTimer {
     best_progress: u64,

@@ -34,7 +34,7 @@ pub(crate) struct TaskLine {
     pub node_id: NodeId,
     /// The line.
     pub line: LogLine,
-    /// Set by a node that has applied a search.
+    /// The name of the line's service and its slot. Set by a node that has applied a log search.
     pub origin: Option<LogOrigin>,
 }
 

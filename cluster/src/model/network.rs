@@ -75,8 +75,8 @@ pub const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// The value is not a valid VXLAN ID.
 pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
     let Some(text) = driver_options.get(VXLAN_OPTION) else { return Ok(None) };
-    let chosen = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
-    chosen.map(Some).ok_or_else(|| {
+    let requested_vni = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
+    requested_vni.map(Some).ok_or_else(|| {
         format!("invalid value {text:?} for --opt {VXLAN_OPTION}: give one number between 1 and 16777215")
     })
 }

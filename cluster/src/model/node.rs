@@ -72,7 +72,7 @@ impl Node {
     pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
     /// Prefix of the status message of a node that can start no task. It is stored, and other releases match on it.
     pub const UNREADY_PREFIX: &str = "takes no new tasks: ";
-    /// What follows that prefix if the networks are the cause, and not the disk.
+    /// The text after `UNREADY_PREFIX` if the cause is the node's networks rather than its disk.
     pub(crate) const NETWORK_ERROR_PREFIX: &str = "cannot change its networks: ";
 
     /// The status message of a node whose binary was replaced while its agent runs.
@@ -92,11 +92,11 @@ impl Node {
     /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
     pub(crate) fn disk_error_message(disk_error: &str) -> String {
-        let sanitized: String = disk_error.chars().filter(|letter| !letter.is_control()).take(400).collect();
+        let sanitized: String = disk_error.chars().filter(|character| !character.is_control()).take(400).collect();
         if sanitized.is_empty() { sanitized } else { format!("{}{sanitized}", Self::UNREADY_PREFIX) }
     }
 
-    /// Whether the node cannot write or cannot change its networks. Running tasks may continue, but none can start.
+    /// Whether the node cannot write to its disk or cannot change its networks. Running tasks may continue, but none can start.
     pub(crate) fn is_unready(&self) -> bool {
         self.unready_reason().is_some()
     }
@@ -170,8 +170,8 @@ impl Node {
     /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
     /// mesh.
     pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
-        let mut listened = self.network_report.iter().flat_map(|report| &report.listened);
-        listened.any(|listened| (listened.protocol(), listened.port) == (protocol, port))
+        let mut listener = self.network_report.iter().flat_map(|report| &report.listened);
+        listener.any(|listener| (listener.protocol(), listener.port) == (protocol, port))
     }
 
     /// Whether the node has failed to set up an assigned network.
@@ -206,6 +206,6 @@ impl Node {
 
 /// Whether other nodes could send VXLAN traffic to this address.
 pub(crate) fn is_usable_data_path_address(addr: &str) -> bool {
-    let unusable = |addr: Ipv4Addr| addr.is_unspecified() || addr.is_multicast() || addr.is_broadcast();
-    addr.parse().is_ok_and(|addr| !unusable(addr))
+    let is_unusable = |addr: Ipv4Addr| addr.is_unspecified() || addr.is_multicast() || addr.is_broadcast();
+    addr.parse().is_ok_and(|addr| !is_unusable(addr))
 }

@@ -2,7 +2,7 @@
 
 use crate::api::ProxyOptions;
 
-/// What an option needs a secret for.
+/// The purpose for which a proxy option uses a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OptionSecret {
     FallbackCertificate,
@@ -13,15 +13,15 @@ pub(crate) enum OptionSecret {
 impl OptionSecret {
     /// The names of the options' secrets, with their uses.
     pub(crate) fn all(options: &ProxyOptions) -> impl Iterator<Item = (&str, Self)> {
-        let single =
+        let fixed_secrets =
             [(&*options.fallback_cert_secret, Self::FallbackCertificate), (&*options.eab_secret, Self::AccountBinding)];
         let solvers = options.dns_solvers.iter().map(|solver| (&*solver.secret, Self::DnsProvider));
-        solvers.chain(single).filter(|(name, _)| !name.is_empty())
+        solvers.chain(fixed_secrets).filter(|(name, _)| !name.is_empty())
     }
 
     /// The uses of one secret.
     pub(crate) fn uses_of(options: &ProxyOptions, name: &str) -> impl Iterator<Item = Self> {
-        Self::all(options).filter(move |(used, _)| *used == name).map(|(_, usage)| usage)
+        Self::all(options).filter(move |(secret_name, _)| *secret_name == name).map(|(_, usage)| usage)
     }
 
     pub(crate) fn flag(self) -> &'static str {

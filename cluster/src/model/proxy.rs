@@ -28,7 +28,8 @@ pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + u
 /// The port that proxies dial to reach a container port of a task, whose rules translate it back. It depends on the task, so
 /// that a proxy with outdated backends does not reach the next holder of the address. All releases must agree on it.
 ///
-/// It rotates the ports 1 to 65535, so a task's ports stay distinct. None maps to itself, which would not count as DNAT.
+/// The mapping is a rotation of the ports 1 to 65535, so a task's ports stay distinct. No port maps to itself, because that would not count
+/// as DNAT.
 pub fn dialled_port(task_id: &str, container_port: u16) -> u16 {
     const PORTS: u32 = 65535;
     // FNV-1a.

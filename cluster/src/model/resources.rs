@@ -35,12 +35,12 @@ fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind
 impl FreeResources {
     /// Starts with all of a node's resources free.
     pub(crate) fn from_total(total: &Resources) -> Self {
-        let names = |units: &ResourceUnits| units.names.iter().cloned().collect();
+        let unit_names = |units: &ResourceUnits| units.names.iter().cloned().collect();
         Self {
             nano_cpus: total.nano_cpus,
             memory_bytes: total.memory_bytes,
             counted: total.generic.clone(),
-            named_units: total.named.iter().map(|(kind, units)| (kind.clone(), names(units))).collect(),
+            named_units: total.named.iter().map(|(kind, units)| (kind.clone(), unit_names(units))).collect(),
         }
     }
 
@@ -65,13 +65,14 @@ impl FreeResources {
         requested_amounts(reserved).filter(|(kind, amount)| self.free_amount(kind) < *amount)
     }
 
-    /// The node's utilization in thousandths with `fewer` such reservations removed, for the most used of the kinds
-    /// that the reservation requests.
-    pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
-        let fewer = i64::try_from(fewer).unwrap_or(i64::MAX);
+    /// The node's utilization in thousandths after removing `removed_count` reservations of size `reserved`. It is computed for the most
+    /// used of the resource kinds that the reservation requests.
+    pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, removed_count: usize) -> i64 {
+        let removed_count = i64::try_from(removed_count).unwrap_or(i64::MAX);
         let used = |(kind, amount): (ResourceKind, i64)| {
             let total = total.free_amount(&kind).max(1);
-            let used = total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
+            let used =
+                total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(removed_count));
             used.saturating_mul(1000) / total
         };
         requested_amounts(reserved).map(used).max().unwrap_or(0)
@@ -84,11 +85,11 @@ impl FreeResources {
         let Some(assigned) = &task.assigned_resources else {
             return cpu_and_memory_fit && self.find_resource_shortages(reserved).next().is_none();
         };
-        let counted = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|free| free >= count);
+        let has_count = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|free| free >= count);
         let has_units = |(kind, units): (&String, &ResourceUnits)| {
             self.named_units.get(kind).is_some_and(|free| units.names.iter().all(|name| free.contains(name)))
         };
-        cpu_and_memory_fit && assigned.generic.iter().all(counted) && assigned.named.iter().all(has_units)
+        cpu_and_memory_fit && assigned.generic.iter().all(has_count) && assigned.named.iter().all(has_units)
     }
 
     /// Deducts the reservation of a task that is or will be on the node.

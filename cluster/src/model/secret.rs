@@ -26,7 +26,8 @@ pub(crate) struct Blob {
     pub versions: Vec<BlobVersion>,
     /// The current version number.
     pub version: u64,
-    /// How running tasks were notified of that version, as [`BlobReference::on_change`]; "": as their services specify.
+    /// How running tasks were notified of the current version, in the format of [`BlobReference::on_change`]. Empty means that each
+    /// service's own setting applies.
     pub on_change: String,
 }
 
@@ -66,17 +67,17 @@ impl Blob {
     /// The assignment sent to a node for the referenced version, 0 being the current one; `None` if that version is no
     /// longer stored.
     pub(crate) fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
-        let found = self.version(if version == 0 { self.version } else { version })?;
-        let is_in_force = found.number == self.version;
+        let stored_version = self.version(if version == 0 { self.version } else { version })?;
+        let is_current = stored_version.number == self.version;
         Some(AssignedBlob {
             kind: self.kind.into(),
             id: self.id.to_string(),
             version,
-            number: found.number,
+            number: stored_version.number,
             name: self.name().to_owned(),
             is_template: !self.template_driver.is_empty(),
-            data: found.data.clone(),
-            on_change: if is_in_force { self.on_change.clone() } else { String::new() },
+            data: stored_version.data.clone(),
+            on_change: if is_current { self.on_change.clone() } else { String::new() },
         })
     }
 }

@@ -90,8 +90,8 @@ impl EndpointSpec {
 
 /// The fixed host ports among these ports: (protocol, port).
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
-    let of_node = |port: &&PortConfig| port.publish_mode == PublishMode::Host && port.published_port != 0;
-    ports.iter().filter(of_node).map(|port| (port.protocol, port.published_port))
+    let is_fixed_host_port = |port: &&PortConfig| port.publish_mode == PublishMode::Host && port.published_port != 0;
+    ports.iter().filter(is_fixed_host_port).map(|port| (port.protocol, port.published_port))
 }
 
 /// A service's virtual IP on a network.
@@ -170,7 +170,7 @@ pub struct ServiceSpec {
     pub volume_affinity: bool,
     /// How an Engine API client wrote this spec. It has no effect, and managers do not read it.
     pub request_form: String,
-    /// Volume affinity was turned off explicitly, so nothing implies it.
+    /// Volume affinity was turned off explicitly, so no other setting enables it implicitly.
     pub no_volume_affinity: bool,
     /// Draining a node moves the volumes of its slots to another node.
     pub move_volumes_on_drain: bool,
@@ -227,7 +227,7 @@ pub struct Service {
     pub pending_delete: bool,
     /// Why allocation failed; "" if it succeeded.
     pub allocation_error: String,
-    /// How often a job was started, and when; `None` for other services.
+    /// How many times a job was started, and when; `None` for other services.
     pub job_status: Option<JobStatus>,
     /// The replica count that the autoscaler chose; `None` until the load has been measured.
     pub autoscale: Option<AutoscaleStatus>,
@@ -237,9 +237,9 @@ pub struct Service {
     pub volume_nodes: BTreeMap<u64, String>,
     /// The slots in `volume_nodes`, most recently used first; empty while that equals numeric order.
     pub volume_order: Vec<u64>,
-    /// A copy of the swarm's setting, if the service has volumes that it applies to.
+    /// A copy of the swarm's default volume affinity setting, if the service has volumes that it applies to.
     pub default_volume_affinity: bool,
-    /// A volume operation has stopped its tasks. It has volume affinity since.
+    /// Whether a volume operation has stopped the service's tasks. From then on the service has volume affinity.
     pub pinned_by_operation: bool,
 }
 
@@ -254,16 +254,17 @@ impl Service {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
-    /// Its spec, and the previous one while tasks may still be created from that: the update is waiting, or would be
+    /// The current spec, plus the previous spec while tasks may still be created from it, which is when the update is waiting or would be
     /// rolled back on failure.
     fn specs_in_use(&self) -> impl Iterator<Item = &ServiceSpec> {
-        let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
-        let is_unproved = self.unpromoted_canary_count().is_some()
+        let rolls_back_on_failure =
+            self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
+        let may_use_previous = self.unpromoted_canary_count().is_some()
             || self.update_state() == UpdateState::Paused
             || self.update_state() == UpdateState::Updating && !self.spec.after.is_empty();
         self.previous_spec
             .iter()
-            .filter(move |_| (is_undone || is_unproved) && self.phase() != Phase::Idle)
+            .filter(move |_| (rolls_back_on_failure || may_use_previous) && self.phase() != Phase::Idle)
             .chain([&self.spec])
     }
 

@@ -37,7 +37,7 @@ pub(crate) enum SubnetError {
         what: &'static str,
         /// The supplied value.
         text: String,
-        /// The subnet that must contain it.
+        /// The subnet that must contain the gateway or range.
         subnet: Ipv4Net,
     },
     /// A gateway or a range needs a subnet.
@@ -74,8 +74,8 @@ pub(crate) fn requested_size(ipam: &IpamConfig) -> Option<u8> {
 pub(crate) fn subnets_with_network_names<'a>(
     networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>,
 ) -> Vec<(Ipv4Net, &'a str)> {
-    let parsed = |ipam: &IpamConfig| ipam.subnet.parse().ok().filter(|_| requested_size(ipam).is_none());
-    networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parsed).map(move |subnet| (subnet, name))).collect()
+    let parse_subnet = |ipam: &IpamConfig| ipam.subnet.parse().ok().filter(|_| requested_size(ipam).is_none());
+    networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parse_subnet).map(move |subnet| (subnet, name))).collect()
 }
 
 /// Returns `requested` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
@@ -85,9 +85,9 @@ pub(crate) fn subnets_with_network_names<'a>(
 /// If the subnet is malformed, unusable, or overlaps one in use.
 pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
     if requested.subnet.is_empty() {
-        let parts = [("gateway", &requested.gateway), ("range", &requested.range)];
+        let settings = [("gateway", &requested.gateway), ("range", &requested.range)];
         let reserved = requested.reserved.values().map(|address| ("aux-address", address));
-        return match parts.into_iter().chain(reserved).find(|(_, text)| !text.is_empty()) {
+        return match settings.into_iter().chain(reserved).find(|(_, text)| !text.is_empty()) {
             Some((field, text)) => Err(SubnetError::NoSubnet { what: field, text: text.clone() }),
             None => Ok(IpamConfig::default()),
         };
@@ -100,32 +100,32 @@ pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
         return Err(SubnetError::Special(subnet));
     }
-    let outside = |field, text: &str| SubnetError::Outside { what: field, text: text.to_owned(), subnet };
-    let malformed = |field, text: &str| SubnetError::Part { what: field, text: text.to_owned() };
+    let outside_error = |field, text: &str| SubnetError::Outside { what: field, text: text.to_owned(), subnet };
+    let malformed_error = |field, text: &str| SubnetError::Part { what: field, text: text.to_owned() };
     let gateway = if requested.gateway.is_empty() {
         Ipv4Addr::from(u32::from(subnet.network()).saturating_add(1))
     } else {
-        requested.gateway.parse().map_err(|_| malformed("gateway", &requested.gateway))?
+        requested.gateway.parse().map_err(|_| malformed_error("gateway", &requested.gateway))?
     };
     if !subnet.contains(&gateway) {
-        return Err(outside("gateway", &requested.gateway));
+        return Err(outside_error("gateway", &requested.gateway));
     }
     if gateway == subnet.network() || gateway == subnet.broadcast() {
-        return Err(malformed("gateway", &requested.gateway));
+        return Err(malformed_error("gateway", &requested.gateway));
     }
     if !requested.range.is_empty() {
-        let range: Ipv4Net = requested.range.parse().map_err(|_| malformed("address range", &requested.range))?;
+        let range: Ipv4Net = requested.range.parse().map_err(|_| malformed_error("address range", &requested.range))?;
         if !subnet.contains(&range) {
-            return Err(outside("address range", &requested.range));
+            return Err(outside_error("address range", &requested.range));
         }
     }
     for text in requested.reserved.values() {
-        let address: Ipv4Addr = text.parse().map_err(|_| malformed("aux-address", text))?;
+        let address: Ipv4Addr = text.parse().map_err(|_| malformed_error("aux-address", text))?;
         if !subnet.contains(&address) {
-            return Err(outside("aux-address", text));
+            return Err(outside_error("aux-address", text));
         }
         if address == gateway {
-            return Err(malformed("aux-address", text));
+            return Err(malformed_error("aux-address", text));
         }
     }
     if let Some((other, network)) = in_use.iter().find(|(other, _)| subnets_overlap(other, &subnet)) {
@@ -134,7 +134,7 @@ pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]
     Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..requested.clone() })
 }
 
-/// The same for all subnets of the network `name`, which may not overlap with each other either.
+/// Like `validate_subnet`, for all subnets of the network `name`. They may not overlap with each other either.
 ///
 /// # Errors
 /// As [`validate_subnet`].
@@ -143,13 +143,13 @@ pub(crate) fn validate_network_subnets<'a>(
     name: &'a str,
     mut in_use: Vec<(Ipv4Net, &'a str)>,
 ) -> Result<Vec<IpamConfig>, SubnetError> {
-    let mut checked = Vec::new();
-    for one in requested {
-        let one = validate_subnet(one, &in_use)?;
-        in_use.extend(one.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
-        checked.push(one);
+    let mut validated_configs = Vec::new();
+    for ipam_config in requested {
+        let ipam_config = validate_subnet(ipam_config, &in_use)?;
+        in_use.extend(ipam_config.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
+        validated_configs.push(ipam_config);
     }
-    Ok(checked)
+    Ok(validated_configs)
 }
 
 #[cfg(test)]

@@ -66,8 +66,8 @@ impl RestartPolicy {
     /// Restart backoff: nanoseconds before the next task runs, after this many consecutive failures.
     pub(crate) fn backoff_after_failures(&self, failures: u32) -> i64 {
         let delay = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
-        let longest = self.delay_max_ns.unwrap_or(delay).max(delay);
-        delay.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(longest)
+        let max_delay = self.delay_max_ns.unwrap_or(delay).max(delay);
+        delay.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(max_delay)
     }
 }
 
@@ -179,7 +179,7 @@ pub struct TaskStatus {
     pub running_at_ns: i64,
     /// The node is about to stop the task: its state is unchanged, but it receives no new connections.
     pub draining: bool,
-    /// The task's own `single_since`, once its node would stop it on lease expiry.
+    /// A copy of `Task::single_since`, reported once the task's node would stop the task when the lease expires.
     pub single_since: u64,
 }
 
@@ -230,9 +230,9 @@ pub struct Task {
     pub not_before_ns: i64,
     /// The generic resources assigned on its node; `None` if it reserves none or is not scheduled yet.
     pub assigned_resources: Option<Resources>,
-    /// When it started waiting to be set to RUNNING (nanoseconds since the epoch); 0: at creation.
+    /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch. 0 means since its creation.
     pub waiting_since_ns: i64,
-    /// Raft index of the state for which it was created; 0 if an older release created it.
+    /// The Raft index of the state for which the task was created; 0 if an older release created the task.
     pub made_at_version: u64,
     /// Consecutive failures in its slot before this task.
     pub failures: u32,
@@ -240,17 +240,17 @@ pub struct Task {
     pub job_iteration: Option<u64>,
     /// The preferred node; empty: any. A task running elsewhere gets a replacement on that node and is then stopped.
     pub preferred_node: NodeId,
-    /// Describes the dependency that it waits for; "" once that is met. It is not made RUNNING before.
+    /// Describes the dependency that the task waits for; empty once the dependency is met. The task is not set to RUNNING until then.
     pub waits_for: String,
-    /// Describes why its predecessor may still run; "" if it does not. It is not made RUNNING before. For a running
-    /// task: why it does not leave its drained node.
+    /// Describes why the task's predecessor may still be running; empty if it is not. The task is not set to RUNNING until this is empty.
+    /// For a running task, describes why it has not left its drained node.
     pub waits_out: String,
     /// The service's `spec_version` that enabled `single` after the task was already on its node; 0: enabled from the
     /// start.
     pub single_since: u64,
     /// The swarm's default log driver at task creation, used if the spec sets none.
     pub default_log_driver: Option<LogDriver>,
-    /// Set if the slot's data is on another node than the one this task was assigned to.
+    /// A warning, set if the slot's volume data is on a different node than the one this task was assigned to.
     pub volume_warning: String,
 }
 
@@ -278,9 +278,9 @@ impl Task {
     /// The task with its timestamps clamped to `now_ns`; `None` if none is later. After the clock was set back, or a
     /// leader's clock was ahead, delays counted from such a timestamp would last too long.
     pub(crate) fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
-        let waits = self.desired_state == TaskState::Ready;
+        let is_waiting = self.desired_state == TaskState::Ready;
         let skew_ns = self.waits_since_ns().saturating_sub(now_ns).max(0);
-        let skew_ns = if waits || self.state() < TaskState::Running { skew_ns } else { 0 };
+        let skew_ns = if is_waiting || self.state() < TaskState::Running { skew_ns } else { 0 };
         if skew_ns == 0 && self.status.applied_at_ns.max(self.status.running_at_ns) <= now_ns {
             return None;
         }
@@ -289,8 +289,8 @@ impl Task {
             task.waiting_since_ns = now_ns;
             task.not_before_ns = if self.not_before_ns == 0 { 0 } else { self.not_before_ns.saturating_sub(skew_ns) };
         }
-        for moment in [&mut task.status.applied_at_ns, &mut task.status.running_at_ns] {
-            *moment = now_ns.min(*moment);
+        for time_ns in [&mut task.status.applied_at_ns, &mut task.status.running_at_ns] {
+            *time_ns = now_ns.min(*time_ns);
         }
         Some(task)
     }
@@ -313,8 +313,8 @@ impl Task {
     /// If its slot is in a crash loop, when the backoff ends, in nanoseconds since the epoch. The task starts then, or
     /// is replaced if it has already failed.
     pub fn crash_loop_until_ns(&self) -> Option<i64> {
-        let waits = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
-        (waits && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
+        let is_backing_off = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
+        (is_backing_off && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
     }
 
     /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
@@ -347,11 +347,11 @@ impl Task {
     /// task created since has exited, one has exited without a replacement, or one waits to replace a failed task.
     pub fn should_stop_rebalance<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
-        let filled: BTreeSet<TaskSlot> =
+        let filled_slots: BTreeSet<TaskSlot> =
             tasks.iter().filter(|task| task.is_desired_to_run()).map(|task| task.task_slot()).collect();
         tasks.iter().any(|task| match task.state() {
             TaskState::Failed | TaskState::Complete if task.status.running_at_ns != 0 => {
-                task.meta.created_at_ns >= requested_at_ns || !filled.contains(&task.task_slot())
+                task.meta.created_at_ns >= requested_at_ns || !filled_slots.contains(&task.task_slot())
             }
             _ => task.is_desired_to_run() && !task.is_running_as_desired() && task.failures > 0,
         })
@@ -364,9 +364,9 @@ impl Task {
 
     /// Whether its container ever ran, as far as is known.
     pub(crate) fn has_started(&self) -> bool {
-        let ran =
+        let implies_started =
             |state| matches!(state, TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Failed);
-        self.status.running_at_ns != 0 || ran(self.state())
+        self.status.running_at_ns != 0 || implies_started(self.state())
     }
 
     /// Whether skep or the host ended the task, so that its exit says nothing about the workload.
@@ -499,10 +499,12 @@ impl TaskStatus {
         if !(TaskState::Accepted..=TaskState::Rejected).contains(&report.state) {
             return None;
         }
-        let next = match self.with_later_state(report.state, &report.message, now_ns) {
-            Some(next) => {
-                Self { applied_at_ns: next.applied_at_ns, running_at_ns: next.running_at_ns, ..report.clone() }
-            }
+        let next_status = match self.with_later_state(report.state, &report.message, now_ns) {
+            Some(next_status) => Self {
+                applied_at_ns: next_status.applied_at_ns,
+                running_at_ns: next_status.running_at_ns,
+                ..report.clone()
+            },
             // A report with an unchanged state only updates details, so keep the time of the state change.
             None if report.state == self.state && self.state <= TaskState::Running => Self {
                 applied_at_ns: self.applied_at_ns,
@@ -512,7 +514,7 @@ impl TaskStatus {
             },
             None => return None,
         };
-        (next != *self).then_some(next)
+        (next_status != *self).then_some(next_status)
     }
 
     fn first_running_time_ns(&self, state: TaskState, now_ns: i64) -> i64 {

@@ -29,22 +29,22 @@ pub fn within_new_limit<'a>(
     node_of: impl Fn(&Task) -> Option<&'a Node>,
 ) -> Vec<Task> {
     let limit = service.spec.task.placement.max_replicas_per_node;
-    let (up_to_date, mut others): (Vec<&Task>, Vec<&Task>) =
+    let (up_to_date, mut outdated_tasks): (Vec<&Task>, Vec<&Task>) =
         tasks.iter().partition(|task| task.spec.placement.max_replicas_per_node == limit);
-    others.sort_by_key(|task| (!task.is_running_as_desired(), task.slot));
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    up_to_date.iter().for_each(|task| *counts.entry(task.node_id.as_str()).or_default() += 1);
-    let mut adopted = Vec::new();
-    for task in others.into_iter().filter(|task| !task.node_id.is_empty()) {
-        let count = counts.entry(task.node_id.as_str()).or_default();
-        let mut limited = task.clone();
-        limited.spec.placement.max_replicas_per_node = limit;
-        if (limit == 0 || *count < limit) && !is_dirty(service, &limited, node_of(task)) {
+    outdated_tasks.sort_by_key(|task| (!task.is_running_as_desired(), task.slot));
+    let mut tasks_per_node: BTreeMap<&str, u64> = BTreeMap::new();
+    up_to_date.iter().for_each(|task| *tasks_per_node.entry(task.node_id.as_str()).or_default() += 1);
+    let mut updated_tasks = Vec::new();
+    for task in outdated_tasks.into_iter().filter(|task| !task.node_id.is_empty()) {
+        let count = tasks_per_node.entry(task.node_id.as_str()).or_default();
+        let mut updated_task = task.clone();
+        updated_task.spec.placement.max_replicas_per_node = limit;
+        if (limit == 0 || *count < limit) && !is_dirty(service, &updated_task, node_of(task)) {
             *count += 1;
-            adopted.push(limited);
+            updated_tasks.push(updated_task);
         }
     }
-    adopted
+    updated_tasks
 }
 
 impl TaskSpec {
@@ -60,29 +60,30 @@ pub(crate) fn requires_replacement(before: &ServiceSpec, desired: &ServiceSpec) 
     let mut task = Task { spec: before.task.clone(), ..Task::default() };
     task.status.state = TaskState::Running;
     let (old_ports, new_ports) = (&before.endpoint.ports, &desired.endpoint.ports);
-    let is_of_host = |port: &&PortConfig| !port.is_ingress();
+    let is_host_mode = |port: &&PortConfig| !port.is_ingress();
     let gains_routes = before.routes.is_empty() && !desired.routes.is_empty();
     let joins_mesh =
         (gains_routes || new_ports.iter().any(PortConfig::is_ingress)) && !old_ports.iter().any(PortConfig::is_ingress);
     !spec_matches(&desired.task, &task, None)
         || joins_mesh
-        || old_ports.iter().filter(is_of_host).ne(new_ports.iter().filter(is_of_host))
+        || old_ports.iter().filter(is_host_mode).ne(new_ports.iter().filter(is_host_mode))
 }
 
-/// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement.
-/// `None` if it is up to date. A dirty task gets only new ports and files.
+/// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement. `None` if it is up
+/// to date. A task that must be replaced gets only new ports and new secret and config versions.
 pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
-    let renewed = with_spec_changes(service, task, node);
-    // Route ports also change without a new spec, by another service's routes. A dirty task keeps those of its image.
+    let updated_task = with_spec_changes(service, task, node);
+    // Another service's routes can change the route ports without a new spec. A task that must be replaced keeps the route ports that match
+    // its image.
     if task.endpoint.route_ports == service.route_ports()
         || !is_on_ingress_network(task)
         || is_dirty(service, task, node)
     {
-        return renewed;
+        return updated_task;
     }
-    let mut renewed = renewed.unwrap_or_else(|| task.clone());
-    renewed.endpoint.route_ports = service.route_ports().to_vec();
-    Some(renewed)
+    let mut updated_task = updated_task.unwrap_or_else(|| task.clone());
+    updated_task.endpoint.route_ports = service.route_ports().to_vec();
+    Some(updated_task)
 }
 
 fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
@@ -93,39 +94,41 @@ fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Opt
         let with_ports = with_new_ports(service, task, node);
         return with_updated_secret_versions(service, with_ports.as_ref().unwrap_or(task)).or(with_ports);
     }
-    let mut renewed = task.clone();
+    let mut updated_task = task.clone();
     if task.spec != service.spec.task {
-        renewed.spec = spec_updated_in_place(&service.spec.task, task, node);
-        renewed.spec.container.registry_auth.clone_from(&task.spec.container.registry_auth);
-        renewed.spec.container.registry_login.clone_from(&task.spec.container.registry_login);
+        updated_task.spec = spec_updated_in_place(&service.spec.task, task, node);
+        updated_task.spec.container.registry_auth.clone_from(&task.spec.container.registry_auth);
+        updated_task.spec.container.registry_login.clone_from(&task.spec.container.registry_login);
     }
-    if renewed.spec.single && !task.spec.single && task.is_on_its_node() {
-        renewed.single_since = service.spec_version;
+    if updated_task.spec.single && !task.spec.single && task.is_on_its_node() {
+        updated_task.single_since = service.spec_version;
     }
     let allocated =
         service.endpoint.as_ref().filter(|allocated| ports_match(&service.spec.endpoint.ports, &allocated.ports));
     if let Some(allocated) = allocated
         .filter(|allocated| is_on_ingress_network(task) || allocated.ports.iter().all(|port| !port.is_ingress()))
     {
-        renewed.endpoint.ports.clone_from(&allocated.ports);
+        updated_task.endpoint.ports.clone_from(&allocated.ports);
     }
-    if renewed.spec.resources != task.spec.resources {
+    if updated_task.spec.resources != task.spec.resources {
         // Reset the backoff: the task may have failed for lack of resources.
-        (renewed.failures, renewed.not_before_ns) = (0, 0);
+        (updated_task.failures, updated_task.not_before_ns) = (0, 0);
     }
-    (renewed != *task).then_some(renewed)
+    (updated_task != *task).then_some(updated_task)
 }
 
-/// The routing mesh forwards all of a service's ports to all of its tasks, including those that an update has not
-/// reached. The target ports of their existing ports stay unchanged.
+/// Adds the service's new ingress ports to a task, because the routing mesh forwards all of a service's ports to all of its tasks, even
+/// those that an update has not reached. The target ports of the task's existing ports stay unchanged.
 fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     let was_requested = |existing: &PortConfig| {
-        let is_it = |requested: &PortConfig| {
+        let matches_existing = |requested: &PortConfig| {
             (requested.protocol, requested.target_port) == (existing.protocol, existing.target_port)
         };
         // The previous spec does not describe a task from an even older spec.
-        let before = service.previous_spec.as_ref();
-        before.is_none_or(|before| before.endpoint.ports.iter().any(is_it) || !spec_matches(&before.task, task, node))
+        let previous_spec = service.previous_spec.as_ref();
+        previous_spec.is_none_or(|previous_spec| {
+            previous_spec.endpoint.ports.iter().any(matches_existing) || !spec_matches(&previous_spec.task, task, node)
+        })
     };
     let mut ports = task.endpoint.ports.clone();
     for allocated in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_on_ingress_network(task)) {
@@ -142,15 +145,17 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
 /// Applies in-place secret and config versions without waiting for the rolling update. References are matched by ID,
 /// since the update may have reordered them.
 fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> {
-    let (desired, mut swapped) = (&service.spec.task.container, None);
-    for new in desired.secrets.iter().chain(&desired.configs).filter(|new| new.in_place) {
-        let container = &mut swapped.get_or_insert_with(|| task.clone()).spec.container;
+    let (desired, mut updated_task) = (&service.spec.task.container, None);
+    for new_reference in desired.secrets.iter().chain(&desired.configs).filter(|new_reference| new_reference.in_place) {
+        let container = &mut updated_task.get_or_insert_with(|| task.clone()).spec.container;
         let current = container.secrets.iter_mut().chain(&mut container.configs);
         current
-            .filter(|current| current.blob_id == new.blob_id && !current.updates_in_running_task() && !current.is_env)
-            .for_each(|current| update_secret_version(current, new));
+            .filter(|current| {
+                current.blob_id == new_reference.blob_id && !current.updates_in_running_task() && !current.is_env
+            })
+            .for_each(|current| update_secret_version(current, new_reference));
     }
-    swapped.filter(|swapped| swapped != task)
+    updated_task.filter(|updated_task| updated_task != task)
 }
 
 /// The task's spec after applying what can be changed in place from `desired`.
@@ -168,8 +173,8 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
         (&mut spec.container.secrets, &desired.container.secrets),
         (&mut spec.container.configs, &desired.container.configs),
     ];
-    for (present, desired) in containers {
-        present.iter_mut().zip(desired).for_each(|(present, desired)| update_secret_version(present, desired));
+    for (current, desired) in containers {
+        current.iter_mut().zip(desired).for_each(|(current, desired)| update_secret_version(current, desired));
     }
     // An unreachable node still follows its previous assignment.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
@@ -181,20 +186,22 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
         spec.container.registry_login.clone_from(&desired.container.registry_login);
     }
     // A task may stay if its node satisfies the new placement as well.
-    let met = node.is_some_and(|node| {
+    let is_placement_satisfied = node.is_some_and(|node| {
         let rules = constraints::parse(&desired.placement.constraints);
         // The node's other tasks are not checked here, so a new service constraint needs a new task.
-        let is_known = |rule: &Constraint| spec.placement.constraints.iter().any(|old| old.trim() == rule.text());
-        let is_satisfied = |rule: &Constraint| rule.matches(node) && (!rule.is_service_constraint() || is_known(rule));
+        let is_existing_rule =
+            |rule: &Constraint| spec.placement.constraints.iter().any(|old| old.trim() == rule.text());
+        let is_satisfied =
+            |rule: &Constraint| rule.matches(node) && (!rule.is_service_constraint() || is_existing_rule(rule));
         rules.is_ok_and(|rules| rules.iter().all(is_satisfied))
     });
-    if met && desired.placement.max_replicas_per_node == spec.placement.max_replicas_per_node {
+    if is_placement_satisfied && desired.placement.max_replicas_per_node == spec.placement.max_replicas_per_node {
         spec.placement.clone_from(&desired.placement);
     }
     spec
 }
 
-/// Switches a file to the wanted version, if that is marked as in-place.
+/// Switches a secret or config reference to the desired version, if that version is marked for an in-place update.
 fn update_secret_version(present: &mut BlobReference, desired: &BlobReference) {
     if desired.in_place && !present.is_env || desired.version == present.version {
         (present.version, present.in_place) = (desired.version, desired.in_place);
@@ -221,20 +228,31 @@ fn endpoint_matches(desired: &EndpointSpec, task: &Task) -> bool {
     let filter_ports = |ports: &[PortConfig], ingress: bool| -> Vec<PortConfig> {
         ports.iter().filter(|port| port.is_ingress() == ingress).cloned().collect()
     };
-    let mesh = filter_ports(&desired.ports, true);
+    let ingress_ports = filter_ports(&desired.ports, true);
     ports_match(&filter_ports(&desired.ports, false), &filter_ports(ports, false))
-        && (mesh.is_empty() || is_on_ingress_network(task) || ports_match(&mesh, &filter_ports(ports, true)))
+        && (ingress_ports.is_empty()
+            || is_on_ingress_network(task)
+            || ports_match(&ingress_ports, &filter_ports(ports, true)))
 }
 
 /// Whether the allocated ports match the requested ones; an unspecified published port matches any number.
-pub(crate) fn ports_match(desired: &[PortConfig], present: &[PortConfig]) -> bool {
-    let fits = |want: &PortConfig, have: &PortConfig| {
-        (want.published_port == 0 || want.published_port == have.published_port)
-            && (&want.name, want.protocol, want.target_port, want.publish_mode)
-                == (&have.name, have.protocol, have.target_port, have.publish_mode)
-            && (want.masquerade, &want.host_ip) == (have.masquerade, &have.host_ip)
+pub(crate) fn ports_match(desired: &[PortConfig], allocated: &[PortConfig]) -> bool {
+    let port_matches = |desired_port: &PortConfig, allocated_port: &PortConfig| {
+        (desired_port.published_port == 0 || desired_port.published_port == allocated_port.published_port)
+            && (&desired_port.name, desired_port.protocol, desired_port.target_port, desired_port.publish_mode)
+                == (
+                    &allocated_port.name,
+                    allocated_port.protocol,
+                    allocated_port.target_port,
+                    allocated_port.publish_mode,
+                )
+            && (desired_port.masquerade, &desired_port.host_ip) == (allocated_port.masquerade, &allocated_port.host_ip)
     };
-    desired.len() == present.len() && desired.iter().zip(present).all(|(want, have)| fits(want, have))
+    desired.len() == allocated.len()
+        && desired
+            .iter()
+            .zip(allocated)
+            .all(|(desired_port, allocated_port)| port_matches(desired_port, allocated_port))
 }
 
 #[cfg(test)]

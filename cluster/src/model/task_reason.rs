@@ -1,7 +1,7 @@
 //! Why a task waits or has failed. Code decides by these reasons; a task's texts are only for people.
 //!
-//! [`Task`] cannot get a field, so the reason for each text is in a label of the task, which every release stores and passes on.
-//! The label has a checksum of its text. It is void once the text changes, for example under a leader that runs 0.2.0.
+//! No field can be added to [`Task`], so the reason for each status text is stored in a task label, which every release stores and passes
+//! on. The label includes a checksum of the text. The label is ignored once the text changes, for example under a leader that runs 0.2.0.
 
 use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
 
@@ -32,7 +32,7 @@ macro_rules! task_reasons {
 task_reasons! {
     /// An address or a published port cannot be allocated.
     NoAddress "no-address",
-    /// No node can take it.
+    /// No node can run the task.
     NoSuitableNode "no-suitable-node",
     /// A volume's data is missing, outdated or on another node.
     DataUnavailable "data-unavailable",
@@ -42,7 +42,7 @@ task_reasons! {
     PreviousTask "previous-task",
     /// The task waits for another service.
     DependencyPending "dependency-pending",
-    /// A service that it waits for has failed.
+    /// A service that the task depends on has failed.
     DependencyFailed "dependency-failed",
     /// The task cannot leave its drained node.
     DrainBlocked "drain-blocked",
@@ -68,7 +68,7 @@ task_reasons! {
     RuntimeError "runtime-error",
     /// The task's process has exited with an error.
     Exited "exited",
-    /// The kernel has killed it for lack of memory.
+    /// The kernel's OOM killer has killed the task.
     OutOfMemory "out-of-memory",
     /// The task's health check has failed.
     Unhealthy "unhealthy",
@@ -90,7 +90,7 @@ impl TaskReason {
     }
 }
 
-/// A reason, and what it is about.
+/// A task's reason, with the volume that it concerns, if any.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TaskCause {
@@ -157,7 +157,7 @@ impl Field {
 }
 
 impl Task {
-    /// Why it has failed or, without an error, why it waits; `None` if it does neither.
+    /// Why the task has failed or, if it has no error, why it is waiting. `None` if it has neither failed nor is waiting.
     pub fn reason(&self) -> Option<TaskReason> {
         Field::ALL.into_iter().find_map(|field| self.reason_for(field))
     }
@@ -211,7 +211,7 @@ impl Task {
         TaskReport { status: self.status.clone(), cause: self.error_cause() }
     }
 
-    /// Replaces the status. Without a cause, an unchanged error keeps the one that it has.
+    /// Replaces the status. If the report has no cause and the error is unchanged, the stored cause is kept.
     pub(crate) fn set_status(&mut self, report: TaskReport) {
         self.status = report.status;
         self.store_cause(Field::Error, report.cause);
@@ -232,9 +232,9 @@ impl Task {
     }
 
     fn stored_cause(&self, field: Field) -> Option<TaskCause> {
-        let (sum, rest) = self.annotations.labels.get(field.label())?.split_once(':')?;
-        let (name, volume) = rest.split_once(':')?;
-        (u32::from_str_radix(sum, 16) == Ok(checksum(field.text(self))))
+        let (stored_checksum, reason_and_volume) = self.annotations.labels.get(field.label())?.split_once(':')?;
+        let (name, volume) = reason_and_volume.split_once(':')?;
+        (u32::from_str_radix(stored_checksum, 16) == Ok(checksum(field.text(self))))
             .then(|| TaskCause { reason: TaskReason::from_name(name), volume: volume.to_owned() })
     }
 

@@ -67,14 +67,14 @@ pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
 impl Service {
     /// The phase of its update, as committed.
     pub fn phase(&self) -> Phase {
-        let active = |rollback| {
-            let one_by_one = || UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
+        let active_phase = |rollback| {
+            let sequential_config = || UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
             let config = if rollback { self.spec.rollback } else { self.spec.update };
-            Phase::Active { config: config.unwrap_or_else(one_by_one), rollback }
+            Phase::Active { config: config.unwrap_or_else(sequential_config), rollback }
         };
         match self.update_state() {
-            UpdateState::Updating => active(false),
-            UpdateState::RollbackStarted => active(true),
+            UpdateState::Updating => active_phase(false),
+            UpdateState::RollbackStarted => active_phase(true),
             UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary => Phase::Paused,
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Phase::Idle,
         }
@@ -82,10 +82,10 @@ impl Service {
 
     /// The number of canary slots in the active or waiting update; `None` if it has no canary or was promoted.
     pub(crate) fn unpromoted_canary_count(&self) -> Option<usize> {
-        let is_on = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
+        let is_updating = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
         let promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
-        let canary = self.spec.update.map_or(0, |config| config.canary);
-        (is_on && !promoted && canary > 0).then(|| usize::try_from(canary).unwrap_or(usize::MAX))
+        let canary_count = self.spec.update.map_or(0, |config| config.canary);
+        (is_updating && !promoted && canary_count > 0).then(|| usize::try_from(canary_count).unwrap_or(usize::MAX))
     }
 
     /// The ID of the node on which a slot's tasks must run, if there is only one.
@@ -96,7 +96,7 @@ impl Service {
         }
     }
 
-    /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
+    /// Whether an update skips a slot because its next task could run only on `node`, which accepts no tasks.
     pub fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
         let takes_none = node.spec.availability != NodeAvailability::Active || node.is_unready();
         takes_none && self.required_node_for_slot(slot) == Some(node.id.as_str())
@@ -110,8 +110,8 @@ impl Service {
     /// The service as it was before its canary, or before an update that `has_failed`. Other slots are still filled
     /// from it.
     pub(crate) fn with_pre_update_spec(&self, has_failed: bool) -> Option<Self> {
-        let is_unproved = self.unpromoted_canary_count().is_some() || has_failed;
-        let spec = self.previous_spec.as_ref().filter(|_| is_unproved)?.clone();
+        let is_canary_or_failed = self.unpromoted_canary_count().is_some() || has_failed;
+        let spec = self.previous_spec.as_ref().filter(|_| is_canary_or_failed)?.clone();
         Some(Self { spec, spec_version: self.previous_spec_version, ..self.clone() })
     }
 }

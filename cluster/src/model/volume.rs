@@ -27,7 +27,7 @@ impl Task {
         if !source.contains("{{") {
             return Some(source.into());
         }
-        let placed = Self {
+        let placed_task = Self {
             service_id: self.service_id.clone(),
             service_annotations: self.service_annotations.clone(),
             slot: self.slot,
@@ -35,8 +35,8 @@ impl Task {
             ..Self::default()
         };
         let architecture = node.and_then(Node::platform).map_or("", |platform| &platform.architecture);
-        let facts = placed.template_facts(node.map_or("", Node::hostname), architecture);
-        template::compile_verbatim(source).and_then(|template| template.render(&facts)).ok().map(Cow::Owned)
+        let template_values = placed_task.template_facts(node.map_or("", Node::hostname), architecture);
+        template::compile_verbatim(source).and_then(|template| template.render(&template_values)).ok().map(Cow::Owned)
     }
 
     /// The names of its data volumes on `node`.
@@ -63,29 +63,30 @@ impl Task {
 }
 
 impl Service {
-    /// Whether its tasks wait for their data, and never overlap on it. For a replicated service, that is volume affinity.
+    /// Whether the service's tasks wait for their volume data, and never use it at the same time. For a replicated service, this means
+    /// volume affinity.
     pub fn guards_data(&self) -> bool {
         let is_default = self.default_volume_affinity && self.spec.mode == Mode::Global;
         let is_implied = |mount: &Mount| !self.spec.backups.is_empty() || is_default && !mount.read_only;
         self.has_volume_affinity() || !self.spec.no_volume_affinity && self.spec.task.data_mounts().any(is_implied)
     }
 
-    /// 0 unless it is replicated.
+    /// The number of replicas; 0 unless the service is replicated.
     pub(crate) fn replica_count(&self) -> u64 {
         if let Mode::Replicated(replicas) = self.spec.mode { self.effective_replicas(replicas) } else { 0 }
     }
 
     /// Whether a slot mounts this volume on `node` if it has the task spec `spec`.
     pub(crate) fn mounts_volume(&self, spec: &TaskSpec, slot: u64, name: &str, node: Option<&Node>) -> bool {
-        let task = || Task {
+        let build_task = || Task {
             service_id: self.id.clone(),
             service_annotations: self.spec.annotations.clone(),
             slot,
             ..Task::default()
         };
-        let expands =
-            |source: &str| source.contains("{{") && task().volume_name(source, node).is_some_and(|it| it == name);
-        spec.data_mounts().any(|mount| mount.source == name || expands(&mount.source))
+        let expands_to_name =
+            |source: &str| source.contains("{{") && build_task().volume_name(source, node).is_some_and(|it| it == name);
+        spec.data_mounts().any(|mount| mount.source == name || expands_to_name(&mount.source))
     }
 
     /// An unstored task of a slot with the current spec, for expanding templates and checking placement.

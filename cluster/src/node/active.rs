@@ -73,9 +73,9 @@ pub(super) struct ActiveNode {
     snapshot_error: Mutex<String>,
     /// A forced leave is in progress.
     is_leaving: AtomicBool,
-    /// `state` is newer than its file.
+    /// Whether `state` has changes that are not yet saved to its file.
     has_unsaved_state: AtomicBool,
-    /// `tls` is older than its files.
+    /// Whether the certificate files are newer than the credentials loaded in `tls`.
     has_stale_credentials: AtomicBool,
     /// Held while the manager is being replaced by hand.
     replacing: tokio::sync::Mutex<()>,
@@ -204,7 +204,7 @@ impl ActiveNode {
         let certificate = self.certificate_error().unwrap_or_default();
         let errors = [certificate, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
-        let joined = manager.as_ref().is_none_or(|m| *m.watch_raft_membership().borrow() == Membership::Member);
+        let is_raft_member = manager.as_ref().is_none_or(|m| *m.watch_raft_membership().borrow() == Membership::Member);
         let mut info = InfoResponse {
             node_id: state.node_id.clone(),
             node_addr: state.data_path_addr.clone(),
@@ -215,7 +215,7 @@ impl ActiveNode {
             error,
             ..InfoResponse::default()
         };
-        info.set_state(match (joined, info.error.is_empty()) {
+        info.set_state(match (is_raft_member, info.error.is_empty()) {
             (_, false) => LocalState::Error,
             (true, true) => LocalState::Active,
             (false, true) => LocalState::Pending,
@@ -242,8 +242,8 @@ impl ActiveNode {
             info.is_leader = manager.raft().leadership().borrow().leading;
             info.node_count = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
             info.manager_count = u32::try_from(managers).unwrap_or(u32::MAX);
-            info.external_cas = view.cluster().map(|found| found.spec.external_cas.clone()).unwrap_or_default();
-            info.set_placement_strategy(view.cluster().map(|found| found.placement_strategy()).unwrap_or_default());
+            info.external_cas = view.cluster().map(|cluster| cluster.spec.external_cas.clone()).unwrap_or_default();
+            info.set_placement_strategy(view.cluster().map(|cluster| cluster.placement_strategy()).unwrap_or_default());
             info.error = match &*manager.watch_raft_membership().borrow() {
                 Membership::Joining(reason) if info.error.is_empty() && info.state() == LocalState::Pending => {
                     reason.clone()
@@ -297,8 +297,8 @@ impl ActiveNode {
     /// If autolock is on, waits until the keys on disk are encrypted, so that a restarted agent is locked.
     async fn wait_for_autolock(&self, view: &View) -> Result<(), NodeError> {
         let Some(cluster) = view.cluster() else { return Ok(()) };
-        let locked = self.files.keys().wait_for_lock_version(cluster.unlock_version);
-        self.clock().timeout(self.config.timing.request_timeout(), locked).await.map_err(|_| {
+        let keys_encrypted = self.files.keys().wait_for_lock_version(cluster.unlock_version);
+        self.clock().timeout(self.config.timing.request_timeout(), keys_encrypted).await.map_err(|_| {
             let message = "this manager's keys are not encrypted with the swarm's unlock key yet; see the agent's log";
             NodeError::refused(ErrorKind::Timeout, message)
         })
@@ -307,16 +307,16 @@ impl ActiveNode {
     async fn wait_for_membership(&self) -> Result<JoinResponse, NodeError> {
         let identity = self.identity();
         let limit = self.config.timing.request_timeout() * 2;
-        let arrived = async {
+        let membership_ready = async {
             if identity.role == NodeRole::Manager {
                 let mut manager = self.manager.subscribe();
-                let running = manager.wait_for(Option::is_some).await.ok()?.clone()?;
-                running.watch_raft_membership().wait_for(|m| *m == Membership::Member).await.ok()?;
+                let running_manager = manager.wait_for(Option::is_some).await.ok()?.clone()?;
+                running_manager.watch_raft_membership().wait_for(|m| *m == Membership::Member).await.ok()?;
             }
             self.session.subscribe().wait_for(Option::is_some).await.ok()?;
             Some(())
         };
-        if self.clock().timeout(limit, arrived).await.ok().flatten().is_none() {
+        if self.clock().timeout(limit, membership_ready).await.ok().flatten().is_none() {
             let reason = self.session_error.borrow().clone();
             let reason = reason.map(|reason| format!(" So far there is {reason}")).unwrap_or_default();
             return Err(NodeError::refused(
@@ -338,8 +338,8 @@ impl ActiveNode {
     /// manual steps for the user.
     ///
     /// # Errors
-    /// If a manager would leave without `force`, or files cannot be removed: then [`ActiveNode::is_stopped`], and the node is
-    /// still in the swarm.
+    /// A manager tries to leave without `force`, or the node's files cannot be removed. In the latter case [`ActiveNode::is_stopped`] is
+    /// true, but the node is still in the swarm.
     pub(super) async fn leave_swarm(&self, force: bool, layout: &Layout) -> Result<Option<String>, NodeError> {
         self.is_leaving.store(force, Ordering::SeqCst);
         if !force {
@@ -432,12 +432,12 @@ impl ActiveNode {
             return;
         }
         let timing = self.config.timing;
-        let through = async {
+        let demotion_done = async {
             if self.is_demoted().await {
                 let _ = self.manager.subscribe().wait_for(Option::is_none).await;
             }
         };
-        let _ = self.clock().timeout(timing.leader_wait_timeout(), through).await;
+        let _ = self.clock().timeout(timing.leader_wait_timeout(), demotion_done).await;
     }
 
     /// Whether the leader has demoted this node to a worker, or is about to.
@@ -459,15 +459,19 @@ impl ActiveNode {
             return Ok(());
         }
         let timing = self.config.timing;
-        let leaving = async {
+        let leave_group = async {
             if raft.leadership().borrow().leading {
                 raft.transfer_leadership().await.map_err(|error| error.to_string())?;
             }
             let mut leadership = raft.leadership();
-            let other = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
-            let other =
-                self.clock().timeout(timing.leader_wait_timeout(), other).await.map_err(|_| "there is no leader")?;
-            let leader = other.map_err(|error| error.to_string())?.leader.clone();
+            let new_leadership =
+                leadership.wait_for(|current| current.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
+            let new_leadership = self
+                .clock()
+                .timeout(timing.leader_wait_timeout(), new_leadership)
+                .await
+                .map_err(|_| "there is no leader")?;
+            let leader = new_leadership.map_err(|error| error.to_string())?.leader.clone();
             let addr = leader.map(|leader| leader.addr).unwrap_or_default();
             let channel = self.peers.channel(&addr).map_err(|error| error.to_string())?;
             let request = api::LeaveRaftRequest { node_id: self.identity().node_id.into() };
@@ -480,7 +484,7 @@ impl ActiveNode {
         };
         // Allow time for a leader change, the removal from the voters and the removal from the members.
         let limit = timing.leader_wait_timeout() + timing.request_timeout() * 2;
-        self.clock().timeout(limit, leaving).await.unwrap_or_else(|_| Err("no answer in time".into()))
+        self.clock().timeout(limit, leave_group).await.unwrap_or_else(|_| Err("no answer in time".into()))
     }
 
     fn external_ca_client(&self) -> ExternalCaClient {
@@ -566,7 +570,7 @@ impl ActiveNode {
             None => bind_manager_port(&state.listen_addr).await?,
         };
         self.peers.set_address_override(super::addresses::hairpin_nat_bypass_address(&state));
-        let parts = ManagerDeps {
+        let deps = ManagerDeps {
             files: self.files.clone(),
             state,
             tls: self.tls.clone(),
@@ -579,7 +583,7 @@ impl ActiveNode {
             snapshot_interval: DEFAULT_SNAPSHOT_INTERVAL,
             fresh_certificate: self.fresh_certificate.clone(),
         };
-        let manager = Manager::start(parts).await?;
+        let manager = Manager::start(deps).await?;
         manager.serve_manager_port(listener);
         self.set_error(String::new());
         self.manager.send_replace(Some(manager));
@@ -600,11 +604,11 @@ impl ActiveNode {
         let mut delay = self.config.timing.scaled_millis(100);
         loop {
             let message = session.borrow_and_update().clone();
-            let followed = match message {
+            let apply_result = match message {
                 Some(message) => self.apply_session_message(&message).await,
                 None => Ok(()),
             };
-            match followed.and(self.reload_stale_credentials()).and(self.supervise_manager().await) {
+            match apply_result.and(self.reload_stale_credentials()).and(self.supervise_manager().await) {
                 Ok(()) => {
                     self.set_error(String::new());
                     delay = self.config.timing.scaled_millis(100);
@@ -629,12 +633,13 @@ impl ActiveNode {
 
     async fn apply_session_message(&self, message: &SessionMessage) -> Result<(), NodeError> {
         if !message.managers.is_empty() {
-            let (mut managers, local) = (message.managers.clone(), self.state().clone());
+            let (mut managers, local_state) = (message.managers.clone(), self.state().clone());
             // The message may predate this node's address change, and no newer one arrives if this is the only manager.
-            for manager in
-                managers.iter_mut().filter(|it| it.node_id == local.node_id && !local.advertise_addr.is_empty())
+            for manager in managers
+                .iter_mut()
+                .filter(|it| it.node_id == local_state.node_id && !local_state.advertise_addr.is_empty())
             {
-                manager.addr.clone_from(&local.advertise_addr);
+                manager.addr.clone_from(&local_state.advertise_addr);
             }
             self.update_managers(managers)?;
         }
@@ -667,7 +672,7 @@ impl ActiveNode {
         if changed { self.save_state() } else { Ok(()) }
     }
 
-    /// After a failure, the address monitor calls this again until it succeeds.
+    /// Saves the node's state to its file. After a failure, the address monitor calls this again until it succeeds.
     fn save_state(&self) -> Result<(), NodeError> {
         let state = self.state().clone();
         self.files.save_state(&state).inspect_err(|_| self.has_unsaved_state.store(true, Ordering::SeqCst))
@@ -729,7 +734,7 @@ impl ActiveNode {
         }
         // The agent was killed before all of the initial objects were committed.
         match super::bootstrap::load_bootstrap_transaction(&self.files.bootstrap_path(), &key)? {
-            Some(first) => super::bootstrap::view_from_transaction(&first)
+            Some(initial_transaction) => super::bootstrap::view_from_transaction(&initial_transaction)
                 .map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string())),
             None => Ok(view),
         }
@@ -749,22 +754,22 @@ fn manager_leave_error(raft: &RaftNode) -> String {
     let mut text = String::from("You are attempting to leave the swarm on a node that is participating as a manager. ");
     let members = raft.members();
     let voters = members.iter().filter(|member| member.voter);
-    let all = voters.clone().count();
-    let reachable = voters.filter(|member| raft.is_member_reachable(member.raft_id)).count();
+    let voter_count = voters.clone().count();
+    let reachable_count = voters.filter(|member| raft.is_member_reachable(member.raft_id)).count();
     if let Some(refusal) = raft.refusal_message().filter(|_| !raft.leadership().borrow().leading) {
         return format!("{text}{refusal} Use `--force` to leave, which erases this node's copy of the swarm's state.");
     }
     if raft.leadership().borrow().leader.is_none() {
         text.push_str("Doing so may lose the consensus of your cluster. ");
-    } else if all <= 1 {
+    } else if voter_count <= 1 {
         text.push_str(
             "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. ",
         );
         return text;
-    } else if raft.leadership().borrow().leading && reachable <= (all - 1) / 2 + 1 {
+    } else if raft.leadership().borrow().leading && reachable_count <= (voter_count - 1) / 2 + 1 {
         text.push_str(&format!(
-            "Removing this node leaves {} managers out of {all}. Without a Raft quorum your swarm will be inaccessible. ",
-            reachable.saturating_sub(1)
+            "Removing this node leaves {} managers out of {voter_count}. Without a Raft quorum your swarm will be inaccessible. ",
+            reachable_count.saturating_sub(1)
         ));
     } else {
         text.push_str("Demote it first with `skep node demote`. ");

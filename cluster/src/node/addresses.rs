@@ -39,11 +39,11 @@ impl AddressChange {
 
 /// Compares the stored addresses with the host's current ones.
 pub(super) fn detect_address_change(state: &State) -> AddressChange {
-    let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
-    let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
-    let outward = address_towards(target).ok();
+    let other_managers = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
+    let target = other_managers.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
+    let outbound_ip = address_towards(target).ok();
     let to_world = address_towards(ROUTE_PROBE_ADDR).ok();
-    compare_with_host_addresses(state, is_local_address, outward, to_world)
+    compare_with_host_addresses(state, is_local_address, outbound_ip, to_world)
 }
 
 /// Whether the host has this address. Only `EADDRNOTAVAIL` from `bind` counts as absent.
@@ -57,9 +57,9 @@ fn is_local_address(ip: IpAddr) -> bool {
 /// The listen address of the node port: the data path address, or the manager listen address if the host never had the
 /// former, as behind cloud NAT.
 pub(super) fn node_port_address(state: &State) -> String {
-    let is_translated = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
+    let is_behind_nat = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
     match state.listen_addr.parse::<SocketAddr>() {
-        Ok(listen) if is_translated => listen.ip().to_string(),
+        Ok(listen) if is_behind_nat => listen.ip().to_string(),
         _ => state.data_path_addr.clone(),
     }
 }
@@ -87,12 +87,12 @@ pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, S
     (!state.own.advertise && !is_local_address(advertise.ip())).then_some((advertise, listen))
 }
 
-/// `outward` is the host's current source address towards other nodes, `to_world` that of its default route.
+/// `outbound_ip` is the host's current source address towards other nodes. `default_route_ip` is the source address of its default route.
 fn compare_with_host_addresses(
     state: &State,
     is_local: impl Fn(IpAddr) -> bool,
-    outward: Option<IpAddr>,
-    to_world: Option<IpAddr>,
+    outbound_ip: Option<IpAddr>,
+    default_route_ip: Option<IpAddr>,
 ) -> AddressChange {
     let (Ok(advertise), Ok(data_path)) = (state.advertise_addr.parse::<SocketAddr>(), state.data_path_addr.parse())
     else {
@@ -109,7 +109,7 @@ fn compare_with_host_addresses(
             data_path: state.own.data_path || observed.data_path,
         };
         let mut other_addresses = state.beside.clone();
-        for ip in outward.into_iter().chain(to_world) {
+        for ip in outbound_ip.into_iter().chain(default_route_ip) {
             if !other_addresses.contains(&ip) {
                 other_addresses.insert(0, ip);
             }
@@ -122,19 +122,21 @@ fn compare_with_host_addresses(
         };
     }
     // Without an outbound route, the host has no address yet, as opposed to a new one.
-    let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_local(*ip)) else { return AddressChange::Same };
+    let Some(outbound_ip) = outbound_ip.filter(|ip| !ip.is_unspecified() && is_local(*ip)) else {
+        return AddressChange::Same;
+    };
     // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
     // exposed.
-    if state.beside.contains(&outward) {
+    if state.beside.contains(&outbound_ip) {
         return AddressChange::Lost(if lost.advertise { advertise.ip() } else { data_path });
     }
     let listen = match state.listen_addr.parse::<SocketAddr>() {
-        Ok(listen) if !is_local(listen.ip()) => join_host_port(outward, listen.port()),
+        Ok(listen) if !is_local(listen.ip()) => join_host_port(outbound_ip, listen.port()),
         _ => state.listen_addr.clone(),
     };
-    let advertise = if lost.advertise { join_host_port(outward, advertise.port()) } else { advertise.to_string() };
+    let advertise = if lost.advertise { join_host_port(outbound_ip, advertise.port()) } else { advertise.to_string() };
     // VXLAN between the nodes is IPv4.
-    let data_path = if lost.data_path && outward.is_ipv4() { outward } else { data_path };
+    let data_path = if lost.data_path && outbound_ip.is_ipv4() { outbound_ip } else { data_path };
     AddressChange::Moved(Addresses { listen, advertise, data_path: data_path.to_string() })
 }
 

@@ -122,11 +122,11 @@ impl IncomingCall {
     /// Logs a rejection, throttled.
     pub(super) fn log_rejection(&self, status: &Status, log_throttle: &LogThrottle) {
         let Some(suppressed) = log_throttle.should_log(self.peer.addr, status.message()) else { return };
-        let from = self.peer.addr.map(|addr| addr.to_string());
+        let peer_address = self.peer.addr.map(|addr| addr.to_string());
         let node = self.peer.caller.as_ref().map(|caller| caller.node_id.as_str());
         tracing::warn!(
             path = self.path,
-            from,
+            from = peer_address,
             node,
             reason = status.message(),
             unsaid = suppressed,
@@ -154,8 +154,8 @@ fn is_worker(caller: &Caller, view: &View) -> bool {
     view.nodes().get(caller.node_id.as_str()).is_some_and(|node| node.role == NodeRole::Worker)
 }
 
-/// Whether a node was demoted for certain: another manager leads now, and neither the state nor Raft's membership, which a
-/// member learns before it is committed, has the node as a manager.
+/// Whether a node was definitely demoted. That holds if another manager is the leader, and neither the store nor the Raft membership lists
+/// the node as a manager. A member learns of a membership change before it is committed.
 ///
 /// Without a live leader this member's state may be stale, and the caller may have been promoted and elected since. Raft requires
 /// accepting a leader outside one's own configuration (Ongaro, Consensus: Bridging Theory and Practice, 4.1).
@@ -165,15 +165,15 @@ fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
 }
 
 fn parse_caller_header(value: &HeaderValue) -> Result<Option<Caller>, Status> {
-    let malformed = || Status::invalid_argument("malformed caller header in a forwarded request");
-    let text = value.to_str().map_err(|_| malformed())?;
+    let malformed_error = || Status::invalid_argument("malformed caller header in a forwarded request");
+    let text = value.to_str().map_err(|_| malformed_error())?;
     if text == ANONYMOUS {
         return Ok(None);
     }
     let fields: Vec<&str> = text.split(' ').collect();
-    let [node_id, role, cluster_id, addr] = fields.as_slice() else { return Err(malformed()) };
-    let role = role.parse().ok().and_then(|role: i32| NodeRole::try_from(role).ok()).ok_or_else(malformed)?;
-    let addr = if *addr == ANONYMOUS { None } else { Some(addr.parse().map_err(|_| malformed())?) };
+    let [node_id, role, cluster_id, addr] = fields.as_slice() else { return Err(malformed_error()) };
+    let role = role.parse().ok().and_then(|role: i32| NodeRole::try_from(role).ok()).ok_or_else(malformed_error)?;
+    let addr = if *addr == ANONYMOUS { None } else { Some(addr.parse().map_err(|_| malformed_error())?) };
     Ok(Some(Caller { node_id: (*node_id).into(), role, cluster_id: (*cluster_id).to_owned(), addr }))
 }
 

@@ -35,9 +35,9 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
     let Some(spec) = &request.spec else { return Ok(()) };
     check_heartbeat_period(spec.dispatcher_heartbeat_ns)
         .map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
-    let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
-    spec.proxy.iter().try_for_each(crate::routes::check_proxy_spec).map_err(refused)?;
-    spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(refused)
+    let bad_argument = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
+    spec.proxy.iter().try_for_each(crate::routes::check_proxy_spec).map_err(bad_argument)?;
+    spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(bad_argument)
 }
 
 /// Builds the transaction that creates the cluster, the first node and the ingress network.
@@ -82,9 +82,9 @@ pub(super) fn build_bootstrap_transaction(
         level: LEVEL,
         ..Cluster::default()
     };
-    let mut first = ca::new_node(node, request.availability());
-    first.description = Some(description);
-    first.manager_status =
+    let mut first_node = ca::new_node(node, request.availability());
+    first_node.description = Some(description);
+    first_node.manager_status =
         Some(ManagerStatus { addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(), ..Default::default() });
     let ingress = Network {
         id: env.chance.id().into(),
@@ -96,7 +96,7 @@ pub(super) fn build_bootstrap_transaction(
         },
         ..Network::default()
     };
-    let actions = vec![create(cluster), create(first), create(ingress)];
+    let actions = vec![create(cluster), create(first_node), create(ingress)];
     Ok(StoreTransaction { actions, time_ns: env.clock.now_ns(), ..Default::default() })
 }
 
@@ -172,9 +172,9 @@ pub(super) fn load_bootstrap_transaction(path: &Path, key: &DiskKey) -> Result<O
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(file_error("read", path)(error)),
     };
-    let damaged = |reason: String| NodeError::Damaged { path: path.to_owned(), reason };
-    let plain = key.decrypt(CONTEXT, &encrypted).map_err(|error| damaged(error.to_string()))?;
-    StoreTransaction::decode(plain.as_slice()).map(Some).map_err(|error| damaged(error.to_string()))
+    let damaged_error = |reason: String| NodeError::Damaged { path: path.to_owned(), reason };
+    let plaintext = key.decrypt(CONTEXT, &encrypted).map_err(|error| damaged_error(error.to_string()))?;
+    StoreTransaction::decode(plaintext.as_slice()).map(Some).map_err(|error| damaged_error(error.to_string()))
 }
 
 /// Removes the file once the transaction is committed. Called by the leader or by key re-encryption, whichever notices
@@ -202,19 +202,19 @@ pub(super) fn view_from_transaction(first: &StoreTransaction) -> Result<View, Ap
 
 /// The bootstrap objects not yet in the store, split into transactions that fit the log. The cluster object comes last,
 /// so its presence marks completion.
-pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> Vec<StoreTransaction> {
+pub(super) fn uncommitted_transactions(view: &View, bootstrap_transaction: StoreTransaction) -> Vec<StoreTransaction> {
     if view.cluster().is_some() {
         return Vec::new();
     }
     let is_cluster = |action: &StoreAction| matches!(created_object(action), Some(object::Object::Cluster(_)));
-    let StoreTransaction { actions, version_base, .. } = first;
-    let (last, mut all): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
+    let StoreTransaction { actions, version_base, .. } = bootstrap_transaction;
+    let (cluster_actions, mut ordered_actions): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
     // Skip the actions that were committed before the agent was killed.
-    all.retain(|action| !matches!(view.check_action_conflicts(action), Err(ApplyError::Exists { .. })));
-    all.extend(last);
-    let units = all.into_iter().map(|action| vec![action]);
-    let parts = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter();
-    parts.map(|part| StoreTransaction { actions: part.actions, version_base, ..Default::default() }).collect()
+    ordered_actions.retain(|action| !matches!(view.check_action_conflicts(action), Err(ApplyError::Exists { .. })));
+    ordered_actions.extend(cluster_actions);
+    let units = ordered_actions.into_iter().map(|action| vec![action]);
+    let batches = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter();
+    batches.map(|batch| StoreTransaction { actions: batch.actions, version_base, ..Default::default() }).collect()
 }
 
 fn created_object(action: &StoreAction) -> Option<&object::Object> {
@@ -241,8 +241,10 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
             }
             if let Some(object::Object::Cluster(cluster)) = &mut stored.object {
                 // A former manager that is promoted before it learns of the recovery must not rejoin with its old log.
-                let others = view.nodes().values().filter(|node| node.id != node_id);
-                cluster.removed_raft_ids.extend(others.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
+                let other_nodes = view.nodes().values().filter(|node| node.id != node_id);
+                cluster
+                    .removed_raft_ids
+                    .extend(other_nodes.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
             }
             StoreAction { action: Some(store_action::Action::Create(stored)) }
         })

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::local::SwarmStatus;
 
-/// Where a member of a swarm listens, and who connects to it: what a host firewall has to admit.
+/// The addresses on which a swarm member listens and the peers that connect to it. A host firewall has to allow these.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberAddresses {
@@ -20,7 +20,7 @@ pub struct MemberAddresses {
     pub node_port: u16,
     /// The other managers' addresses and, on a manager, those of all other nodes.
     pub peers: BTreeSet<IpAddr>,
-    /// Whether the node has a session with the leader. Until then, `peers` may lack some.
+    /// Whether the node has a session with the leader. Until it has one, `peers` may be incomplete.
     pub has_session: bool,
 }
 

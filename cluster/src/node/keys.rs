@@ -81,24 +81,25 @@ impl Keys {
     /// # Errors
     /// [`NodeError::Locked`] if the keys are encrypted and no unlock key is given, [`CaError::UnlockKey`] if it is
     /// wrong; or the file is unreadable or corrupt.
-    pub(super) fn open(path: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
-        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
-        if written.len() == PLAIN_BYTES {
-            return Self::new(path, &written, Autolock::default());
+    pub(super) fn open(path: PathBuf, unlock_key: Option<&UnlockKey>) -> Result<Self, NodeError> {
+        let file_content = std::fs::read(&path).map_err(file_error("read", &path))?;
+        if file_content.len() == PLAIN_BYTES {
+            return Self::new(path, &file_content, Autolock::default());
         }
-        let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
-        let content: KeyFile = serde_json::from_slice(&written).map_err(|error| damaged(error.to_string()))?;
+        let damaged_error = |reason: String| NodeError::Damaged { path: path.clone(), reason };
+        let content: KeyFile =
+            serde_json::from_slice(&file_content).map_err(|error| damaged_error(error.to_string()))?;
         if content.version > VERSION {
             return Err(super::state::newer_format_error(path, content.version));
         }
-        let bytes = STANDARD.decode(&content.keys).map_err(|error| damaged(error.to_string()))?;
+        let bytes = STANDARD.decode(&content.keys).map_err(|error| damaged_error(error.to_string()))?;
         if !content.sealed {
             return Self::new(path, &bytes, Autolock { key: None, version: content.lock });
         }
-        let unlock = unlock.ok_or(NodeError::Locked)?;
-        let wrapping_key = DiskKey::new(unlock.bytes()).map_err(|error| damaged(error.to_string()))?;
+        let unlock_key = unlock_key.ok_or(NodeError::Locked)?;
+        let wrapping_key = DiskKey::new(unlock_key.bytes()).map_err(|error| damaged_error(error.to_string()))?;
         let bytes = wrapping_key.decrypt(&associated_data(content.lock), &bytes).map_err(|_| CaError::UnlockKey)?;
-        Self::new(path, &bytes, Autolock { key: Some(unlock.clone()), version: content.lock })
+        Self::new(path, &bytes, Autolock { key: Some(unlock_key.clone()), version: content.lock })
     }
 
     fn new(path: PathBuf, bytes: &[u8], lock: Autolock) -> Result<Self, NodeError> {
@@ -140,19 +141,19 @@ impl Keys {
     /// If a file cannot be written.
     pub(super) fn set_autolock(&self, lock: Autolock, snapshots: &UpgradeSnapshots) -> Result<(), NodeError> {
         let _rewriting = self.rewriting.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(old) = self.autolock_setting().key {
-            let interim = lock.key.clone().map(|new| vec![old.clone(), new]).unwrap_or_default();
-            snapshots.encrypt_keys(&[old], &interim).map_err(NodeError::from_cluster_error)?;
+        if let Some(old_key) = self.autolock_setting().key {
+            let interim_keys = lock.key.clone().map(|new_key| vec![old_key.clone(), new_key]).unwrap_or_default();
+            snapshots.encrypt_keys(&[old_key], &interim_keys).map_err(NodeError::from_cluster_error)?;
         }
         let mut bytes = self.disk.bytes();
         if lock.key.is_some() && !self.is_autolock_enabled() {
             bytes = [DiskKey::generate().as_slice(), &bytes].concat();
         }
         self.write_key_file(&bytes, &lock)?;
-        // Before the version is published, because commands wait for that.
-        let encrypted = snapshots.encrypt_keys(&[], lock.key.as_slice());
+        // Encrypt the snapshots' keys before the new autolock version is published, because commands wait for that version.
+        let encrypt_result = snapshots.encrypt_keys(&[], lock.key.as_slice());
         self.lock.send_replace(lock);
-        encrypted.map_err(NodeError::from_cluster_error)
+        encrypt_result.map_err(NodeError::from_cluster_error)
     }
 
     /// Applies the current setting to the keys of `snapshots`.
@@ -197,7 +198,7 @@ impl Keys {
 
     /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
     fn write_key_file(&self, bytes: &[u8], lock: &Autolock) -> Result<(), NodeError> {
-        let written = match (&lock.key, lock.version) {
+        let file_content = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
                 let stored = match key {
@@ -212,7 +213,7 @@ impl Keys {
                 serde_json::to_vec(&content).map_err(|error| damaged_file_error(&self.path, &error))?
             }
         };
-        write_private_file(&self.path, &written)?;
+        write_private_file(&self.path, &file_content)?;
         self.disk.replace_keys(bytes).map_err(|error| damaged_file_error(&self.path, &error))
     }
 }

@@ -55,7 +55,7 @@ impl Layout {
     /// Takes the agent lock, which is held until the returned value is dropped.
     ///
     /// # Errors
-    /// If another agent has it, or the file cannot be locked.
+    /// If another agent holds the lock, or the file cannot be locked.
     pub(super) fn acquire_agent_lock(&self) -> Result<FileLock, NodeError> {
         create_private_dir(&self.root)?;
         create_private_dir(&self.run_root.join("swarm"))?;
@@ -76,7 +76,7 @@ impl Layout {
     /// Removes the leftovers of an interrupted init, join or leave.
     ///
     /// # Errors
-    /// If something cannot be removed.
+    /// If a leftover directory cannot be removed.
     pub(super) fn remove_leftover_dirs(&self) -> Result<(), NodeError> {
         remove_dir(&self.staging_dir())?;
         remove_dir(&self.removal_dir())?;
@@ -128,7 +128,7 @@ pub(super) fn file_error<'a>(
 /// Creates a directory with mode 0700.
 ///
 /// # Errors
-/// If it cannot be made.
+/// If the directory cannot be created.
 pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error("create", path))
 }
@@ -136,7 +136,7 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
 /// Replaces a file that only its owner may read, such that a crash leaves the old or the new one.
 ///
 /// # Errors
-/// If it cannot be written, synced or renamed. The old one is then still there.
+/// If the file cannot be written, synced or renamed. The old file then remains.
 pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), NodeError> {
     let write = || files::replace(path, content, 0o600, Durability::Durable);
     // Do not block the runtime: heartbeats may depend on this thread, and a busy disk takes seconds.
@@ -149,7 +149,7 @@ pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), Node
 /// Removes a directory recursively; a missing directory is not an error.
 ///
 /// # Errors
-/// If something in it cannot be removed.
+/// If an entry in the directory cannot be removed.
 pub(super) fn remove_dir(path: &Path) -> Result<(), NodeError> {
     Ok(files::remove_tree(path)?)
 }

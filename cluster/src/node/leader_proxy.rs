@@ -81,14 +81,13 @@ enum Leader {
 impl LeaderProxy {
     pub(super) fn new(
         raft: Arc<RaftNode>,
-        parts: &ManagerDeps,
+        deps: &ManagerDeps,
         local_routes: Routes,
         leading: watch::Receiver<Option<Routes>>,
     ) -> Self {
         let leadership = raft.leadership();
         let anonymous = EvictingLimiter::new(ANONYMOUS_MAX);
-        let (peers, timing, AgentEnv { clock, chance: rng, .. }) =
-            (parts.peers.clone(), parts.timing, parts.env.clone());
+        let (peers, timing, AgentEnv { clock, chance: rng, .. }) = (deps.peers.clone(), deps.timing, deps.env.clone());
         let log_throttle = LogThrottle::new(clock.clone());
         let inner =
             Inner { raft, peers, timing, clock, rng, local_routes, leading, leadership, anonymous, log_throttle };
@@ -120,8 +119,8 @@ impl Service<Request<Body>> for LeaderProxy {
 /// Records the message of an error response in the current span.
 pub(super) fn record_error_in_span(response: Response<Body>) -> Response<Body> {
     let status = Status::from_header_map(response.headers());
-    if let Some(refusal) = status.filter(|status| status.code() != Code::Ok) {
-        tracing::Span::current().record("error", refusal.message());
+    if let Some(error_status) = status.filter(|status| status.code() != Code::Ok) {
+        tracing::Span::current().record("error", error_status.message());
     }
     response
 }
@@ -157,7 +156,7 @@ impl Inner {
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
             self.route_request(request, &call).await.inspect(|response| self.log_malformed_request(response, &call))
         };
-        // The forwarding manager has already counted it against its limit.
+        // A forwarded request was already counted against the forwarding manager's limit on unauthenticated requests.
         let Some(addr) = call.unauthenticated_source_ip() else { return response.await };
         let permit = self.anonymous.acquire(addr);
         // Cancel safe: a client without a certificate retries.
@@ -222,15 +221,15 @@ impl Inner {
             parts.headers.insert(REQUEST_METADATA, name);
         }
         // Once a leader may have applied the request, no later error may claim that nothing was changed.
-        let mut touched = false;
+        let mut may_have_executed = false;
         loop {
-            let found = self
+            let leader_result = self
                 .wait_for_leader(call.passed_on, deadline)
                 .await
-                .map_err(|status| clear_safe_to_resend_marker(status, touched))?;
+                .map_err(|status| clear_safe_to_resend_marker(status, may_have_executed))?;
             let body = Body::new(Full::new(message.clone()));
-            let mut tried = None;
-            let outcome = match found {
+            let mut tried_addr = None;
+            let outcome = match leader_result {
                 // The request may since have been retried under another leader, and handled there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(missing_leader_error().mark_safe_to_resend().into());
@@ -246,7 +245,7 @@ impl Inner {
                     parts.headers.insert(CALLER, call.encode_caller_header()?);
                     let outcome =
                         self.forward_to_leader(Request::from_parts(parts.clone(), body), &addr, deadline).await;
-                    tried = Some(addr);
+                    tried_addr = Some(addr);
                     parts.headers.remove(CALLER);
                     parts.headers.remove(TERM_METADATA);
                     outcome
@@ -262,16 +261,16 @@ impl Inner {
                         && is_no_quorum_response(response.headers())
                         && ForwardFailure::Unknown.is_safe_to_retry(call) =>
                 {
-                    touched = true;
+                    may_have_executed = true;
                 }
                 Ok(mut response) => {
-                    touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
+                    may_have_executed |= !response.headers().contains_key(UNTOUCHED_METADATA);
                     if is_no_quorum_response(response.headers())
                         && let Some(explanation) = self.raft.unavailable_reason()
                     {
                         return Err(clear_safe_to_resend_marker(
                             Error::new(ErrorKind::NoQuorum, explanation).mark_safe_to_resend().into(),
-                            touched,
+                            may_have_executed,
                         ));
                     }
                     // The last known leader cannot tell why this manager still sends it requests.
@@ -280,21 +279,21 @@ impl Inner {
                     {
                         return Err(clear_safe_to_resend_marker(
                             Error::new(ErrorKind::NoQuorum, explanation).mark_safe_to_resend().into(),
-                            touched,
+                            may_have_executed,
                         ));
                     }
-                    if touched {
+                    if may_have_executed {
                         response.headers_mut().remove(UNTOUCHED_METADATA);
                     }
                     return Ok(response);
                 }
-                Err(undelivered) if may_retry && undelivered.is_safe_to_retry(call) => {
-                    touched |= matches!(undelivered, ForwardFailure::Unknown);
+                Err(forward_failure) if may_retry && forward_failure.is_safe_to_retry(call) => {
+                    may_have_executed |= matches!(forward_failure, ForwardFailure::Unknown);
                 }
                 Err(error) => {
                     return Err(clear_safe_to_resend_marker(
-                        error.into_status(self.no_leader_error(tried.as_deref())),
-                        touched,
+                        error.into_status(self.no_leader_error(tried_addr.as_deref())),
+                        may_have_executed,
                     ));
                 }
             }
@@ -316,18 +315,18 @@ impl Inner {
     }
 
     /// Waits for a leader. An already forwarded request is never forwarded again.
-    async fn wait_for_leader(&self, only_here: bool, deadline: Instant) -> Result<Leader, Status> {
+    async fn wait_for_leader(&self, local_only: bool, deadline: Instant) -> Result<Leader, Status> {
         let (mut leading, mut leadership) = (self.leading.clone(), self.leadership.clone());
         let wait = async {
             loop {
                 if let Some(routes) = leading.borrow_and_update().clone() {
                     return Some(Leader::Here(routes));
                 }
-                let now = leadership.borrow_and_update().clone();
-                match now.leader.filter(|_| !now.leading) {
+                let current = leadership.borrow_and_update().clone();
+                match current.leader.filter(|_| !current.leading) {
                     // The forwarding manager will learn of the new leader too, and retry there.
-                    Some(_) if only_here => return None,
-                    Some(leader) => return Some(Leader::There(leader.addr, now.term)),
+                    Some(_) if local_only => return None,
+                    Some(leader) => return Some(Leader::There(leader.addr, current.term)),
                     None if self.raft.unavailable_reason().is_some() => return None,
                     None => {}
                 }
@@ -340,8 +339,8 @@ impl Inner {
             }
         };
         let remaining = deadline.saturating_duration_since(self.clock.instant());
-        let found = self.clock.timeout(remaining, wait).await;
-        found.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
+        let wait_result = self.clock.timeout(remaining, wait).await;
+        wait_result.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
     }
 
     /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port, a
@@ -356,7 +355,8 @@ impl Inner {
         message.map_or_else(missing_leader_error, |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
-    /// The same for nodes. They reconnect as soon as a leader dies, while it still counts as reachable.
+    /// The missing-leader error for requests from nodes. Nodes reconnect as soon as a leader dies, while that leader still counts as
+    /// reachable.
     fn no_session_error(&self, tried: &str) -> Error {
         let message = self.raft.leader_unreachable_message(tried);
         message.map_or_else(|| self.no_leader_error(None), |message| Error::new(ErrorKind::NoQuorum, message))
@@ -385,19 +385,20 @@ impl Inner {
             .channel_of_kind(addr, connection_kind_for_method(request.uri().path()))
             .map_err(|_| ForwardFailure::Never)?;
         let mut leadership = self.leadership.clone();
-        let replaced = async {
-            let is_another = |now: &Leadership| now.leading || now.leader.as_ref().is_some_and(|l| l.addr != addr);
+        let leader_changed = async {
+            let has_new_leader =
+                |current: &Leadership| current.leading || current.leader.as_ref().is_some_and(|l| l.addr != addr);
             // If the sender is gone, Raft has stopped too.
-            let _ = leadership.wait_for(is_another).await;
+            let _ = leadership.wait_for(has_new_leader).await;
             // If the old leader is alive, give it time to report the request's outcome.
             self.clock.sleep(self.timing.follower_response_timeout()).await;
         };
-        let silent = self.wait_until_unresponsive(channel.clone(), deadline);
+        let leader_unresponsive = self.wait_until_unresponsive(channel.clone(), deadline);
         // Deliberately not cancel safe: after a leader change, the old leader's response may never arrive.
         let result = tokio::select! {
             result = channel.oneshot(request) => result,
-            () = silent => return Err(ForwardFailure::Unknown),
-            () = replaced => {
+            () = leader_unresponsive => return Err(ForwardFailure::Unknown),
+            () = leader_changed => {
                 self.peers.drop_connections_to(addr);
                 return Err(ForwardFailure::Unknown);
             }
@@ -528,7 +529,7 @@ pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
 fn failed_before_sending(error: &tonic::transport::Error) -> bool {
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     let mut causes = causes.map(|cause| (cause.is::<tonic::ConnectError>(), cause.downcast_ref::<hyper::Error>()));
-    causes.any(|(connect_failed, closed)| connect_failed || closed.is_some_and(hyper::Error::is_canceled))
+    causes.any(|(connect_failed, hyper_error)| connect_failed || hyper_error.is_some_and(hyper::Error::is_canceled))
 }
 
 /// Whether the responding manager does not know the method. A known but unsupported operation carries an error kind.

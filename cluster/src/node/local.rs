@@ -169,9 +169,9 @@ impl LocalService {
 
     async fn send_command<T>(&self, command: impl FnOnce(Responder<T>) -> Command) -> Result<Response<T>, Status> {
         let (responder, receiver) = Responder::new();
-        let stopping = || Status::unavailable("the agent is stopping");
-        self.commands.send(command(responder)).await.map_err(|_| stopping())?;
-        receiver.await.map_err(|_| stopping())?.map(Response::new)
+        let stopping_error = || Status::unavailable("the agent is stopping");
+        self.commands.send(command(responder)).await.map_err(|_| stopping_error())?;
+        receiver.await.map_err(|_| stopping_error())?.map(Response::new)
     }
 }
 
@@ -243,7 +243,7 @@ fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpRespons
 /// Binds the control socket, and returns a future that serves it until `stop`.
 ///
 /// # Errors
-/// If the socket cannot be made.
+/// If the socket cannot be created.
 pub(super) fn serve_control_socket(
     path: PathBuf,
     service: LocalService,
@@ -257,28 +257,28 @@ pub(super) fn serve_control_socket(
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(file_error("remove", &path)(error)),
         _ => {}
     }
-    // The gap between the two calls is harmless: only the owner can enter the directory.
+    // The gap between binding the socket and setting its permissions is harmless, because only the owner can enter the directory.
     let listener = UnixListener::bind(&path).map_err(file_error("listen on", &path))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(file_error("protect", &path))?;
     let router = SocketRouter { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
     Ok(async move {
-        let serving = Server::builder().serve_with_incoming_shutdown(
+        let server = Server::builder().serve_with_incoming_shutdown(
             router,
             UnixListenerStream::new(listener),
             stop.clone().cancelled_owned(),
         );
-        let ended = async {
+        let grace_expired = async {
             stop.cancelled().await;
             // Let in-flight responses finish; clients with watch streams are then disconnected.
             clock.sleep(SHUTDOWN_GRACE).await;
         };
         // Cancel safe: whatever is left undone ends with the process.
         tokio::select! {
-            result = serving => if let Err(error) = result { tracing::error!(
+            result = server => if let Err(error) = result { tracing::error!(
                 %error,
                 "the control socket server failed"
             ) },
-            () = ended => {}
+            () = grace_expired => {}
         }
         let _ = std::fs::remove_file(&path);
     })
@@ -362,27 +362,27 @@ impl SocketRouter {
         if allows_failover(path)
             && let Some(fallback_reason) = active.manager_fallback_reason()
         {
-            let hindered = || error_status(ErrorKind::NotAManager, &fallback_reason);
+            let manager_error = || error_status(ErrorKind::NotAManager, &fallback_reason);
             let channel = active
                 .managers()
                 .current_manager_channel(connection_kind_for_method(path))
                 .await
-                .map_err(|_| hindered())?;
+                .map_err(|_| manager_error())?;
             let reply = channel.oneshot(request).await.ok().filter(|reply| !is_no_quorum_response(reply.headers()));
-            return rewrite_not_manager_error(reply.ok_or_else(hindered)?.map(Body::new));
+            return rewrite_not_manager_error(reply.ok_or_else(manager_error)?.map(Body::new));
         }
-        if let Some(mut gate) = active.leader_proxy() {
+        if let Some(mut leader_proxy) = active.leader_proxy() {
             // A client that can open this socket is root on a manager.
             let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
             request.extensions_mut().insert(Peer { caller: Some(caller), ..Peer::default() });
-            return match gate.call(request).await {
+            return match leader_proxy.call(request).await {
                 Ok(response) => rewrite_not_manager_error(response),
                 Err(never) => match never {},
             };
         }
         if !is_for_workers {
-            let hindered = active.manager_error();
-            return Err(error_status(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
+            let manager_error = active.manager_error();
+            return Err(error_status(ErrorKind::NotAManager, manager_error.as_deref().unwrap_or(NO_MANAGER)));
         }
         let managers = active.managers();
         let channel = managers

@@ -20,7 +20,7 @@ use crate::timing::STORE_POLL_MIN_INTERVAL;
 /// Runs until `stop`. Only a voting member acts: the state of one that is still catching up may be long out of date.
 pub(super) async fn run_autolock_sync(
     raft: Arc<RaftNode>,
-    parts: ManagerDeps,
+    deps: ManagerDeps,
     mut membership: watch::Receiver<Membership>,
     stop: CancellationToken,
 ) {
@@ -33,22 +33,22 @@ pub(super) async fn run_autolock_sync(
     let mut in_sync = false;
     loop {
         let view = views.borrow_and_update().clone();
-        let followed = sync_autolock(&raft, &parts, &view, &mut in_sync).await;
-        let failed = followed.is_err();
-        if let Err(error) = followed {
+        let sync_result = sync_autolock(&raft, &deps, &view, &mut in_sync).await;
+        let failed = sync_result.is_err();
+        if let Err(error) = sync_result {
             tracing::error!(
                 error = format_error_chain(&error),
                 "cannot apply the swarm's autolock setting to this manager's keys yet"
             );
         }
         drop(view);
-        parts.env.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
-        let pause = parts.env.clock.sleep(parts.timing.scaled_millis(5000));
+        deps.env.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
+        let retry_delay = deps.env.clock.sleep(deps.timing.scaled_millis(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
             changed = views.changed(), if !failed => if changed.is_err() { return },
-            () = pause, if failed => {}
+            () = retry_delay, if failed => {}
         }
     }
 }
@@ -56,29 +56,29 @@ pub(super) async fn run_autolock_sync(
 /// Applies the setting in `view` and, until `in_sync`, finishes work that a crash interrupted.
 async fn sync_autolock(
     raft: &Arc<RaftNode>,
-    parts: &ManagerDeps,
+    deps: &ManagerDeps,
     view: &View,
     in_sync: &mut bool,
 ) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
-    let keys = parts.files.keys();
+    let keys = deps.files.keys();
     let is_due = if keys.is_autolock_enabled() && keys.autolock_version() == 0 {
-        // This lock stems from a discarded Raft log. Any setting replaces it, even "unlocked", so ignore views that
+        // This autolock setting comes from a discarded Raft log. Any setting would replace it, even "unlocked", so ignore views that
         // predate this member.
-        let local_status = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
+        let local_status = view.nodes().get(deps.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
         local_status.is_some_and(|status| status.raft_id == raft.id())
     } else {
         cluster.unlock_version > keys.autolock_version()
     };
     let desired = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
-    *in_sync = desired.is_none() && (*in_sync || parts.files.is_autolock_applied()?);
+    *in_sync = desired.is_none() && (*in_sync || deps.files.is_autolock_applied()?);
     if *in_sync {
         return Ok(());
     }
     let was_locked = keys.is_autolock_enabled();
-    let (writer, files) = (raft.clone(), parts.files.clone());
-    let written = run_blocking(move || reencrypt_node_files(&writer, &files, desired)).await;
-    written.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
+    let (writer, files) = (raft.clone(), deps.files.clone());
+    let reencrypt_result = run_blocking(move || reencrypt_node_files(&writer, &files, desired)).await;
+    reencrypt_result.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
     tracing::info!(
         locked = keys.is_autolock_enabled(),
         version = keys.autolock_version(),
@@ -86,7 +86,7 @@ async fn sync_autolock(
     );
     if keys.is_autolock_enabled() && !was_locked {
         // Renew the certificate: its private key was also stored unencrypted.
-        parts.fresh_certificate.notify_one();
+        deps.fresh_certificate.notify_one();
     }
     Ok(())
 }
@@ -97,8 +97,8 @@ fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, desired: Option<Auto
         files.keys().set_autolock(lock, &files.upgrade_snapshots())?;
     }
     files.reencrypt_certificate()?;
-    let disk = files.keys().disk_encryption_key();
-    if disk.has_older_keys() {
+    let disk_key = files.keys().disk_encryption_key();
+    if disk_key.has_older_keys() {
         raft.reencrypt()?;
         // The cluster object is the last bootstrap object: once it is visible, all of them are in the log.
         bootstrap::remove_bootstrap_file(&files.bootstrap_path())?;

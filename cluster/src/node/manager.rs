@@ -59,7 +59,7 @@ const TERM_FAILURE_REPORT_MS: u64 = 30_000;
 /// The pause between a failed term and the next one, in milliseconds before scaling.
 const TERM_RESTART_DELAY_MS: u64 = 1000;
 
-/// Why and when a term ended before the leadership did.
+/// Why and when this manager's leader tasks failed while it was still the Raft leader.
 struct TermFailure {
     reason: String,
     time: Instant,
@@ -116,7 +116,7 @@ impl Manager {
     /// If the manager's files cannot be used, or raft does not start.
     pub(super) async fn start(parts: ManagerDeps) -> Result<Arc<Self>, NodeError> {
         let key = parts.files.disk_key();
-        let first = bootstrap::load_bootstrap_transaction(&parts.files.bootstrap_path(), &key)?;
+        let bootstrap_transaction = bootstrap::load_bootstrap_transaction(&parts.files.bootstrap_path(), &key)?;
         let raft = RaftNode::start(RaftSettings {
             dir: parts.files.raft_dir(),
             files: parts.disk.clone(),
@@ -130,7 +130,7 @@ impl Manager {
         })
         .await?;
         // Skip this while an old log exists, whose snapshot may predate autolock.
-        if first.is_none()
+        if bootstrap_transaction.is_none()
             && raft.started_with_empty_log()
             && parts.files.keys().autolock_version() != 0
             && let Err(error) = parts.files.keys().reset_lock_version()
@@ -147,18 +147,18 @@ impl Manager {
             .add_service(raft.grpc_service().into_server())
             .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())));
         let gate = LeaderProxy::new(raft.clone(), &parts, local_routes.prepare(), leading);
-        let initialized = first.is_some();
+        let initialized = bootstrap_transaction.is_some();
         if initialized {
             raft.initialize_single_member_cluster().await?;
         }
         let membership = watch::Sender::new(Membership::Joining(String::new()));
         let has_state = initialized || !raft.started_with_empty_log();
-        let (refusal, unannounced) = watch::channel(String::new());
-        let (failures, term_failure) = watch::channel(None);
-        let (monitors, problems) = watch::channel(None);
+        let (address_error_sender, unannounced) = watch::channel(String::new());
+        let (term_failure_sender, term_failure) = watch::channel(None);
+        let (monitor_sender, problems) = watch::channel(None);
         tasks.spawn_finite(
             "raft membership task",
-            join_raft(raft.clone(), parts.clone(), has_state, membership.clone(), refusal, stop.clone()),
+            join_raft(raft.clone(), parts.clone(), has_state, membership.clone(), address_error_sender, stop.clone()),
         );
         tasks.spawn(
             "autolock task",
@@ -166,18 +166,26 @@ impl Manager {
         );
         tasks.spawn(
             "leadership loop",
-            run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, failures, monitors, stop.clone()),
+            run_leadership_loop(
+                raft.clone(),
+                parts.clone(),
+                bootstrap_transaction,
+                leading_sender,
+                term_failure_sender,
+                monitor_sender,
+                stop.clone(),
+            ),
         );
         Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, problems, parts, membership, unannounced }))
     }
 
     /// Serves the manager's TCP port.
     pub(super) fn serve_manager_port(&self, listener: TcpListener) {
-        let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
+        let (deps, leader_proxy, stop) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
         self.tasks.spawn("server on the manager's port", async move {
-            let clock = parts.env.clock;
+            let clock = deps.env.clock;
             if let Err(error) =
-                transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await
+                transport::serve_grpc_over_tls(listener, deps.tls, deps.timing, clock, leader_proxy, stop).await
             {
                 tracing::error!(
                     error = %crate::error::format_error_chain(&error),
@@ -197,7 +205,7 @@ impl Manager {
         self.problems.borrow().clone()
     }
 
-    /// The service that receives its gRPC requests.
+    /// The service that receives this manager's gRPC requests.
     pub(super) fn leader_proxy(&self) -> LeaderProxy {
         self.gate.clone()
     }
@@ -207,7 +215,7 @@ impl Manager {
         self.membership.subscribe()
     }
 
-    /// Why the other managers reject its new address, for example on a cloned host. Empty if they do not.
+    /// Why the other managers reject this manager's new address, for example on a cloned host. Empty if they accept it.
     pub(super) fn address_error(&self) -> String {
         self.unannounced.borrow().clone()
     }
@@ -215,8 +223,8 @@ impl Manager {
     /// Asks the leader again if its record of the node does not list this Raft member: the local Raft files may predate
     /// a demotion and re-promotion.
     pub(super) async fn verify_raft_membership(&self, recorded: Option<&ManagerStatus>) {
-        let doubtful = recorded.is_none_or(|status| status.raft_id != self.raft.id());
-        if !doubtful || *self.membership.borrow() != Membership::Member {
+        let needs_verification = recorded.is_none_or(|status| status.raft_id != self.raft.id());
+        if !needs_verification || *self.membership.borrow() != Membership::Member {
             return;
         }
         let join = request_raft_join(&self.raft, &self.parts);
@@ -251,25 +259,25 @@ impl Manager {
 /// Requests to join until this member is a voter. A former member first waits for the others to confirm its membership.
 async fn join_raft(
     raft: Arc<RaftNode>,
-    parts: ManagerDeps,
+    deps: ManagerDeps,
     has_state: bool,
     membership: watch::Sender<Membership>,
     refusal: watch::Sender<String>,
     stop: CancellationToken,
 ) {
-    let votes = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
-    let grace_period = if has_state { parts.timing.request_timeout() } else { Duration::ZERO };
-    let clock = parts.env.clock.clone();
+    let is_voter = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
+    let grace_period = if has_state { deps.timing.request_timeout() } else { Duration::ZERO };
+    let clock = deps.env.clock.clone();
     let started = clock.instant();
     loop {
-        if votes() {
+        if is_voter() {
             membership.send_replace(Membership::Member);
-            announce_address(&raft, &parts, &refusal, &stop).await;
+            announce_address(&raft, &deps, &refusal, &stop).await;
             refusal.send_replace(String::new());
-            return report_storage_errors(&raft, &parts, &stop).await;
+            return report_storage_errors(&raft, &deps, &stop).await;
         }
         let in_grace_period = clock.instant().saturating_duration_since(started) < grace_period;
-        if !in_grace_period && let Err(status) = request_raft_join(&raft, &parts).await {
+        if !in_grace_period && let Err(status) = request_raft_join(&raft, &deps).await {
             if is_member_removed_error(&status) {
                 membership.send_replace(Membership::Removed);
                 return;
@@ -277,13 +285,13 @@ async fn join_raft(
             let reason = transport::describe_status(&status);
             tracing::warn!(reason, "not yet a member of raft");
             membership.send_replace(Membership::Joining(reason));
-            parts.managers.fail_over();
+            deps.managers.fail_over();
         }
-        let pause = if in_grace_period || votes() { 20 } else { 500 };
+        let pause_ms = if in_grace_period || is_voter() { 20 } else { 500 };
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = clock.sleep(parts.timing.scaled_millis(pause)) => {}
+            () = clock.sleep(deps.timing.scaled_millis(pause_ms)) => {}
         }
     }
 }
@@ -291,18 +299,18 @@ async fn join_raft(
 /// Announces this member's address to the others, if it changed while the member was down.
 async fn announce_address(
     raft: &Arc<RaftNode>,
-    parts: &ManagerDeps,
+    deps: &ManagerDeps,
     refusal: &watch::Sender<String>,
     stop: &CancellationToken,
 ) {
-    let addr = &parts.state.advertise_addr;
-    let is_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
-    while !is_known() {
+    let addr = &deps.state.advertise_addr;
+    let is_address_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
+    while !is_address_known() {
         let announced = if raft.leadership().borrow().leading {
-            let node = Node { node_id: parts.state.node_id.clone(), addr: addr.clone() };
+            let node = Node { node_id: deps.state.node_id.clone(), addr: addr.clone() };
             raft.add_member(raft.id(), node).await.map_err(|error| error.to_string())
         } else {
-            request_raft_join(raft, parts).await.map_err(|status| transport::describe_status(&status))
+            request_raft_join(raft, deps).await.map_err(|status| transport::describe_status(&status))
         };
         match announced {
             Ok(()) => tracing::info!(addr, "announced this manager's new address"),
@@ -312,27 +320,27 @@ async fn announce_address(
                     "the other managers have not accepted this manager's address {addr}: \
                          {reason}"
                 ));
-                parts.managers.fail_over();
+                deps.managers.fail_over();
             }
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.env.clock.sleep(parts.timing.scaled_millis(500)) => {}
+            () = deps.env.clock.sleep(deps.timing.scaled_millis(500)) => {}
         }
     }
 }
 
 /// Reports to the leader why this manager cannot write, and when it can again.
-async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &CancellationToken) {
+async fn report_storage_errors(raft: &RaftNode, deps: &ManagerDeps, stop: &CancellationToken) {
     loop {
         let current_error = raft.storage_error().unwrap_or_default();
-        let recorded =
-            raft.view().nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
+        let recorded_status =
+            raft.view().nodes().get(deps.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
         // A leader reports its own error when queried: it may be unable to store it.
-        let should_report =
-            recorded.is_some_and(|recorded| recorded.trouble != current_error) && !raft.leadership().borrow().leading;
-        if should_report && let Err(status) = request_raft_join(raft, parts).await {
+        let should_report = recorded_status.is_some_and(|recorded_status| recorded_status.trouble != current_error)
+            && !raft.leadership().borrow().leading;
+        if should_report && let Err(status) = request_raft_join(raft, deps).await {
             tracing::debug!(
                 reason = transport::describe_status(&status),
                 "cannot report this manager's storage error to the leader"
@@ -341,7 +349,7 @@ async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &Canc
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.env.clock.sleep(parts.timing.scaled_millis(2000)) => {}
+            () = deps.env.clock.sleep(deps.timing.scaled_millis(2000)) => {}
         }
     }
 }
@@ -350,35 +358,34 @@ fn is_member_removed_error(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Aborted
 }
 
-/// A leader was not removed: it has formed a cluster of its own, and the rejection comes from the managers it left.
+/// Whether a rejection means that this manager must rejoin Raft. That never applies to a leader, which was not removed but has formed its
+/// own cluster and is rejected by the managers that it left.
 fn must_rejoin_raft(refusal: &tonic::Status, is_leader: bool) -> bool {
     !is_leader && is_member_removed_error(refusal)
 }
 
-async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), tonic::Status> {
-    let channel = parts
+async fn request_raft_join(raft: &RaftNode, deps: &ManagerDeps) -> Result<(), tonic::Status> {
+    let channel = deps
         .managers
         .current_manager_channel(ConnectionKind::Calls)
         .await
         .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let mut request = tonic::Request::new(JoinRaftRequest {
         raft_id: raft.id(),
-        addr: parts.state.advertise_addr.clone(),
+        addr: deps.state.advertise_addr.clone(),
         trouble: raft.storage_error().unwrap_or_default(),
         level: LEVEL,
     });
-    request.set_timeout(parts.timing.manager_catch_up_timeout());
+    request.set_timeout(deps.timing.manager_catch_up_timeout());
     let response = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
     let members = response.members.into_iter();
-    parts
-        .managers
-        .set_managers(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
+    deps.managers.set_managers(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
     Ok(())
 }
 
 async fn run_leadership_loop(
     raft: Arc<RaftNode>,
-    parts: ManagerDeps,
+    deps: ManagerDeps,
     mut first: Option<StoreTransaction>,
     routes: watch::Sender<Option<Routes>>,
     failures: watch::Sender<Option<TermFailure>>,
@@ -389,11 +396,11 @@ async fn run_leadership_loop(
     let port = Arc::new(ReachabilityMonitor::new(raft.clone()));
     loop {
         let mut predecessor = None;
-        let has_won = |now: &Leadership| {
-            if !now.leading && now.leader.is_some() {
-                predecessor.clone_from(&now.leader);
+        let has_won = |current: &Leadership| {
+            if !current.leading && current.leader.is_some() {
+                predecessor.clone_from(&current.leader);
             }
-            now.leading
+            current.leading
         };
         // Cancel safe: both arms only wait. A stopped manager stays leader until Raft stops.
         tokio::select! {
@@ -401,23 +408,23 @@ async fn run_leadership_loop(
             () = stop.cancelled() => return,
             won = leadership.wait_for(has_won) => if won.is_err() { return },
         }
-        if let Err(error) = prepare_leadership(&raft, &parts, &mut first).await {
+        if let Err(error) = prepare_leadership(&raft, &deps, &mut first).await {
             tracing::warn!(
                 error = crate::error::format_error_chain(error.as_ref()),
                 "won the leader election, but cannot act as leader yet"
             );
-            parts.env.clock.sleep(parts.timing.scaled_millis(200)).await;
+            deps.env.clock.sleep(deps.timing.scaled_millis(200)).await;
             continue;
         }
         tracing::info!("this manager leads");
         let term = stop.child_token();
         let tasks = TaskGroup::new(term.clone());
-        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &monitors, &tasks, &term)));
+        routes.send_replace(Some(start_reconcilers(&raft, &deps, &port, predecessor, &monitors, &tasks, &term)));
         // Cancel safe: all arms only wait.
         let failure = tokio::select! {
             biased;
             () = stop.cancelled() => None,
-            _ = leadership.wait_for(|now| !now.leading) => {
+            _ = leadership.wait_for(|current| !current.leading) => {
                 tracing::info!("this manager lost leadership");
                 None
             }
@@ -427,11 +434,11 @@ async fn run_leadership_loop(
         monitors.send_replace(None);
         if let Some(reason) = failure.clone() {
             tracing::error!(reason, "this manager ends its term as leader");
-            failures.send_replace(Some(TermFailure { reason, time: parts.env.clock.instant() }));
+            failures.send_replace(Some(TermFailure { reason, time: deps.env.clock.instant() }));
         }
         tasks.stop().await;
         if failure.is_some() {
-            stop.run_until_cancelled(step_down(&raft, &parts)).await;
+            stop.run_until_cancelled(step_down(&raft, &deps)).await;
         }
     }
 }
@@ -453,22 +460,22 @@ async fn step_down(raft: &RaftNode, parts: &ManagerDeps) {
 /// continue without an election, and then treats a state as current although none of the log is applied yet.
 async fn prepare_leadership(
     raft: &Arc<RaftNode>,
-    parts: &ManagerDeps,
-    first: &mut Option<StoreTransaction>,
+    deps: &ManagerDeps,
+    bootstrap_transaction: &mut Option<StoreTransaction>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     raft.propose(Vec::new()).await?;
-    if let Some(transaction) = first.clone() {
-        for mut part in bootstrap::uncommitted_transactions(&raft.view(), transaction) {
-            part.actions.iter_mut().for_each(|action| set_raft_id(action, &parts.state.node_id, raft.id()));
-            raft.submit(part).await?;
+    if let Some(transaction) = bootstrap_transaction.clone() {
+        for mut batch in bootstrap::uncommitted_transactions(&raft.view(), transaction) {
+            batch.actions.iter_mut().for_each(|action| set_raft_id(action, &deps.state.node_id, raft.id()));
+            raft.submit(batch).await?;
         }
-        if let Err(error) = bootstrap::remove_bootstrap_file(&parts.files.bootstrap_path()) {
+        if let Err(error) = bootstrap::remove_bootstrap_file(&deps.files.bootstrap_path()) {
             tracing::warn!(
                 error = crate::error::format_error_chain(&error),
                 "the bootstrap objects are committed, but their file cannot be removed"
             );
         }
-        *first = None;
+        *bootstrap_transaction = None;
     }
     raft.finish_joint_config().await?;
     Ok(raft.raise_schema_version().await?)
@@ -503,23 +510,23 @@ fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityChec
 /// The node of the previous leader, if it has been silent for longer than a worker is given to reconnect.
 async fn find_unreachable_previous_leader(
     raft: Arc<RaftNode>,
-    parts: ManagerDeps,
+    deps: ManagerDeps,
     predecessor: Option<Member>,
 ) -> Option<NodeId> {
     let predecessor = predecessor?;
-    let waited = parts.timing.node_reconnect_timeout();
-    parts.env.clock.sleep(waited).await;
+    let reconnect_timeout = deps.timing.node_reconnect_timeout();
+    deps.env.clock.sleep(reconnect_timeout).await;
     // A demoted manager is no longer contacted, so its silence proves nothing.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
     // Responses from before this manager became leader, such as while it was starting, prove nothing.
-    let has_responded = raft.has_member_responded_within(predecessor.raft_id, waited)
-        || raft.has_sent_pre_vote(predecessor.raft_id, waited);
+    let has_responded = raft.has_member_responded_within(predecessor.raft_id, reconnect_timeout)
+        || raft.has_sent_pre_vote(predecessor.raft_id, reconnect_timeout);
     (is_member && !has_responded).then(|| predecessor.node_id.into())
 }
 
 fn start_reconcilers(
     raft: &Arc<RaftNode>,
-    parts: &ManagerDeps,
+    deps: &ManagerDeps,
     port: &Arc<ReachabilityMonitor>,
     predecessor: Option<Member>,
     monitors: &watch::Sender<Option<Monitor>>,
@@ -527,47 +534,47 @@ fn start_reconcilers(
     stop: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
-    let env = || parts.env.clone();
-    let dispatcher = Dispatcher::new(store.clone(), parts.timing, env(), stop.clone())
+    let env = || deps.env.clone();
+    let dispatcher = Dispatcher::new(store.clone(), deps.timing, env(), stop.clone())
         .with_unreachability_check(port_reachability_check(port.clone()));
     let logs = LogBroker::new(store.clone(), env(), stop.clone());
-    let problems = Monitor::new(store.clone(), env(), parts.timing, dispatcher.node_reports()).with_raft(raft.clone());
+    let problems = Monitor::new(store.clone(), env(), deps.timing, dispatcher.node_reports()).with_raft(raft.clone());
     monitors.send_replace(Some(problems.clone()));
     tasks.spawn("problem monitor", problems.clone().run(logs.clone(), stop.clone()));
-    let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock: env().clock };
+    let dialer = NodeDialer { tls: deps.tls.clone(), timing: deps.timing, clock: env().clock };
     let volume_steps =
-        Arc::new(GrpcStepTransport { dialer, store: store.clone(), local_node_id: parts.state.node_id.clone() });
+        Arc::new(GrpcStepTransport { dialer, store: store.clone(), local_node_id: deps.state.node_id.clone() });
     tasks.spawn(
         "volume driver",
         Driver { store: store.clone(), transport: volume_steps.clone(), clock: env().clock }.run(stop.clone()),
     );
     let control =
-        ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, env(), stop.clone())
-            .with_external_ca(parts.outside.clone())
+        ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), deps.timing, env(), stop.clone())
+            .with_external_ca(deps.outside.clone())
             .with_volume_steps(volume_steps)
-            .with_dns_client(parts.outside.executor.dns_client())
-            .with_webhooks(parts.outside.executor.webhook_sender())
+            .with_dns_client(deps.outside.executor.dns_client())
+            .with_webhooks(deps.outside.executor.webhook_sender())
             .with_usage_watchers(dispatcher.usage_watchers());
     let images = Broker::new(store.clone(), env().clock).with_read_barrier(raft.clone());
     let hints = placement_hints(&images, &dispatcher);
     tasks.spawn(
         "reconciler group",
-        crate::leader::run_leader(store.clone(), control.allocation_lock(), hints, parts.timing, env(), stop.clone()),
+        crate::leader::run_leader(store.clone(), control.allocation_lock(), hints, deps.timing, env(), stop.clone()),
     );
-    let acme = parts.outside.executor.acme_client();
+    let acme = deps.outside.executor.acme_client();
     let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), env());
     tasks.spawn(
         "certificate issuer",
         crate::certificates::run(
             store.clone(),
             acme,
-            parts.outside.executor.dns_client(),
+            deps.outside.executor.dns_client(),
             Arc::new(dispatcher.clone()),
             env(),
             stop.clone(),
         ),
     );
-    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), parts.timing, env().clock, stop.clone()));
+    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), deps.timing, env().clock, stop.clone()));
     tasks.spawn_finite("schema upgrade", {
         let (raft, stop) = (raft.clone(), stop.clone());
         async move { raft.run_schema_version_upgrade(&stop).await }
@@ -587,10 +594,10 @@ fn start_reconcilers(
     });
     tasks.spawn("dispatcher", {
         let (dispatcher, lost_leader) =
-            (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), parts.clone(), predecessor));
+            (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), deps.clone(), predecessor));
         async move { dispatcher.run(lost_leader).await }
     });
-    let ca = CaService::new(store, env(), parts.files.read_root_ca_pem().unwrap_or_default());
+    let ca = CaService::new(store, env(), deps.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
         .add_service(RouteKeysServer::new(route_keys))
@@ -604,8 +611,8 @@ fn start_reconcilers(
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
         .add_service(ImagesServer::new(images))
-        .add_service(super::active::connectivity::LeaderProbe::server(raft, parts))
-        .add_service(CaServer::new(ca.with_external_ca(parts.outside.clone())))
+        .add_service(super::active::connectivity::LeaderProbe::server(raft, deps))
+        .add_service(CaServer::new(ca.with_external_ca(deps.outside.clone())))
         .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())))
         .prepare()
 }

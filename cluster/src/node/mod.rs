@@ -191,7 +191,7 @@ pub async fn run(config: NodeConfig) -> Result<(), NodeError> {
 /// # Errors
 /// As [`run`].
 pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
-    let signals = stop.clone();
+    let stop_on_signal = stop.clone();
     #[expect(clippy::disallowed_methods, reason = "aborted below")]
     let watcher = tokio::spawn(async move {
         let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
@@ -203,7 +203,7 @@ pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Re
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        signals.cancel();
+        stop_on_signal.cancel();
     });
     let result = run_until(config, stop).await;
     watcher.abort();
@@ -225,9 +225,9 @@ async fn run_node(config: NodeConfig, stop: CancellationToken) -> Result<(), Nod
     layout.remove_leftover_dirs()?;
     let (commands, inbox) = mpsc::channel(8);
     let service = LocalService::new(commands, config.vitals.clone());
-    let (serving, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
-    let server = TaskGroup::new(serving.clone());
-    let serve = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, serving)?;
+    let (stop_server, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
+    let server = TaskGroup::new(stop_server.clone());
+    let serve = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, stop_server)?;
     server.spawn("control socket server", serve);
     let outcome = Node { config, layout, service, inbox }.run_command_loop(&server, stop).await;
     server.stop().await;
@@ -265,7 +265,7 @@ impl Node {
         };
         // When the agent exits, pending requests get an error saying that it is stopping.
         let mut pending_responses = JoinSet::new();
-        let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
+        let mut idle_timer = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
         let failure = loop {
             let node_failure = async {
                 match &status {
@@ -273,35 +273,35 @@ impl Node {
                     _ => std::future::pending().await,
                 }
             };
-            let is_outside = matches!(status, SwarmStatus::Outside);
+            let is_outside_swarm = matches!(status, SwarmStatus::Outside);
             // Cancel safe: a command is taken only when `recv` returns it, the rest only wait.
             let command = tokio::select! {
                 () = stop.cancelled() => break None,
-                () = &mut idle, if self.config.idle_exit && is_outside => break None,
+                () = &mut idle_timer, if self.config.idle_exit && is_outside_swarm => break None,
                 reason = server.wait_for_failure() => break Some(reason),
                 reason = node_failure => break Some(reason),
                 command = self.inbox.recv() => command,
             };
             let Some(command) = command else { break None };
             let span = command.span();
-            let executing = self.execute_command(command, &status).instrument(span);
-            match crate::liveness::waiting("an init, join, leave or unlock", executing).await {
+            let execution = self.execute_command(command, &status).instrument(span);
+            match crate::liveness::waiting("an init, join, leave or unlock", execution).await {
                 Transition::Stay => {}
                 Transition::Resume => status = self.resume_membership().await?,
                 Transition::Become(other) => status = other,
                 Transition::Activate(prepared) => {
                     let responder = prepared.responder.clone();
                     match self.start_active_node(prepared.setup.unlock_key.as_ref(), prepared.setup.listener).await {
-                        Ok(started) => {
-                            pending_responses.spawn(started.clone().respond_when_ready(responder));
-                            status = SwarmStatus::Member(started);
+                        Ok(active_node) => {
+                            pending_responses.spawn(active_node.clone().respond_when_ready(responder));
+                            status = SwarmStatus::Member(active_node);
                         }
                         Err(error) => responder.send_error(&error),
                     }
                 }
                 Transition::Left if self.config.stays => {
                     status = SwarmStatus::Outside;
-                    idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
+                    idle_timer = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
                 }
                 Transition::Left => return Ok(()),
             }

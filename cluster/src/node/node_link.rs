@@ -19,7 +19,7 @@ use crate::transport::{self, Tls};
 use crate::volumes::driver::StepTransport;
 use crate::volumes::steps::LEADER;
 
-/// A list of snapshots is one message.
+/// The size limit for the result of a volume step. It is large because a whole list of snapshots is sent as one message.
 const RESULT_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone)]
@@ -40,12 +40,12 @@ impl NodeDialer {
         let ip: IpAddr =
             ip.parse().map_err(|_| Status::unavailable(format!("node {id} has not reported an address")))?;
         let (addr, id) = (SocketAddr::new(ip, NODE_PORT), id.into());
-        let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
+        let connect_error = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
         let connecting = transport::channel_to_node(addr, &id, &self.tls, self.timing);
         let connected = self.clock.timeout(self.timing.connect_timeout(), connecting).await;
         connected
-            .map_err(|timeout| unreachable(timeout.to_string()))?
-            .map_err(|error| unreachable(format_error_chain(&error)))
+            .map_err(|timeout| connect_error(timeout.to_string()))?
+            .map_err(|error| connect_error(format_error_chain(&error)))
     }
 }
 

@@ -32,14 +32,14 @@ pub(super) async fn restore_swarm_from_backup(
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let path = std::path::Path::new(&from.path);
     let file = std::fs::read(path).map_err(file_error("read", path))?;
-    let refused = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
-    let mut view = crate::backup::decrypt_snapshot(&file, &from.key).map_err(refused)?;
+    let restore_error = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
+    let mut view = crate::backup::decrypt_snapshot(&file, &from.key).map_err(restore_error)?;
     let listener = bind_manager_port(&addresses.listen).await?;
     let env = &config.surroundings;
     let description = config.executor.describe(&addresses.data_path).await?;
     let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
-    let previous = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
-    let id = previous.as_ref().map_or_else(|| env.chance.id(), |node| node.id.to_string());
+    let previous_node = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
+    let id = previous_node.as_ref().map_or_else(|| env.chance.id(), |node| node.id.to_string());
     let now_ns = env.clock.now_ns();
     let caller = Caller {
         node_id: id.as_str().into(),
@@ -47,43 +47,43 @@ pub(super) async fn restore_swarm_from_backup(
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         addr: advertised,
     };
-    let new =
+    let local_node =
         Node { description: Some(description), ..ca::new_node(&caller, parse_availability(request.availability)) };
-    let action = match previous {
-        Some(previous) => {
-            let spec = NodeSpec { desired_role: new.role, ..previous.spec.clone() };
-            update(Node { spec, role: new.role, description: new.description, ..previous })
+    let action = match previous_node {
+        Some(previous_node) => {
+            let spec = NodeSpec { desired_role: local_node.role, ..previous_node.spec.clone() };
+            update(Node { spec, role: local_node.role, description: local_node.description, ..previous_node })
         }
-        None => create(new),
+        None => create(local_node),
     };
     let actions = std::iter::once(action)
         .chain(distrust_saved_volumes(&view, now_ns))
         .chain(abort_saved_releases(&view, now_ns))
         .collect();
-    let joins = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
-    let joined = view.apply_transaction(&joins, view.version() + 1);
-    joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
+    let join_transaction = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
+    let joined_view = view.apply_transaction(&join_transaction, view.version() + 1);
+    joined_view.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) =
         ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), env.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();
-    let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, now_ns);
+    let recovery_transaction = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, now_ns);
     let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
-    let this = StoredManager { node_id: id, addr: addresses.advertise.clone() };
-    let state = State::new(&issued, addresses, vec![this]);
+    let local_manager = StoredManager { node_id: id, addr: addresses.advertise.clone() };
+    let state = State::new(&issued, addresses, vec![local_manager]);
     // The secrets of an autolocked swarm must not reach the disk under a plaintext key, however briefly.
-    let lock = view.cluster().map(|cluster| Autolock::from_cluster(cluster)).transpose()?.unwrap_or_default();
-    let unlock_key = lock.key.clone();
+    let autolock = view.cluster().map(|cluster| Autolock::from_cluster(cluster)).transpose()?.unwrap_or_default();
+    let unlock_key = autolock.key.clone();
     create_state_dir(layout, |dir| {
-        let files = NodeFiles::create_with_autolock(dir, lock, &root.cert_pem, &key, &issued.chain_pem, &state)?;
-        bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &first)
+        let files = NodeFiles::create_with_autolock(dir, autolock, &root.cert_pem, &key, &issued.chain_pem, &state)?;
+        bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &recovery_transaction)
     })?;
     Ok(SetupOutcome { listener: Some(listener), unlock_key })
 }
 
 /// This host's node in the backup. The host inherits its labels and the volumes that tasks are pinned to.
 fn find_own_node(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
-    let is_here = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
+    let is_this_host = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
     // If the host has joined more than once, take its newest node.
-    let candidates = view.nodes().values().filter(|node| is_here(node) && !node.has_left());
+    let candidates = view.nodes().values().filter(|node| is_this_host(node) && !node.has_left());
     candidates.max_by_key(|node| node.meta.created_at_ns).map(|node| Node::clone(node))
 }

@@ -29,7 +29,7 @@ pub(super) struct Addresses {
 
 /// The result of creating a node's files.
 pub(super) struct SetupOutcome {
-    /// For a manager: bound before anything was written.
+    /// A manager's listener, which was bound before any file was written.
     pub listener: Option<TcpListener>,
     /// The key that opens the new files, if they are locked.
     pub unlock_key: Option<crate::ca::UnlockKey>,
@@ -58,8 +58,8 @@ pub(super) async fn create_first_manager_state(
     layout: &Layout,
     request: InitRequest,
 ) -> Result<SetupOutcome, NodeError> {
-    if let Some(from) = &request.restore {
-        return super::restore::restore_swarm_from_backup(config, layout, &request, from).await;
+    if let Some(backup_source) = &request.restore {
+        return super::restore::restore_swarm_from_backup(config, layout, &request, backup_source).await;
     }
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     if addresses.advertise.is_empty() {
@@ -91,8 +91,8 @@ pub(super) async fn create_first_manager_state(
         chain_pem: chain.into_bytes(),
         cluster_id: caller.cluster_id.clone(),
     };
-    let this = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
-    let state = State::new(&issued, addresses, vec![this]);
+    let local_manager = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
+    let state = State::new(&issued, addresses, vec![local_manager]);
     let transaction = bootstrap::build_bootstrap_transaction(&caller, authority.clone(), request, description, env)?;
     create_state_dir(layout, |dir| {
         let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
@@ -113,7 +113,7 @@ pub(super) async fn create_joining_node_state(
     let token = JoinToken::parse(&request.token)?;
     let requested = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let listener = bind_manager_port(&requested.listen).await;
-    let application = JoinParams {
+    let join_params = JoinParams {
         token: token.to_string(),
         availability: parse_availability(request.availability),
         unable_to_manage: listener
@@ -127,7 +127,7 @@ pub(super) async fn create_joining_node_state(
         // Issuing the certificate adds a node to the swarm, so do everything that can fail locally first.
         let addresses = fill_default_addresses(requested.clone(), remote)?;
         let key = NodeKey::generate()?;
-        match request_first_certificate(config, remote, &token, &key, application.clone()).await {
+        match request_first_certificate(config, remote, &token, &key, join_params.clone()).await {
             Ok((root, issued)) => {
                 let listener = match issued.role {
                     NodeRole::Manager => Some(listener?),
@@ -158,21 +158,21 @@ async fn request_first_certificate(
     remote: &str,
     token: &JoinToken,
     key: &NodeKey,
-    application: JoinParams,
+    join_params: JoinParams,
 ) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
     let clock = &config.surroundings.clock;
     let root = ca::fetch_root_certificate(remote, token, config.timing, clock).await?;
     let channel =
         transport::channel_with_tls_config(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
-    let issued = ca::request_certificate(channel, remote, key, application, config.timing).await?;
+    let issued = ca::request_certificate(channel, remote, key, join_params, config.timing).await?;
     ca::check_certificate_valid_now(&issued.chain_pem, clock.now())?;
     Ok((root, issued))
 }
 
 /// A node without a configured address uses the one from which it reaches the manager.
 fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
-    let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
-    if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {
+    let is_unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
+    if addresses.advertise.is_empty() || is_unspecified(&addresses.advertise) {
         let target = transport::parse_address(remote, DEFAULT_PORT)?;
         let source_ip = transport::address_towards(target)
             .map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
@@ -244,11 +244,11 @@ pub(super) fn create_state_dir(
     let dir = layout.staging_dir();
     remove_dir(&dir)?;
     create_private_dir(&dir)?;
-    let written = write(dir.clone()).and_then(|()| layout.commit_staging_dir());
-    if written.is_err() {
+    let result = write(dir.clone()).and_then(|()| layout.commit_staging_dir());
+    if result.is_err() {
         remove_dir(&dir)?;
     }
-    written
+    result
 }
 
 #[cfg(test)]

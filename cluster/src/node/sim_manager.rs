@@ -47,8 +47,8 @@ pub(crate) fn bootstrap_managers(
 ) -> Result<(), NodeError> {
     let now = env.clock.now();
     let authority = ca::generate_root_ca(now)?;
-    let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
-    let root = RootKey { cert_pem: text(&authority.cert_pem), key_pem: text(&authority.key_pem) };
+    let pem_to_string = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
+    let root = RootKey { cert_pem: pem_to_string(&authority.cert_pem), key_pem: pem_to_string(&authority.key_pem) };
     let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
     let known_managers =
         managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
@@ -63,15 +63,15 @@ pub(crate) fn bootstrap_managers(
         if number == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
-            let mut first =
+            let mut transaction =
                 bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, env)?;
-            let others = managers.iter().skip(1);
+            let other_managers = managers.iter().skip(1);
             // With a description, as after their first session: the first manager could not be demoted otherwise.
             let description = Some(NodeDescription::default());
             let node =
                 |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
-            first.actions.extend(others.map(|(_, it)| create(node(it))));
-            bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &first)?;
+            transaction.actions.extend(other_managers.map(|(_, it)| create(node(it))));
+            bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)?;
         }
     }
     Ok(())
@@ -90,7 +90,7 @@ impl SimManager {
         let SimManagerHost { dir, disk, peers, executor, env, snapshot_interval } = host;
         let (files, clock, timing) = (NodeFiles::open(dir, None)?, env.clock.clone(), Timing::default());
         let state = files.load_state()?;
-        let parts = ManagerDeps {
+        let deps = ManagerDeps {
             tls: Arc::new(Tls::new(files.load_tls_credentials(&clock)?)),
             managers: Arc::new(Managers::new(
                 peers.clone(),
@@ -109,7 +109,7 @@ impl SimManager {
             snapshot_interval,
             fresh_certificate: Arc::default(),
         };
-        Ok(Self(Manager::start(parts).await?))
+        Ok(Self(Manager::start(deps).await?))
     }
 
     /// The manager's Raft member.
@@ -117,7 +117,8 @@ impl SimManager {
         self.0.raft()
     }
 
-    /// Whether it was removed from Raft while it was away, and has to join as a new member. `node` is the leader's record of it.
+    /// Whether this manager was removed from Raft while it was offline, and has to join as a new member. `node` is the leader's record of
+    /// this manager.
     pub(crate) async fn was_removed(&self, node: &Node) -> bool {
         self.0.verify_raft_membership(node.manager_status.as_ref()).await;
         *self.0.watch_raft_membership().borrow() == Membership::Removed

@@ -39,7 +39,7 @@ pub(super) struct State {
     /// Which of these addresses were assigned to the host itself. If it loses one of those, a replacement is detected.
     #[serde(default)]
     pub own: LocalAddressFlags,
-    /// Other source addresses that the host used while it had these, latest first. None of them replaces a lost
+    /// Other source addresses that the host used while it had its current addresses, latest first. They are never chosen to replace a lost
     /// address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub beside: Vec<std::net::IpAddr>,
@@ -51,7 +51,8 @@ pub(super) struct State {
     pub has_moved: bool,
 }
 
-/// Earlier releases did not store this: an address counts as user-supplied until it is found on the host.
+/// Which addresses were assigned to the host itself. Earlier releases did not store this, so an address counts as user-supplied until it is
+/// found on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct LocalAddressFlags {
     pub advertise: bool,
@@ -120,7 +121,7 @@ pub(super) struct NodeFiles {
     replacing: Arc<Mutex<()>>,
 }
 
-/// A file from a newer release is intact, so the advice for a damaged one would destroy data.
+/// The error for a file from a newer release. Such a file is intact, so following the advice for a damaged file would destroy data.
 pub(super) fn newer_format_error(path: PathBuf, version: impl std::fmt::Display) -> NodeError {
     let reason = format!("its format {version} was written by a newer release of skep: install that release again");
     crate::raft::RaftError::Newer { path, reason }.into()
@@ -208,14 +209,14 @@ impl NodeFiles {
     /// If a file cannot be written or renamed.
     pub(super) fn reset_raft_log(&self, save: impl FnOnce(&Path) -> Result<(), NodeError>) -> Result<(), NodeError> {
         self.recover_raft_reset()?;
-        let (raft, new) = (self.raft_dir(), self.pending_bootstrap_path());
-        save(&new)?;
+        let (raft, pending_bootstrap) = (self.raft_dir(), self.pending_bootstrap_path());
+        save(&pending_bootstrap)?;
         if raft.exists() {
             std::fs::rename(&raft, self.old_raft_dir()).map_err(file_error("rename", &raft))?;
             files::sync_directory(&self.dir)?;
         }
         // The commit point: after this rename, the new log is authoritative.
-        std::fs::rename(&new, self.bootstrap_path()).map_err(file_error("rename", &new))?;
+        std::fs::rename(&pending_bootstrap, self.bootstrap_path()).map_err(file_error("rename", &pending_bootstrap))?;
         files::sync_directory(&self.dir)?;
         self.recover_raft_reset()
     }
@@ -225,15 +226,15 @@ impl NodeFiles {
     /// # Errors
     /// If a file cannot be renamed or removed.
     pub(super) fn recover_raft_reset(&self) -> Result<(), NodeError> {
-        let (old, new) = (self.old_raft_dir(), self.pending_bootstrap_path());
-        if !new.exists() {
-            return remove_dir(&old);
+        let (old_raft, pending_bootstrap) = (self.old_raft_dir(), self.pending_bootstrap_path());
+        if !pending_bootstrap.exists() {
+            return remove_dir(&old_raft);
         }
-        if old.exists() {
-            std::fs::rename(&old, self.raft_dir()).map_err(file_error("rename", &old))?;
+        if old_raft.exists() {
+            std::fs::rename(&old_raft, self.raft_dir()).map_err(file_error("rename", &old_raft))?;
             files::sync_directory(&self.dir)?;
         }
-        std::fs::remove_file(&new).map_err(file_error("remove", &new))
+        std::fs::remove_file(&pending_bootstrap).map_err(file_error("remove", &pending_bootstrap))
     }
 
     fn old_raft_dir(&self) -> PathBuf {
@@ -254,8 +255,8 @@ impl NodeFiles {
     pub(super) fn load_state(&self) -> Result<State, NodeError> {
         let path = self.dir.join("state.json");
         let text = std::fs::read(&path).map_err(file_error("read", &path))?;
-        let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
-        let state: State = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+        let damaged_error = |reason: String| NodeError::Damaged { path: path.clone(), reason };
+        let state: State = serde_json::from_slice(&text).map_err(|error| damaged_error(error.to_string()))?;
         if state.version > VERSION {
             return Err(newer_format_error(path, state.version));
         }
@@ -276,10 +277,10 @@ impl NodeFiles {
     /// # Errors
     /// If the file cannot be written.
     pub(super) fn save_certificate(&self, key: &NodeKey, chain_pem: &[u8]) -> Result<(), NodeError> {
-        let mut both = key.key_pem.clone().into_bytes();
-        both.extend_from_slice(chain_pem);
+        let mut key_and_chain = key.key_pem.clone().into_bytes();
+        key_and_chain.extend_from_slice(chain_pem);
         let _one_at_a_time = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.write_certificate(both)
+        self.write_certificate(key_and_chain)
     }
 
     /// Rewrites the certificate file, encrypted if the manager's keys are locked.
@@ -308,9 +309,9 @@ impl NodeFiles {
     /// If the certificate cannot be read.
     pub(super) fn is_autolock_applied(&self) -> Result<bool, NodeError> {
         let path = self.certificate_path("node.pem");
-        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
-        let matches_setting = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.is_autolock_enabled()
-            || is_worker_certificate(&written);
+        let file_content = std::fs::read(&path).map_err(file_error("read", &path))?;
+        let matches_setting = file_content.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.is_autolock_enabled()
+            || is_worker_certificate(&file_content);
         Ok(matches_setting && !self.keys.disk_encryption_key().has_older_keys())
     }
 
@@ -335,13 +336,13 @@ impl NodeFiles {
     /// If the file cannot be read.
     pub(super) fn read_node_certificate_pem(&self) -> Result<Vec<u8>, NodeError> {
         let path = self.certificate_path("node.pem");
-        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
-        match written.strip_prefix(ENCRYPTED_PEM_MAGIC) {
+        let file_content = std::fs::read(&path).map_err(file_error("read", &path))?;
+        match file_content.strip_prefix(ENCRYPTED_PEM_MAGIC) {
             Some(encrypted) => {
-                let opened = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, encrypted);
-                opened.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
+                let decrypted = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, encrypted);
+                decrypted.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
             }
-            None => Ok(written),
+            None => Ok(file_content),
         }
     }
 

@@ -15,7 +15,7 @@ pub(super) struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// A group whose tasks run until `stop`. A task that may cancel its token must get a child of that one.
+    /// Creates a group whose tasks run until `stop`. A task that may cancel its own token must be given a child token of `stop`.
     pub(super) fn new(stop: CancellationToken) -> Self {
         Self { stop, tasks: TaskTracker::new(), failure: watch::Sender::new(None) }
     }
@@ -41,7 +41,7 @@ impl TaskGroup {
                 Err(_) => format!("the {name} panicked"),
             };
             tracing::error!("{reason}");
-            failure.send_modify(|first| _ = first.get_or_insert(reason));
+            failure.send_modify(|first_failure| _ = first_failure.get_or_insert(reason));
         });
     }
 

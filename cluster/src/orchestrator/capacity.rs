@@ -29,11 +29,13 @@ impl OverCapacity {
         };
         let mut services = BTreeSet::new();
         for node in nodes {
-            let now = tasks_over_capacity(view, node);
-            let before = if now.is_empty() { self.0.remove(node) } else { self.0.insert(node.clone(), now.clone()) };
-            let before = before.unwrap_or_default();
-            let is_other = |(task, _): &(&TaskId, &ServiceId)| before.contains_key(*task) != now.contains_key(*task);
-            services.extend(before.iter().chain(&now).filter(is_other).map(|(_, service)| service.clone()));
+            let current = tasks_over_capacity(view, node);
+            let previous =
+                if current.is_empty() { self.0.remove(node) } else { self.0.insert(node.clone(), current.clone()) };
+            let previous = previous.unwrap_or_default();
+            let has_changed =
+                |(task, _): &(&TaskId, &ServiceId)| previous.contains_key(*task) != current.contains_key(*task);
+            services.extend(previous.iter().chain(&current).filter(has_changed).map(|(_, service)| service.clone()));
         }
         services
     }

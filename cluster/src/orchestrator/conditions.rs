@@ -13,16 +13,16 @@ use crate::store::{View, WAITS_FOR_SERVICE};
 /// A `since_version` with which every version of the dependency counts.
 pub(crate) const ANY_VERSION: u64 = u64::MAX;
 
-/// How the wait reason of a task begins whose dependency has failed. The cause follows.
+/// The prefix of the wait reason of a task whose dependency has failed. The cause follows it.
 pub(crate) const CANNOT_START: &str = "cannot start because ";
 
 /// The state of one dependency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Condition {
     Met,
-    /// With the reason, such as "waits for service db to be healthy".
+    /// The condition is not met yet. Holds the reason, such as "waits for service db to be healthy".
     Waiting(String),
-    /// With the cause, such as "service db was rolled back".
+    /// The dependency has failed. Holds the cause, such as "service db was rolled back".
     Failed(String),
 }
 
@@ -93,7 +93,7 @@ fn may_yet_roll_back(view: &View, service: &Service, condition: DependencyCondit
 /// The slots with a task that meets `condition`. With `only_new`, tasks that an update will replace do not count.
 fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, only_new: bool) -> BTreeSet<TaskSlot> {
     let tasks = || view.tasks_of_service(&service.id);
-    let live: BTreeSet<TaskSlot> =
+    let live_slots: BTreeSet<TaskSlot> =
         tasks().filter(|task| task.state() <= TaskState::Running).map(|task| task.task_slot()).collect();
     let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
     let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
@@ -104,19 +104,19 @@ fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, o
         let is_reached = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
         task.job_iteration.is_none() && is_reached && !is_skipped && view.is_task_outdated(service, task)
     };
-    let counts = |task: &Task| match condition {
+    let meets_condition = |task: &Task| match condition {
         _ if task.has_completed() => true,
         _ if only_new && awaits_update(task) => false,
-        // A task that runs once would never be seen starting again.
-        DependencyCondition::Started if has_run(task) => !live.contains(&task.task_slot()),
+        // A task that runs only once counts as started after it has ended, because it will never start again.
+        DependencyCondition::Started if has_run(task) => !live_slots.contains(&task.task_slot()),
         DependencyCondition::Started => {
             task.is_running_as_desired() || task.is_desired_to_run() && task.awaits_first_health_check()
         }
         DependencyCondition::Healthy => task.is_running_as_desired(),
         DependencyCondition::Completed => false,
     };
-    let current = tasks().filter(|task| task.job_iteration == service.job_iteration());
-    current.filter(|task| counts(task)).map(|task| task.task_slot()).collect()
+    let current_tasks = tasks().filter(|task| task.job_iteration == service.job_iteration());
+    current_tasks.filter(|task| meets_condition(task)).map(|task| task.task_slot()).collect()
 }
 
 /// Whether every desired slot of the service is among the `ready` ones.
@@ -167,6 +167,6 @@ fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<Ta
         None => !view.is_task_outdated(service, task) && updated_in_place(service, task, view.node_of(task)).is_none(),
     };
     let slots = service_slots(view, service).into_iter().flat_map(Slot::split_by_iteration);
-    let open = slots.filter(|slot| !ready.contains(&slot.id) && stays_empty(slot));
-    open.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
+    let unfilled_slots = slots.filter(|slot| !ready.contains(&slot.id) && stays_empty(slot));
+    unfilled_slots.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
 }

@@ -26,27 +26,28 @@ impl DirtySet {
         now_ns: i64,
         changed: Option<BTreeSet<ServiceId>>,
     ) -> BTreeSet<ServiceId> {
-        let Some(mut due) = changed else {
+        let Some(mut due_services) = changed else {
             *self = Self::default();
             return view.services().keys().chain(view.service_ids_with_tasks()).cloned().collect();
         };
-        due.append(&mut self.open);
-        due.extend(self.by_time.iter().take_while(|(at, _)| *at <= now_ns).map(|(_, id)| id.clone()));
-        for id in &due {
-            if let Some(at) = self.due_ns.remove(id) {
-                self.by_time.remove(&(at, id.clone()));
+        due_services.append(&mut self.open);
+        due_services
+            .extend(self.by_time.iter().take_while(|(time_ns, _)| *time_ns <= now_ns).map(|(_, id)| id.clone()));
+        for id in &due_services {
+            if let Some(time_ns) = self.due_ns.remove(id) {
+                self.by_time.remove(&(time_ns, id.clone()));
             }
         }
-        due
+        due_services
     }
 
     /// Records the result of reconciling a service.
-    pub(super) fn record_decision(&mut self, id: ServiceId, found: &Decision) {
-        if let Some(at) = found.wake_at {
-            self.by_time.insert((at, id.clone()));
-            self.due_ns.insert(id.clone(), at);
+    pub(super) fn record_decision(&mut self, id: ServiceId, decision: &Decision) {
+        if let Some(wake_ns) = decision.wake_at {
+            self.by_time.insert((wake_ns, id.clone()));
+            self.due_ns.insert(id.clone(), wake_ns);
         }
-        if !found.changes.is_empty() {
+        if !decision.changes.is_empty() {
             self.open.insert(id);
         }
     }
@@ -59,18 +60,18 @@ impl DirtySet {
 
 /// The services that changes to these nodes affect: those with tasks or volumes there, global services, and those
 /// waiting for somewhere to move off a drained node.
-pub(super) fn services_affected_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
-    if altered.is_empty() {
+pub(super) fn services_affected_by_nodes(view: &View, changed_nodes: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
+    if changed_nodes.is_empty() {
         return BTreeSet::new();
     }
     let is_drained = |availability| availability == NodeAvailability::Drain;
     let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
-    let mut services = services_with_tasks_on(view, altered.iter().chain(drained));
-    let is_everywhere = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-    let is_altered = |node: &String| altered.contains(node.as_str()) || view.find_rejoined_node(node).is_some();
-    let has_volumes = |service: &Service| service.volume_nodes.values().any(is_altered);
-    let others = view.services().values().filter(|service| is_everywhere(service) || has_volumes(service));
-    services.extend(others.map(|service| service.id.clone()));
+    let mut services = services_with_tasks_on(view, changed_nodes.iter().chain(drained));
+    let is_global = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
+    let has_changed = |node: &String| changed_nodes.contains(node.as_str()) || view.find_rejoined_node(node).is_some();
+    let has_volumes = |service: &Service| service.volume_nodes.values().any(has_changed);
+    let global_or_pinned = view.services().values().filter(|service| is_global(service) || has_volumes(service));
+    services.extend(global_or_pinned.map(|service| service.id.clone()));
     services
 }
 
@@ -78,8 +79,9 @@ pub(super) fn services_affected_by_nodes(view: &View, altered: &BTreeSet<NodeId>
 pub(super) fn dependent_services(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
     let is_named =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
-    let comes_after = |service: &&Arc<Service>| service.spec.after.iter().any(|before| is_named(&before.service));
-    view.services_in_group(&ServiceGroup::Ordered).filter(comes_after).map(|service| service.id.clone()).collect()
+    let is_dependent =
+        |service: &&Arc<Service>| service.spec.after.iter().any(|dependency| is_named(&dependency.service));
+    view.services_in_group(&ServiceGroup::Ordered).filter(is_dependent).map(|service| service.id.clone()).collect()
 }
 
 /// The services that have tasks on these nodes.

@@ -34,19 +34,19 @@ pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> 
     let is_on_live_drained_node =
         || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
     let service = || context.view.services().get(&task.service_id);
-    let may_be_elsewhere = || {
+    let can_run_elsewhere = || {
         service().is_none_or(|service| service.node_holding_slot_volumes(task.slot).is_none())
             && constraints_allow_other_node(context, task)
     };
-    let may_not_be_missing = || service().is_some_and(|service| max_unavailable(service) == 0);
+    let must_stay_available = || service().is_some_and(|service| max_unavailable(service) == 0);
     // Job tasks run only once, so they are not moved.
-    let goes_on = task.job_iteration.is_none()
+    let is_movable = task.job_iteration.is_none()
         && task.is_running_as_desired()
         && is_on_live_drained_node()
         && restart_policy_allows_restart(task);
-    goes_on
-        && (may_not_be_missing()
-            || may_be_elsewhere()
+    is_movable
+        && (must_stay_available()
+            || can_run_elsewhere()
             || service().is_some_and(|service| service.spec.move_volumes_on_drain))
 }
 
@@ -70,7 +70,7 @@ pub(super) fn must_evict_task_now(context: &Context<'_>, task: &Task) -> bool {
 pub(super) struct DisruptionBudget {
     /// How many more slots may start moving.
     moves: usize,
-    /// Running tasks that may be stopped before another one runs.
+    /// The number of running tasks that may still be stopped before their replacements run.
     stops: usize,
     /// Whether any stop is allowed when no task is unavailable.
     allows_stops: bool,
@@ -79,14 +79,14 @@ pub(super) struct DisruptionBudget {
 impl DisruptionBudget {
     /// The budget for a service with these slots and `vacant` unfilled ones.
     pub(super) fn for_service(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
-        let allowed = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
-        let moving =
+        let unavailable_limit = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
+        let is_moving =
             |slot: &&Slot<'_>| slot.active_tasks().rev().skip(1).any(|task| is_moving_off_drained_node(context, task));
-        let missing = vacant + slots.iter().filter(|slot| !slot.has_running_task()).count();
+        let unavailable_count = vacant + slots.iter().filter(|slot| !slot.has_running_task()).count();
         Self {
-            moves: allowed.max(1).saturating_sub(slots.iter().filter(moving).count()),
-            stops: allowed.saturating_sub(missing),
-            allows_stops: allowed > 0,
+            moves: unavailable_limit.max(1).saturating_sub(slots.iter().filter(is_moving).count()),
+            stops: unavailable_limit.saturating_sub(unavailable_count),
+            allows_stops: unavailable_limit > 0,
         }
     }
 
@@ -111,7 +111,7 @@ pub(super) fn move_off_drained_node(
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     if service.spec.move_volumes_on_drain {
-        // The move of its volumes replaces it.
+        // The operation that moves the task's volumes also replaces the task.
         return Vec::new();
     }
     if task.spec.requires_stop_before_replacement() {
@@ -128,46 +128,49 @@ pub(super) fn move_off_drained_node(
         ];
     }
     // The last attempt to replace it may have failed.
-    let tried = slot
+    let last_attempt = slot
         .tasks
         .iter()
         .copied()
         .filter(|other| other.creation_order_key() > task.creation_order_key())
         .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-    let is_old = |task: &Task| context.view.is_task_outdated(service, task);
-    let before = tried
-        .filter(|tried| matches!(tried.state(), TaskState::Failed | TaskState::Rejected))
+    let is_outdated = |task: &Task| context.view.is_task_outdated(service, task);
+    let predecessor = last_attempt
+        .filter(|last_attempt| matches!(last_attempt.state(), TaskState::Failed | TaskState::Rejected))
         // A failed task of a held-back update is not a replacement for the one on this node.
-        .filter(|tried| !service.is_rollout_paused_or_canary() || is_old(tried) == is_old(task))
+        .filter(|last_attempt| !service.is_rollout_paused_or_canary() || is_outdated(last_attempt) == is_outdated(task))
         .unwrap_or(task);
-    if !restart_policy_allows_restart(before) {
+    if !restart_policy_allows_restart(predecessor) {
         return set_stay_reason(task, TaskReason::DrainBlocked, STAYS_REPLACEMENTS_FAILED);
     }
     if !budget.try_reserve_task_move() {
         return Vec::new();
     }
-    let mut next = new_replacement_task(context, service, slot, before, ids);
-    if next.not_before_ns == 0 && next.waits_for.is_empty() {
-        next.desired_state = TaskState::Running;
+    let mut replacement = new_replacement_task(context, service, slot, predecessor, ids);
+    if replacement.not_before_ns == 0 && replacement.waits_for.is_empty() {
+        replacement.desired_state = TaskState::Running;
     }
-    vec![create_task_action(next)]
+    vec![create_task_action(replacement)]
 }
 
-/// Sets the reason on tasks that cannot move because their `successor` waits for addresses: it needs two on a node that
-/// is new to the network, and a stopped task frees only one.
+/// Sets the reason on tasks that cannot move because their `successor` is waiting for IP addresses. The successor needs two addresses on a
+/// node that is new to the network, and stopping a task frees only one.
 pub(super) fn report_address_shortage(
     context: &Context<'_>,
     successor: &Task,
     older: &[&Task],
 ) -> Option<Vec<StoreAction>> {
-    let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
+    let awaits_address = successor.state() == TaskState::New && !successor.status.err.is_empty();
     let affected = older.iter().filter(|task| {
-        (waits || task.waits_out_reason() == Some(TaskReason::NoAddress)) && is_moving_off_drained_node(context, task)
+        (awaits_address || task.waits_out_reason() == Some(TaskReason::NoAddress))
+            && is_moving_off_drained_node(context, task)
     });
-    let unit: Vec<_> = affected
-        .flat_map(|task| set_stay_reason(task, TaskReason::NoAddress, if waits { STAYS_NO_ADDRESS } else { "" }))
+    let actions: Vec<_> = affected
+        .flat_map(|task| {
+            set_stay_reason(task, TaskReason::NoAddress, if awaits_address { STAYS_NO_ADDRESS } else { "" })
+        })
         .collect();
-    (!unit.is_empty()).then_some(unit)
+    (!actions.is_empty()).then_some(actions)
 }
 
 /// Sets or clears the reason why a running task is still on its node.
@@ -177,7 +180,7 @@ pub(super) fn set_stay_reason(task: &Task, reason: TaskReason, text: &str) -> Ve
 }
 
 fn try_decrement(remaining: &mut usize) -> bool {
-    let any = *remaining > 0;
+    let has_remaining = *remaining > 0;
     *remaining = remaining.saturating_sub(1);
-    any
+    has_remaining
 }

@@ -18,7 +18,7 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
     let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let Some(iteration) = service.job_iteration() else { return plan };
-    let mut started = BTreeSet::new();
+    let mut started_slots = BTreeSet::new();
     let mut active_count = 0;
     for slot in slots.into_iter().flat_map(Slot::split_by_iteration) {
         let is_placeable = match &slot.id {
@@ -36,30 +36,31 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
             // A node that was considered down may have completed it after all, so the retry is unnecessary.
             plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
-            started.insert(slot.id);
+            started_slots.insert(slot.id);
         } else if !is_placeable {
             plan.stop.extend(shutdown_actions(context, slot.active_tasks()));
         } else if matches!(slot.id, TaskSlot::Slot(_)) || global::is_slot_filled(&slot) {
-            started.insert(slot.id.clone());
+            started_slots.insert(slot.id.clone());
             if slot.active_tasks().next().is_some() {
                 active_count += 1;
                 plan.retained.push(slot);
             }
         }
     }
-    let free = |slot_id: &TaskSlot| !started.contains(slot_id);
+    let is_free = |slot_id: &TaskSlot| !started_slots.contains(slot_id);
     plan.create = match service.spec.mode {
         _ if context.view.is_job_run_skipped(service) => Vec::new(),
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             // A scheduled run starts all its tasks at once.
-            let at_once = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
-            let free_slots = (1..=completions).map(TaskSlot::Slot).filter(free);
-            free_slots.take(usize::try_from(at_once).unwrap_or(usize::MAX).saturating_sub(active_count)).collect()
+            let concurrency = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
+            let free_slots = (1..=completions).map(TaskSlot::Slot).filter(is_free);
+            free_slots.take(usize::try_from(concurrency).unwrap_or(usize::MAX).saturating_sub(active_count)).collect()
         }
         _ => {
-            let fit = context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
-            fit.map(|node| TaskSlot::Node(node.id.clone())).filter(free).collect()
+            let eligible_nodes =
+                context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
+            eligible_nodes.map(|node| TaskSlot::Node(node.id.clone())).filter(is_free).collect()
         }
     };
     plan
@@ -69,22 +70,22 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
 fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
     // Runs with unlimited retries would pile up, so the current run counts as their next retry.
-    let is_endless = |task: &Task| {
+    let retries_forever = |task: &Task| {
         task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
     };
     // Runs that wait for another service would pile up too.
     let is_over = slot.tasks.iter().any(|task| task.has_completed())
-        || slot.active_tasks().any(|task| is_endless(task) || !task.waits_for.is_empty());
-    let goes_on = service.allows_overlapping_runs() && !is_over;
+        || slot.active_tasks().any(|task| retries_forever(task) || !task.waits_for.is_empty());
+    let may_continue = service.allows_overlapping_runs() && !is_over;
     let is_late = |task: &&Task| {
         is_scheduled
             && task.state() < TaskState::Assigned
-            && !(goes_on && task.status.err.is_empty())
-            && !is_endless(task)
+            && !(may_continue && task.status.err.is_empty())
+            && !retries_forever(task)
     };
     let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
     plan.stop.extend(late.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
-    match goes_on {
+    match may_continue {
         true if late.is_empty() && !others.is_empty() => plan.retained.push(slot),
         true => {}
         false => plan.stop.extend(shutdown_actions(context, others)),

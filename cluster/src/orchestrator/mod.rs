@@ -1,11 +1,10 @@
 //! The orchestrator reconciles services into tasks: how many there are, which replace which, and when.
 //!
-//! One service at a time: [`schedule`] starts a job that is due, [`slots`] groups the tasks, [`replicated`], [`global`] or
-//! [`jobs`] says which slots there should be, [`restart`] looks after tasks that ended or have to move, [`drain`] after
-//! those of drained nodes, and [`update`] replaces the outdated ones step by step. Before all that, [`order`] decides from the
-//! service's dependencies which spec its tasks get.
-//! Everything is derived from committed objects, so a new leader goes on where the old one stopped. A service is looked at
-//! when something of it has changed, or when it is time: see [`dirty_set`].
+//! Services are reconciled one at a time. [`schedule`] starts a job that is due, [`slots`] groups the tasks, and [`replicated`], [`global`]
+//! or [`jobs`] determines the desired slots. [`restart`] handles tasks that ended or have to move, [`drain`] handles those on drained
+//! nodes, and [`update`] replaces outdated tasks step by step. Before all that, [`order`] decides from the service's dependencies which
+//! spec its tasks get. Everything is derived from committed objects, so a new leader continues where the old one stopped. A service is
+//! reconciled when its state changes or its timer expires: see [`dirty_set`].
 
 mod capacity;
 pub(crate) mod conditions;
@@ -48,7 +47,7 @@ pub(crate) struct Orchestrator {
     reader: ChangeReader,
     attention: DirtySet,
     over_capacity: OverCapacity,
-    /// The services whose spec or tasks wait.
+    /// The services whose spec or tasks are held back by the start order.
     held: BTreeSet<ServiceId>,
 }
 
@@ -74,18 +73,19 @@ impl Reconciler for Orchestrator {
         // The clock may have been set back.
         self.leader_since_ns = self.leader_since_ns.min(now_ns);
         let changes = self.reader.read_changes(view, now_ns);
-        let crowded = self.over_capacity.recheck_node_capacity(view, changes.as_ref().map(|changes| &changes.nodes));
+        let capacity_changed =
+            self.over_capacity.recheck_node_capacity(view, changes.as_ref().map(|changes| &changes.nodes));
         // The swarm's default volume affinity concerns every service.
         let changed = changes.filter(|changes| !changes.cluster).map(|changes| {
             let mut changed = dirty_set::services_affected_by_nodes(view, &changes.altered);
             changed.extend(changes.services);
-            changed.extend(crowded);
-            // Records, which this flag includes, hold and admit services.
+            changed.extend(capacity_changed);
+            // `changes.volumes` is also set when store records change, and those records hold back or admit services.
             if changes.volumes {
                 changed.extend(self.held.iter().cloned());
             }
-            let later = dirty_set::dependent_services(view, &changed);
-            changed.extend(later);
+            let dependents = dirty_set::dependent_services(view, &changed);
+            changed.extend(dependents);
             changed
         });
         let context = Context {
@@ -99,14 +99,14 @@ impl Reconciler for Orchestrator {
         for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
             self.held.remove(&id);
             let Some(service) = view.services().get(&id).filter(|service| !service.pending_delete) else { continue };
-            let mut found = Decision::default();
+            let mut service_decision = Decision::default();
             let order = StartOrder::for_service(&context, service);
             if order.stand_in.is_some() || order.hold_reason.is_some() {
                 self.held.insert(id.clone());
             }
-            reconcile_service(&context, service, &order, ids, &mut found);
-            self.attention.record_decision(id, &found);
-            decision.merge_decision(found);
+            reconcile_service(&context, service, &order, ids, &mut service_decision);
+            self.attention.record_decision(id, &service_decision);
+            decision.merge_decision(service_decision);
         }
         self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.schedule_wakeup(time_ns));
         decision
@@ -135,14 +135,15 @@ fn reconcile_service(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
-    let unit = Vec::from_iter(order.admission.clone().into_iter().chain(order.changed.clone().map(store_update)));
-    if !unit.is_empty() {
-        decision.changes.push(unit);
+    let action_group =
+        Vec::from_iter(order.admission.clone().into_iter().chain(order.changed.clone().map(store_update)));
+    if !action_group.is_empty() {
+        decision.changes.push(action_group);
     }
     if order.changed.is_some() || schedule::start_due_run(context, stored, ids, decision) {
         return;
     }
-    // Every new task is made from `service`. Changes to the service itself, and those in place, start from `stored`.
+    // New tasks are created from `service`. Changes to the service object and in-place task updates are based on `stored`.
     let service = order.stand_in.as_ref().unwrap_or(stored);
     let slots = slots::service_slots(context.view, service);
     if clamp_future_timestamps(context, service, &slots, decision) {
@@ -177,24 +178,26 @@ fn reconcile_service(
         decision.push_action(store_update(changed));
         return;
     }
-    for unit in plan.stop {
-        decision.changes.push(unit);
+    for action_group in plan.stop {
+        decision.changes.push(action_group);
     }
     let occupied = single::occupied_slots(context, service);
     let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.retained, plan.create.len());
     // Scaling up must not enlarge the canary.
-    let before = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
-    let before = before.filter(|_| order.hold_reason.is_none());
+    let pre_update_service = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
+    let pre_update_service = pre_update_service.filter(|_| order.hold_reason.is_none());
     let still_running =
         if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
     for slot_id in plan.create {
-        let waits = stopping.contains_key(&slot_id) || still_running.contains(&slot_id);
-        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context.view, before, &slot_id)) {
+        let must_wait = stopping.contains_key(&slot_id) || still_running.contains(&slot_id);
+        if pre_update_service.as_ref().is_some_and(|pre_update_service| {
+            !global::constraints_allow_slot(context.view, pre_update_service, &slot_id)
+        }) {
             continue;
         }
-        let service = before.as_ref().unwrap_or(service);
+        let service = pre_update_service.as_ref().unwrap_or(service);
         decision.push_action(task::create_task_action(
-            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &slot_id, waits, ids)),
+            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &slot_id, must_wait, ids)),
         ));
     }
     for slot in &plan.retained {
@@ -207,9 +210,9 @@ fn reconcile_service(
             order,
             occupant: occupied.get(&slot.id),
         };
-        let unit = restart::reconcile_slot(context, service, slot, inputs, &mut budget, ids, decision);
-        if !unit.is_empty() {
-            decision.changes.push(unit);
+        let action_group = restart::reconcile_slot(context, service, slot, inputs, &mut budget, ids, decision);
+        if !action_group.is_empty() {
+            decision.changes.push(action_group);
         }
     }
 }
@@ -221,13 +224,14 @@ fn update_tasks_in_place(
     slot: &slots::Slot<'_>,
     decision: &mut Decision,
 ) -> bool {
-    let renewed = slot.active_tasks().filter_map(|task| updated_in_place(service, task, context.view.node_of(task)));
-    let unit: Vec<_> = renewed.map(store_update).collect();
-    let any = !unit.is_empty();
-    if any {
-        decision.changes.push(unit);
+    let updated_tasks =
+        slot.active_tasks().filter_map(|task| updated_in_place(service, task, context.view.node_of(task)));
+    let actions: Vec<_> = updated_tasks.map(store_update).collect();
+    let has_changes = !actions.is_empty();
+    if has_changes {
+        decision.changes.push(actions);
     }
-    any
+    has_changes
 }
 
 /// Clamps task timestamps that delays are measured from, if they are in the future. Returns whether any were.
@@ -237,13 +241,13 @@ fn clamp_future_timestamps(
     slots: &[slots::Slot<'_>],
     decision: &mut Decision,
 ) -> bool {
-    let is_updated = service.phase().is_active();
+    let is_updating = service.phase().is_active();
     let tasks = slots.iter().flat_map(|slot| &slot.tasks);
-    let watched = tasks.filter(|task| is_updated || task.desired_state == TaskState::Ready);
-    let clamped: Vec<Task> = watched.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
-    let any = !clamped.is_empty();
+    let timed_tasks = tasks.filter(|task| is_updating || task.desired_state == TaskState::Ready);
+    let clamped: Vec<Task> = timed_tasks.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
+    let any_clamped = !clamped.is_empty();
     clamped.into_iter().for_each(|task| decision.push_action(store_update(task)));
-    any
+    any_clamped
 }
 
 /// The difference between a service's desired and existing slots.

@@ -1,7 +1,7 @@
 //! Service start order: admits a spec when its `--after` conditions are met, and decides what runs until then.
 //!
-//! **Invariant:** no task starts with a spec that is not admitted. A service that is up goes on with its previous spec,
-//! and never waits to replace a task. Any other service gets tasks that are prepared and held.
+//! **Invariant:** no task starts with a spec that is not admitted. A running service continues with its previous spec, and never waits to
+//! replace a task. For any other service, tasks are prepared but held back from starting.
 
 use super::conditions::{
     ANY_VERSION, CANNOT_START, Condition, check_dependency, find_dependency, is_rolled_back_since, rollback_cause,
@@ -14,13 +14,13 @@ use crate::model::{
 };
 use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
 
-/// How the message of a paused update ends if the dependency can still meet its condition.
+/// The suffix of a paused update's message if the dependency can still meet its condition.
 const CONTINUES_LATER: &str = ". It continues when that service recovers, and `service rollback` cancels it";
 
 /// What a service's dependencies allow in this pass.
 #[derive(Debug, Default)]
 pub(super) struct StartOrder {
-    /// The stand-in from which tasks are created while the service's spec is withheld.
+    /// The substitute service, with the previous spec, from which tasks are created while the current spec is withheld.
     pub stand_in: Option<Service>,
     /// Why new tasks are held.
     pub hold_reason: Option<(TaskReason, String)>,
@@ -107,7 +107,7 @@ fn keeps_previous_spec(view: &View, service: &Service) -> bool {
     !is_forced || view.tasks_of_service(&service.id).any(|task| is_earlier_run(task))
 }
 
-/// Whether a replicated service has no replicas, or has started none since it had none.
+/// Whether a replicated service has zero replicas, or has started no task since it was scaled up from zero.
 fn is_scaled_to_zero(view: &View, service: &Service) -> bool {
     let Mode::Replicated(replicas) = service.spec.mode else { return false };
     service.effective_replicas(replicas) == 0
@@ -125,8 +125,14 @@ fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason
     if service.spec.after.is_empty() || service.spec.schedule.is_none() && !is_scaled_up() {
         return None;
     }
-    let is_awaited = |it: &&Dependency| find_dependency(view, it).is_none_or(|other| !other.is_one_time_job());
-    service.spec.after.iter().filter(is_awaited).find_map(|it| to_hold_reason(check_dependency(view, it, ANY_VERSION)))
+    let is_awaited =
+        |dependency: &&Dependency| find_dependency(view, dependency).is_none_or(|other| !other.is_one_time_job());
+    service
+        .spec
+        .after
+        .iter()
+        .filter(is_awaited)
+        .find_map(|dependency| to_hold_reason(check_dependency(view, dependency, ANY_VERSION)))
 }
 
 fn to_hold_reason(condition: Condition) -> Option<(TaskReason, String)> {
@@ -139,18 +145,19 @@ fn to_hold_reason(condition: Condition) -> Option<(TaskReason, String)> {
 
 /// The first failed condition, or else the first unmet one. Only a rolling update waits for a canary's promotion.
 fn check_all_dependencies(view: &View, service: &Service, is_rolling: bool) -> Condition {
-    if let Some(other) = find_rolled_back_dependency(view, service) {
-        return Condition::Failed(rollback_cause(other));
+    if let Some(required_service) = find_rolled_back_dependency(view, service) {
+        return Condition::Failed(rollback_cause(required_service));
     }
     let mut result = Condition::Met;
     for dependency in &service.spec.after {
-        let other = find_dependency(view, dependency);
-        let accepts_old = !is_rolling && other.is_some_and(|other| other.unpromoted_canary_count().is_some());
+        let required_service = find_dependency(view, dependency);
+        let accepts_old = !is_rolling
+            && required_service.is_some_and(|required_service| required_service.unpromoted_canary_count().is_some());
         let since_version = if accepts_old { ANY_VERSION } else { service.update_start_spec_version() };
         match check_dependency(view, dependency, since_version) {
             Condition::Met => {}
             failed @ Condition::Failed(_) => return failed,
-            waiting => match other.and_then(|other| inherited_failure(view, other)) {
+            waiting => match required_service.and_then(|required_service| inherited_failure(view, required_service)) {
                 Some(cause) => return Condition::Failed(cause.to_owned()),
                 None if result == Condition::Met => result = waiting,
                 None => {}
@@ -172,10 +179,10 @@ fn find_rolled_back_dependency<'a>(view: &'a View, service: &Service) -> Option<
 /// The cause for which the tasks of a dependency cannot start, if one of its own dependencies has failed.
 fn inherited_failure<'a>(view: &'a View, dependency: &'a Service) -> Option<&'a str> {
     let tasks = view.tasks_of_service(&dependency.id).filter(|task| task.is_desired_to_run());
-    let mut current = tasks
+    let mut current_tasks = tasks
         .filter(|task| task.job_iteration == dependency.job_iteration() && !view.is_task_outdated(dependency, task));
-    let held = current.find(|task| task.waits_for_reason() == Some(TaskReason::DependencyFailed))?;
-    Some(held.waits_for.trim_start_matches(CANNOT_START))
+    let held_task = current_tasks.find(|task| task.waits_for_reason() == Some(TaskReason::DependencyFailed))?;
+    Some(held_task.waits_for.trim_start_matches(CANNOT_START))
 }
 
 fn continues_later(service: &Service) -> bool {
@@ -199,21 +206,21 @@ fn with_waiting_status(context: &Context<'_>, service: &Service, reason: &str) -
 
 /// Ends the update. Even with `--update-failure-action continue` it is paused, since its spec must not run.
 fn with_failed_status(context: &Context<'_>, service: &Service, cause: &str) -> Service {
-    // "; " is reserved for what a rollback has to give up.
-    let because = format!("because {}", cause.replace("; ", ", "));
+    // In a status message, "; " is reserved for introducing the settings that a rollback had to drop.
+    let cause_clause = format!("because {}", cause.replace("; ", ", "));
     if service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback) {
-        return update::start_automatic_rollback(context, service.clone(), &because);
+        return update::start_automatic_rollback(context, service.clone(), &cause_clause);
     }
     let remedy = match find_rolled_back_dependency(context.view, service) {
         Some(_) => ". `service update` resumes it, and `service rollback` cancels it",
         None => CONTINUES_LATER,
     };
-    let message = format!("update paused {because}{remedy}");
+    let message = format!("update paused {cause_clause}{remedy}");
     let status = UpdateStatus { state: UpdateState::Paused, message, ..current_status(context, service) };
     Service { update_status: Some(status), ..service.clone() }
 }
 
-/// The service with its update going on, if its status still says that a dependency stops it.
+/// The service with its update resumed, if its status still shows the update as blocked by a dependency.
 fn without_dependency_status(service: &Service) -> Option<Service> {
     let status = service.update_status.as_ref()?;
     let (state, message) = match continues_later(service) {

@@ -41,15 +41,15 @@ impl Reconciler for Reaper {
         });
         let mut decision = Decision::default();
         for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
-            let found = reap_service(view, &id, now_ns);
-            self.attention.record_decision(id, &found);
-            decision.merge_decision(found);
+            let service_decision = reap_service(view, &id, now_ns);
+            self.attention.record_decision(id, &service_decision);
+            decision.merge_decision(service_decision);
         }
         self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.schedule_wakeup(time_ns));
         for node in view.nodes_in_group(&NodeGroup::Unseen).filter(|node| node.manager_status.is_none()) {
-            let due = node.meta.created_at_ns.saturating_add(NEVER_CONNECTED_TIMEOUT_NS);
-            if now_ns < due {
-                decision.schedule_wakeup(due);
+            let deadline_ns = node.meta.created_at_ns.saturating_add(NEVER_CONNECTED_TIMEOUT_NS);
+            if now_ns < deadline_ns {
+                decision.schedule_wakeup(deadline_ns);
             } else {
                 decision.push_action(remove(ObjectKind::Node, node.id.as_str()));
             }
@@ -135,9 +135,9 @@ fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mu
         if !node.is_down() || node.status.since_ns == 0 {
             return None;
         }
-        let due = node.status.since_ns.saturating_add(ORPHAN_AFTER_NS);
-        if now_ns < due {
-            decision.schedule_wakeup(due);
+        let orphan_at_ns = node.status.since_ns.saturating_add(ORPHAN_AFTER_NS);
+        if now_ns < orphan_at_ns {
+            decision.schedule_wakeup(orphan_at_ns);
             return None;
         }
     }
@@ -166,20 +166,25 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64,
     // An active update needs the tasks that it replaced to evaluate its progress.
     let limit = if service.phase().is_active() { limit.max(2) } else { limit };
     for slot in slots {
-        let head = slot.current_task().map(|t| t.id.as_str());
+        let current_id = slot.current_task().map(|t| t.id.as_str());
         // The newest task decides when the next is created, even if an older one still runs.
-        let newest =
+        let newest_id =
             slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
         // Keep the last task that had addresses: it shows the allocator that the slot has a claim to an address.
         let is_waiting = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
-        let addressed = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
-        let claim = addressed.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
+        let tasks_with_addresses = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
+        let address_holder_id = tasks_with_addresses
+            .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))
+            .map(|t| t.id.as_str());
         let limit = slot_history_limit(&slot, limit);
         let mut dead: Vec<&Task> = slot
             .tasks
             .iter()
             .copied()
-            .filter(|t| t.desired_state > TaskState::Running && ![head, newest, claim].contains(&Some(t.id.as_str())))
+            .filter(|t| {
+                t.desired_state > TaskState::Running
+                    && ![current_id, newest_id, address_holder_id].contains(&Some(t.id.as_str()))
+            })
             .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
             .filter(|t| orphan_retention_deadline_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
             // Keep a job's completed tasks, or it would run them again.
@@ -197,9 +202,9 @@ fn expired_run_tasks<'a>(view: &'a View, service: &Service, history_limit: usize
     let tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
     let past_runs = tasks().filter_map(|task: &Task| task.job_iteration);
     let past_runs: BTreeSet<u64> = past_runs.filter(|run| Some(*run) != service.job_iteration()).collect();
-    let old: BTreeSet<u64> = past_runs.into_iter().rev().skip(history_limit).collect();
+    let expired_runs: BTreeSet<u64> = past_runs.into_iter().rev().skip(history_limit).collect();
     let is_over = |task: &&Task| !task.is_desired_to_run() && !task.is_on_its_node();
-    tasks().filter(|task| task.job_iteration.is_some_and(|run| old.contains(&run))).filter(is_over).collect()
+    tasks().filter(|task| task.job_iteration.is_some_and(|run| expired_runs.contains(&run))).filter(is_over).collect()
 }
 
 /// With a restart limit, the history is long enough to show every attempt.

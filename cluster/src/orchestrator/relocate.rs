@@ -21,8 +21,8 @@ pub(super) fn plan_task_move(
 ) -> Option<Vec<StoreAction>> {
     let is_pending_move = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
     // The scheduler has rejected the preferred node, or no address is free.
-    let is_refused = is_pending_move && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    if older.is_empty() && is_refused {
+    let is_unschedulable = is_pending_move && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
+    if older.is_empty() && is_unschedulable {
         // No older task runs in the slot, so accept any node.
         return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest.clone() })]);
     }
@@ -38,9 +38,9 @@ pub(super) fn plan_task_move(
     }
     let deadline = service.spec.update.and_then(|config| task_progress_deadline_ns(newest, &config));
     let deadline = deadline.filter(|_| older.iter().any(|task| task.is_moving_to_other_node()));
-    let is_late = deadline.is_some_and(|at| at <= context.now_ns);
-    deadline.into_iter().filter(|_| !is_late).for_each(|at| decision.schedule_wakeup(at));
-    (is_refused || is_late).then(|| abort_task_move(context, newest, older))
+    let has_timed_out = deadline.is_some_and(|at| at <= context.now_ns);
+    deadline.into_iter().filter(|_| !has_timed_out).for_each(|at| decision.schedule_wakeup(at));
+    (is_unschedulable || has_timed_out).then(|| abort_task_move(context, newest, older))
 }
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.

@@ -40,7 +40,8 @@ fn restarts_within_window(task: &Task) -> Vec<i64> {
     counted
 }
 
-/// Whether replacing it counts against the policy's limit. Losing its node or its managers does not.
+/// Whether replacing the task counts against the restart policy's limit. It does not if the task lost its node, or its node lost the
+/// managers.
 fn counts_as_restart_attempt(task: &Task) -> bool {
     task.state() > TaskState::Running && !task.was_ended_by_platform()
 }
@@ -116,30 +117,31 @@ pub(super) fn reconcile_slot(
     if inputs.replace {
         return replace_slot_task_for_update(context, service, slot, inputs.order, ids);
     }
-    if let Some(unit) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids) {
-        return unit;
+    if let Some(actions) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids) {
+        return actions;
     }
     let Some((newest, older)) = active.split_last() else {
         return restart_ended_slot_if_due(context, service, slot, ids);
     };
-    let lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
-    let stop = |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
-    if lost(newest) {
+    let is_lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
+    let shutdown_all =
+        |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
+    if is_lost(newest) {
         // Start-first: keep the older task that still runs instead of its failed replacement.
-        if older.iter().any(|t| !lost(t)) {
+        if older.iter().any(|t| !is_lost(t)) {
             return relocate::abort_task_move(context, newest, older);
         }
         return restart_lost_tasks(context, service, slot, newest, ids, decision);
     }
     if !older.is_empty() && newest.state() == TaskState::Running {
-        return stop(older);
+        return shutdown_all(older);
     }
     if older.iter().any(|task| needs_old_spec_replacement(context, service, task, newest)) {
-        return stop(&[newest]);
+        return shutdown_all(&[newest]);
     }
-    let failed: Vec<&Task> = older.iter().copied().filter(|t| lost(t)).collect();
+    let failed: Vec<&Task> = older.iter().copied().filter(|t| is_lost(t)).collect();
     if !failed.is_empty() {
-        return stop(&failed);
+        return shutdown_all(&failed);
     }
     if drain::is_moving_off_drained_node(context, newest) {
         return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
@@ -149,19 +151,19 @@ pub(super) fn reconcile_slot(
         && older.iter().any(|t| drain::is_moving_off_drained_node(context, t))
         && budget.try_reserve_task_stop()
     {
-        return stop(older);
+        return shutdown_all(older);
     }
-    if let Some(unit) = drain::report_address_shortage(context, newest, older) {
-        return unit;
+    if let Some(actions) = drain::report_address_shortage(context, newest, older) {
+        return actions;
     }
     if is_unschedulable
         && !older.is_empty()
         && older.iter().all(|task| can_cancel_replacement(context, service, task, newest))
     {
-        return stop(&[newest]);
+        return shutdown_all(&[newest]);
     }
-    if let Some(unit) = relocate::plan_task_move(context, service, &slot.id, newest, older, ids, decision) {
-        return unit;
+    if let Some(actions) = relocate::plan_task_move(context, service, &slot.id, newest, older, ids, decision) {
+        return actions;
     }
     if newest.state() == TaskState::Ready
         && newest.spec.single
@@ -169,13 +171,18 @@ pub(super) fn reconcile_slot(
         && inputs.order.hold_reason.is_none()
     {
         // Both tasks already existed when the service was made `--single`.
-        return stop(older);
+        return shutdown_all(older);
     }
     if newest.desired_state == TaskState::Ready {
         return release_waiting_task(context, newest, inputs, decision).into_iter().collect();
     }
-    let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
-    drain::set_stay_reason(newest, TaskReason::UpdateDeferred, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
+    let awaits_deferred_update =
+        is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
+    drain::set_stay_reason(
+        newest,
+        TaskReason::UpdateDeferred,
+        if awaits_deferred_update { UPDATE_DEFERRED_REASON } else { "" },
+    )
 }
 
 /// Shuts down a slot's tasks when all are lost, and creates a replacement if the restart policy allows.
@@ -192,11 +199,11 @@ fn restart_lost_tasks(
         decision.schedule_wakeup(newest.not_before_ns);
         return Vec::new();
     }
-    let mut unit: Vec<_> = slot.active_tasks().map(|t| shutdown_task_action(t, context.now_ns)).collect();
+    let mut actions: Vec<_> = slot.active_tasks().map(|t| shutdown_task_action(t, context.now_ns)).collect();
     if restart_policy_allows_restart(newest) {
-        unit.push(create_task_action(new_replacement_task(context, service, slot, newest, ids)));
+        actions.push(create_task_action(new_replacement_task(context, service, slot, newest, ids)));
     }
-    unit
+    actions
 }
 
 /// Shuts down held tasks of another spec, whose conditions were never met. Refills the slot if that empties it.
@@ -209,10 +216,10 @@ fn discard_outdated_held_tasks(
 ) -> Option<Vec<StoreAction>> {
     let is_obsolete = |task: &&Task| !task.waits_for.is_empty() && context.view.is_task_outdated(service, task);
     let obsolete = slot.active_tasks().filter(is_obsolete);
-    let unit: Vec<_> = obsolete.map(|task| shutdown_task_action(task, context.now_ns)).collect();
-    match unit.len() {
+    let actions: Vec<_> = obsolete.map(|task| shutdown_task_action(task, context.now_ns)).collect();
+    match actions.len() {
         0 => None,
-        count if count < slot.active_tasks().count() => Some(unit),
+        count if count < slot.active_tasks().count() => Some(actions),
         _ => Some(replace_slot_task_for_update(context, service, slot, order, ids)),
     }
 }
@@ -220,18 +227,22 @@ fn discard_outdated_held_tasks(
 /// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
 /// needs a replacement with its own specification.
 fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
-    let is_old = |task| context.view.is_task_outdated(service, task);
+    let is_outdated = |task| context.view.is_task_outdated(service, task);
     let is_lost = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
     // A replacement with the old specification can also count as up to date, depending on its node.
-    let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
-    service.phase() == Phase::Paused && is_old(task) && is_updates() && is_lost() && restart_policy_allows_restart(task)
+    let is_from_update = || successor.spec_version != task.spec_version && !is_outdated(successor);
+    service.phase() == Phase::Paused
+        && is_outdated(task)
+        && is_from_update()
+        && is_lost()
+        && restart_policy_allows_restart(task)
 }
 
 /// Whether a running task no longer needs its `successor`, for example because its node is no longer drained.
 fn can_cancel_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
-    let is_as_good = !context.view.is_task_outdated(service, task)
+    let has_acceptable_spec = !context.view.is_task_outdated(service, task)
         || task.spec == successor.spec && service.is_rollout_paused_or_canary();
-    is_as_good
+    has_acceptable_spec
         && task.is_running_as_desired()
         && !task.is_moving_to_other_node()
         && eviction_reason(context, task).is_none()
@@ -245,18 +256,21 @@ fn restart_ended_slot_if_due(
     slot: &Slot<'_>,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
-    let Some(last) = slot.current_task().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
-    let now = updated_in_place(service, last, context.view.node_of(last));
-    let Some(now) = now.filter(|_| !context.view.is_task_outdated(service, last)) else { return Vec::new() };
-    let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
-    let is_due = restart_policy_allows_restart(&now) && !restart_policy_allows_restart(last)
-        || has_failed && now.spec.resources != last.spec.resources;
-    let next = is_due.then(|| create_task_action(new_replacement_task(context, service, slot, &now, ids)));
-    std::iter::once(update(now)).chain(next).collect()
+    let Some(last_task) = slot.current_task().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
+    let updated_task = updated_in_place(service, last_task, context.view.node_of(last_task));
+    let Some(updated_task) = updated_task.filter(|_| !context.view.is_task_outdated(service, last_task)) else {
+        return Vec::new();
+    };
+    let has_failed = matches!(last_task.state(), TaskState::Failed | TaskState::Rejected);
+    let is_due = restart_policy_allows_restart(&updated_task) && !restart_policy_allows_restart(last_task)
+        || has_failed && updated_task.spec.resources != last_task.spec.resources;
+    let create_action =
+        is_due.then(|| create_task_action(new_replacement_task(context, service, slot, &updated_task, ids)));
+    std::iter::once(update(updated_task)).chain(create_action).collect()
 }
 
-/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port,
-/// `max_replicas_per_node` place or guarded volume, the old one must stop first.
+/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port, `max_replicas_per_node`
+/// capacity or guarded volume, the old one must stop first.
 fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let desired_ports: Vec<_> = service.spec.endpoint.host_ports().collect();
@@ -272,19 +286,22 @@ fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<
 /// Whether `max_replicas_per_node` leaves no spare capacity, and the slot's task uses part of it.
 fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let placement = &service.spec.task.placement;
-    let (Mode::Replicated(replicas), each @ 1..) = (service.spec.mode, placement.max_replicas_per_node) else {
+    let (Mode::Replicated(replicas), per_node_limit @ 1..) = (service.spec.mode, placement.max_replicas_per_node)
+    else {
         return false;
     };
     let (rules, nodes) = (constraints::parse_stored_constraints(&placement.constraints), context.view.nodes());
     let is_eligible = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if let Some(home) = slot.current_task().and_then(|task| nodes.get(service.node_holding_slot_volumes(task.slot)?)) {
+    if let Some(volume_node) =
+        slot.current_task().and_then(|task| nodes.get(service.node_holding_slot_volumes(task.slot)?))
+    {
         let tasks_on_node = context
             .view
-            .tasks_of_node(&home.id)
+            .tasks_of_node(&volume_node.id)
             .filter(|task| task.service_id == service.id && task.is_desired_to_run());
-        return rules.iter().all(|rule| rule.matches(home)) && tasks_on_node.count() as u64 >= each;
+        return rules.iter().all(|rule| rule.matches(volume_node)) && tasks_on_node.count() as u64 >= per_node_limit;
     }
-    let capacity = each.saturating_mul(nodes.values().filter(is_eligible).count() as u64);
+    let capacity = per_node_limit.saturating_mul(nodes.values().filter(is_eligible).count() as u64);
     capacity <= service.effective_replicas(replicas)
         && slot.active_tasks().filter_map(|task| nodes.get(&task.node_id)).any(|it| is_eligible(&it))
 }
@@ -298,13 +315,13 @@ fn replace_slot_task_for_update(
 ) -> Vec<StoreAction> {
     let start_first = uses_start_first_order(context, service, slot);
     // Start-first keeps only the running tasks.
-    let ended = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
-    let mut unit: Vec<_> = ended.map(|t| shutdown_task_action(t, context.now_ns)).collect();
-    let waits = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
-    unit.push(create_task_action(
-        order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, waits, ids)),
+    let tasks_to_stop = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
+    let mut actions: Vec<_> = tasks_to_stop.map(|t| shutdown_task_action(t, context.now_ns)).collect();
+    let must_wait = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
+    actions.push(create_task_action(
+        order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, must_wait, ids)),
     ));
-    unit
+    actions
 }
 
 /// Creates the replacement for `old`. It starts after a delay if `old` failed, and only once the slot's other tasks
@@ -316,7 +333,7 @@ pub(super) fn new_replacement_task(
     old: &Task,
     ids: IdSource<'_>,
 ) -> Task {
-    let moved = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
+    let is_relocation = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
     let mut task = new_task_for_slot(context, service, &slot.id, true, ids);
     task.job_iteration = old.job_iteration;
     if service.is_rollout_paused_or_canary() && context.view.is_task_outdated(service, old) {
@@ -326,10 +343,10 @@ pub(super) fn new_replacement_task(
         task.endpoint.clone_from(&old.endpoint);
     }
     // Compare specs, not versions: changing the replica count also creates a new version.
-    let is_the_same_again = task.spec == old.spec;
-    task.failures = if is_the_same_again { old.consecutive_failure_count() } else { 0 };
+    let has_same_spec = task.spec == old.spec;
+    task.failures = if has_same_spec { old.consecutive_failure_count() } else { 0 };
     let policy = task.spec.restart_policy();
-    let delay = if moved { 0 } else { policy.backoff_after_failures(task.failures) };
+    let delay = if is_relocation { 0 } else { policy.backoff_after_failures(task.failures) };
     if delay > 0 {
         task.not_before_ns = context.now_ns.saturating_add(delay);
     } else if !slot.tasks.iter().any(|t| task_may_still_run(context.view, t)) {
@@ -342,7 +359,7 @@ pub(super) fn new_replacement_task(
     if !task.waits_for.is_empty() || task.spec.single {
         task.desired_state = TaskState::Ready;
     }
-    if policy.max_attempts > 0 && is_the_same_again {
+    if policy.max_attempts > 0 && has_same_spec {
         // The restart times may have been recorded by a leader whose clock is ahead.
         task.restarts_ns = restarts_within_window(old).into_iter().map(|at| at.min(context.now_ns)).collect();
         if counts_as_restart_attempt(old) {
@@ -370,11 +387,11 @@ fn release_waiting_task(
         return (*reason != task.waits_out)
             .then(|| update(task.clone().with_waits_out(TaskReason::PreviousTask, reason)));
     }
-    let stopped_by = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
-    let due = task.not_before_ns.max(stopped_by);
-    if context.now_ns < due {
-        if due < i64::MAX {
-            decision.schedule_wakeup(due);
+    let stop_deadline_ns = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
+    let release_at_ns = task.not_before_ns.max(stop_deadline_ns);
+    if context.now_ns < release_at_ns {
+        if release_at_ns < i64::MAX {
+            decision.schedule_wakeup(release_at_ns);
         }
         return None;
     }

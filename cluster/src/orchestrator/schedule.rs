@@ -43,33 +43,33 @@ pub(crate) fn start_due_run(
         return false;
     }
     let due_run = timetable.last_due_run(planned_ns, now_ns, START_DEADLINE_NS);
-    let mut started = service.clone();
-    let mut unit = Vec::new();
-    let mut miss = |due_ns: i64, until_ns: i64, reason: &str| {
+    let mut updated_service = service.clone();
+    let mut actions = Vec::new();
+    let mut record_missed_run = |due_ns: i64, until_ns: i64, reason: &str| {
         let has_more = timetable.next_run_after(due_ns) < until_ns;
-        let more = if has_more {
+        let more_suffix = if has_more {
             format!(", and each time before {}", timetable.format_time(until_ns))
         } else {
             String::new()
         };
-        let reason = format!("due at {}{more}: {reason}", timetable.format_time(due_ns));
-        unit.push(create_missed_run_task(context, service, due_ns, &reason, &mut *ids));
+        let reason = format!("due at {}{more_suffix}: {reason}", timetable.format_time(due_ns));
+        actions.push(create_missed_run_task(context, service, due_ns, &reason, &mut *ids));
     };
     if planned_ns <= now_ns && due_run != Some(planned_ns) {
-        miss(planned_ns, due_run.unwrap_or(now_ns), "no manager led the swarm to start it");
+        record_missed_run(planned_ns, due_run.unwrap_or(now_ns), "no manager led the swarm to start it");
     }
     match due_run {
         Some(due_ns) if schedule.overlap == Overlap::Forbid && context.view.has_job_run_in_progress(service) => {
-            miss(due_ns, due_ns, "the last run was not over");
+            record_missed_run(due_ns, due_ns, "the last run was not over");
         }
-        Some(_) => started.start_job(now_ns),
+        Some(_) => updated_service.start_job(now_ns),
         None => {}
     }
-    let status = started.job_status.get_or_insert_default();
+    let status = updated_service.job_status.get_or_insert_default();
     status.next_execution_ns = timetable.next_run_after(now_ns);
     status.last_execution_ns = status.last_execution_ns.min(now_ns);
-    unit.insert(0, update(started));
-    decision.changes.push(unit);
+    actions.insert(0, update(updated_service));
+    decision.changes.push(actions);
     true
 }
 
@@ -81,14 +81,14 @@ fn create_missed_run_task(
     reason: &str,
     ids: IdSource<'_>,
 ) -> StoreAction {
-    let mut trace = task::new_task_for_slot(context, service, &TaskSlot::Slot(1), false, ids);
-    trace.job_iteration = None;
-    trace.desired_state = TaskState::Shutdown;
-    trace.status.state = TaskState::Missed;
-    trace.status.timestamp_ns = due_ns;
-    trace.status.message = "missed".into();
-    reason.clone_into(&mut trace.status.err);
-    task::create_task_action(trace)
+    let mut missed_task = task::new_task_for_slot(context, service, &TaskSlot::Slot(1), false, ids);
+    missed_task.job_iteration = None;
+    missed_task.desired_state = TaskState::Shutdown;
+    missed_task.status.state = TaskState::Missed;
+    missed_task.status.timestamp_ns = due_ns;
+    missed_task.status.message = "missed".into();
+    reason.clone_into(&mut missed_task.status.err);
+    task::create_task_action(missed_task)
 }
 
 /// Marks as missed a task that was still unassigned when the next run was due.

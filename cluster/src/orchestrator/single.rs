@@ -40,8 +40,8 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
                 // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
             }
-            let last = occupied.entry(task.task_slot()).or_insert_with(|| occupant.clone());
-            *last = occupant.max(last.clone());
+            let latest_occupant = occupied.entry(task.task_slot()).or_insert_with(|| occupant.clone());
+            *latest_occupant = occupant.max(latest_occupant.clone());
         }
     }
     occupied
@@ -86,8 +86,8 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
 pub(super) fn orphan_retention_deadline_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
     // A removed service may be followed by a new one of the same name.
-    let is_remembered = task.spec.single
+    let must_retain = task.spec.single
         && task.state() == TaskState::Orphaned
         && (has_service() || !view.nodes().contains_key(&task.node_id));
-    is_remembered.then(|| task.applied_at_ns().saturating_add(ORPHAN_RETENTION_NS))
+    must_retain.then(|| task.applied_at_ns().saturating_add(ORPHAN_RETENTION_NS))
 }

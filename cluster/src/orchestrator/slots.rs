@@ -46,9 +46,9 @@ impl<'a> Slot<'a> {
     /// Whether no node accepts the slot's task and it has no capacity to reclaim: it never ran, or ran on a node that
     /// now accepts no tasks.
     pub(crate) fn is_unschedulable(&self, view: &View) -> bool {
-        let is_refused = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
+        let has_scheduling_error = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
         let last_node = self.tasks.iter().rfind(|task| task.has_started()).and_then(|task| view.node_of(task));
-        self.current_task().is_some_and(is_refused) && last_node.is_none_or(|node| !node.may_take_tasks())
+        self.current_task().is_some_and(has_scheduling_error) && last_node.is_none_or(|node| !node.may_take_tasks())
     }
 
     /// Whether the slot has a task that is running and desired to run.
@@ -63,14 +63,14 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
         slots.entry(task.task_slot()).or_default().push(task);
     }
-    let fits = |task: &Task| !view.is_task_outdated(service, task);
+    let is_up_to_date = |task: &Task| !view.is_task_outdated(service, task);
     slots
         .into_iter()
         .map(|(id, mut tasks)| {
             tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
             if tasks.iter().filter(|task| task.is_desired_to_run()).count() > 1 {
                 // In a rollback, a task from before the update sorts as newer than one that the update created.
-                tasks.sort_by_cached_key(|task| task.is_desired_to_run() && fits(task));
+                tasks.sort_by_cached_key(|task| task.is_desired_to_run() && is_up_to_date(task));
             }
             Slot { id, tasks }
         })
@@ -85,16 +85,17 @@ pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
 /// The service's slots that have a stopping task, with the nanoseconds that the stop may take. Includes scaled-down
 /// slots, which may be needed again.
 pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
-    let mut waits = BTreeMap::new();
+    let mut stop_timeouts = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
         let longest = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
-        // However long it takes, a successor must not write to the same files. A node that hangs goes down.
+        // Wait indefinitely for a task that writes to guarded volumes, because its successor must not write to the same files. If the node
+        // hangs, it is eventually marked down.
         let is_writer = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
         let wait = if is_writer { i64::MAX } else { STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS)) };
-        let longest = waits.entry(task.task_slot()).or_insert(wait);
+        let longest = stop_timeouts.entry(task.task_slot()).or_insert(wait);
         *longest = wait.max(*longest);
     }
-    waits
+    stop_timeouts
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, ports_to_open};
 use crate::store::{ServiceGroup, View};
 
-/// How the status message of an automatic rollback begins. Its cause follows.
+/// The prefix of an automatic rollback's status message. The cause follows it.
 const ROLLED_BACK: &str = "update rolled back ";
 const ROLLBACK_COMPLETED: &str = "rollback completed";
 
@@ -36,24 +36,25 @@ pub(crate) fn plan_rolling_update(
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
     let slots = || slots.iter().filter(|slot| !is_update_deferred(context, service, slot));
-    let dirty = |slot: &Slot<'_>| slot.current_task().is_some_and(|task| context.view.is_task_outdated(service, task));
+    let is_outdated =
+        |slot: &Slot<'_>| slot.current_task().is_some_and(|task| context.view.is_task_outdated(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
-            // Slots, including canaries, come and go while it waits. Keep the count current for the user who decides on
-            // promotion.
-            let updated = slots().filter(|slot| slot.current_task().is_some() && !dirty(slot)).count();
-            (BTreeSet::new(), with_awaiting_promotion_status(service, updated, slots().count()))
+            // Slots, including canaries, can be added or removed while the update awaits promotion. Keep the count current for the user who
+            // decides on promotion.
+            let updated_count = slots().filter(|slot| slot.current_task().is_some() && !is_outdated(slot)).count();
+            (BTreeSet::new(), with_awaiting_promotion_status(service, updated_count, slots().count()))
         }
         Phase::Paused => (BTreeSet::new(), None),
-        Phase::Idle if slots().any(dirty) => {
+        Phase::Idle if slots().any(is_outdated) => {
             // If the last update's final status is still there, a node that was paused catches up as part of that
             // update.
-            let goes_back = service.update_state() == UpdateState::RollbackCompleted;
+            let was_rolled_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
-                state: if goes_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
+                state: if was_rolled_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
                 started_at_ns: context.now_ns,
                 completed_at_ns: 0,
-                message: if goes_back { "rollback in progress" } else { UPDATE_IN_PROGRESS }.into(),
+                message: if was_rolled_back { "rollback in progress" } else { UPDATE_IN_PROGRESS }.into(),
                 since_version: service.spec_version,
                 promoted: service.update_status.as_ref().is_some_and(|last| last.promoted),
             };
@@ -61,8 +62,9 @@ pub(crate) fn plan_rolling_update(
         }
         Phase::Idle => (BTreeSet::new(), mark_in_place_update_completed(context, service)),
         Phase::Active { config, rollback } => {
-            let progress: Vec<SlotProgress<'_>> =
-                slots().map(|slot| SlotProgress::evaluate(context, service, slot, &config, dirty(slot))).collect();
+            let progress: Vec<SlotProgress<'_>> = slots()
+                .map(|slot| SlotProgress::evaluate(context, service, slot, &config, is_outdated(slot)))
+                .collect();
             if let Some(changed) = apply_failure_action(context, service, &progress, &config, rollback) {
                 return (BTreeSet::new(), Some(changed));
             }
@@ -104,8 +106,9 @@ pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot:
         return service.update_skips_slot(&slot.id, node);
     }
     // In a slot with no running task, a new task waits for the node.
-    let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_task_outdated(service, task);
-    !node.may_take_tasks() && slot.current_task().is_some_and(waits)
+    let is_pending_replacement =
+        |task: &Task| task.state() == TaskState::Pending && !context.view.is_task_outdated(service, task);
+    !node.may_take_tasks() && slot.current_task().is_some_and(is_pending_replacement)
 }
 
 /// How far the update has come in one slot.
@@ -134,55 +137,64 @@ impl<'a> SlotProgress<'a> {
         dirty: bool,
     ) -> SlotProgress<'a> {
         let since_version = service.update_start_spec_version();
-        let monitor = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
-        let watch = if config.delay_ns > monitor { config.delay_ns.saturating_add(SECOND_NS) } else { monitor };
+        let monitor_period_ns = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
+        let watch_period_ns = if config.delay_ns > monitor_period_ns {
+            config.delay_ns.saturating_add(SECOND_NS)
+        } else {
+            monitor_period_ns
+        };
         // A resumed update continues with its earlier attempt while that is still starting.
-        let goes_on = !dirty && service.update_state() == UpdateState::Updating;
-        let pending = slot.current_task().filter(|head| goes_on && head.last_progress_ns().is_some());
-        let is_attempt = |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|head| head.id == t.id);
+        let is_in_progress = !dirty && service.update_state() == UpdateState::Updating;
+        let pending = slot.current_task().filter(|current| is_in_progress && current.last_progress_ns().is_some());
+        let is_attempt =
+            |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|current| current.id == t.id);
         let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
-        let updates = slot.tasks.iter().any(|t| t.spec_version < since_version);
-        let is_late = |t: &Task| updates && task_progress_deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
-        let failure = attempts.iter().copied().find(|t| failed_within_monitor_period(t, monitor) || is_late(t));
-        let last = attempts.last().copied();
+        let has_old_task = slot.tasks.iter().any(|t| t.spec_version < since_version);
+        let missed_deadline =
+            |t: &Task| has_old_task && task_progress_deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
+        let failure =
+            attempts.iter().copied().find(|t| failed_within_monitor_period(t, monitor_period_ns) || missed_deadline(t));
+        let last_attempt = attempts.last().copied();
         // A task that was abandoned with its node never reports its end.
-        let ended = |t: &Task| t.state() > TaskState::Running || !t.is_desired_to_run();
-        let (busy_until, settled_at) = match (failure, last) {
+        let has_ended = |t: &Task| t.state() > TaskState::Running || !t.is_desired_to_run();
+        let (busy_until, settled_at) = match (failure, last_attempt) {
             (Some(failed), _) => {
                 (Some(failed.applied_at_ns().saturating_add(config.delay_ns)), Some(failed.applied_at_ns()))
             }
             (None, None) => (Some(0), Some(0)),
-            (None, Some(task)) if ended(task) => (Some(0), Some(task.applied_at_ns())),
+            (None, Some(task)) if has_ended(task) => (Some(0), Some(task.applied_at_ns())),
             (None, Some(task)) if task.state() == TaskState::Running => {
                 let since = task.status.running_at_ns;
-                (Some(since.saturating_add(config.delay_ns)), Some(since.saturating_add(watch)))
+                (Some(since.saturating_add(config.delay_ns)), Some(since.saturating_add(watch_period_ns)))
             }
             (None, Some(task)) => (task_progress_deadline_ns(task, config), None),
         };
-        let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
+        let is_busy = has_old_task && busy_until.is_none_or(|until| until > context.now_ns);
         // A resumed update replaces no more tasks while its earlier attempts keep failing.
         let heeds_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
-        let head = slot.current_task().filter(|_| heeds_failures && !dirty && failure.is_none());
-        let doubted = head.and_then(|head| failure_monitoring_deadline(slot, head, monitor, context.now_ns));
-        let settled_at = if updates { settled_at } else { Some(settled_at.unwrap_or(0)) };
-        let is_new = |head: &Task| service.previous_spec.is_some() && head.spec_version > service.previous_spec_version;
+        let current = slot.current_task().filter(|_| heeds_failures && !dirty && failure.is_none());
+        let failure_deadline =
+            current.and_then(|current| failure_monitoring_deadline(slot, current, monitor_period_ns, context.now_ns));
+        let settled_at = if has_old_task { settled_at } else { Some(settled_at.unwrap_or(0)) };
+        let is_new =
+            |current: &Task| service.previous_spec.is_some() && current.spec_version > service.previous_spec_version;
         SlotProgress {
             slot,
             dirty,
             attempted: !attempts.is_empty(),
             is_canary: !dirty && (!attempts.is_empty() || slot.current_task().is_some_and(is_new)),
-            is_doubted: doubted.is_some(),
+            is_doubted: failure_deadline.is_some(),
             failure,
-            busy: is_busy.then_some(busy_until).or(doubted),
-            settled_at: doubted.map_or(settled_at, |until| Some(until?.max(settled_at?))),
+            busy: is_busy.then_some(busy_until).or(failure_deadline),
+            settled_at: failure_deadline.map_or(settled_at, |until| Some(until?.max(settled_at?))),
         }
     }
 
     /// A slot whose attempt failed is tried again only after the restart delay.
     fn next_retry_time_ns(&self) -> i64 {
-        let failed = self.slot.tasks.iter().filter(|_| self.failure.is_some()).map(|t| t.applied_at_ns()).max();
-        failed.map_or(0, |at| at.saturating_add(RESTART_DELAY_DEFAULT_NS))
+        let failed_at_ns = self.slot.tasks.iter().filter(|_| self.failure.is_some()).map(|t| t.applied_at_ns()).max();
+        failed_at_ns.map_or(0, |at| at.saturating_add(RESTART_DELAY_DEFAULT_NS))
     }
 }
 
@@ -191,10 +203,10 @@ impl<'a> SlotProgress<'a> {
 fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
     // A change of resource limits resets the failure count.
-    let is_alike =
+    let has_same_container =
         |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
     let has_failed = task.failures > 0
-        || slot.tasks.iter().any(|other| failed_within_monitor_period(other, monitor) && is_alike(other));
+        || slot.tasks.iter().any(|other| failed_within_monitor_period(other, monitor) && has_same_container(other));
     (task.is_desired_to_run() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
 }
 
@@ -207,8 +219,8 @@ fn failed_within_monitor_period(task: &Task, monitor: i64) -> bool {
 
 /// When the task counts as failed unless it makes progress, in nanoseconds since the epoch.
 pub(super) fn task_progress_deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
-    let limited = config.progress_deadline_ns > 0;
-    task.last_progress_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
+    let has_deadline = config.progress_deadline_ns > 0;
+    task.last_progress_ns().filter(|_| has_deadline).map(|since| since.saturating_add(config.progress_deadline_ns))
 }
 
 fn apply_failure_action(
@@ -224,21 +236,21 @@ fn apply_failure_action(
         progress.iter().filter(|p| p.dirty && service.unpromoted_canary_count().is_none() || p.attempted).count();
     #[allow(clippy::cast_precision_loss)]
     let ratio = failed.len() as f32 / total.max(1) as f32;
-    let culprit = failed.first()?;
+    let first_failed = failed.first()?;
     if ratio <= config.max_failure_ratio {
         return None;
     }
     let mut service = service.clone();
-    let before = service.update_status.take().unwrap_or_default();
-    let reason = match culprit.state() {
+    let previous_status = service.update_status.take().unwrap_or_default();
+    let reason = match first_failed.state() {
         state if state < TaskState::Running => {
             let deadline = duration::display(config.progress_deadline_ns);
-            format!("because task {} got no further within {deadline}", culprit.id)
+            format!("because task {} got no further within {deadline}", first_failed.id)
         }
-        _ => format!("due to failure or early termination of task {}", culprit.id),
+        _ => format!("due to failure or early termination of task {}", first_failed.id),
     };
-    // "; " is reserved for what a rollback has to give up.
-    let reason = match culprit.status.err.as_str() {
+    // In a status message, "; " is reserved for introducing the settings that a rollback had to drop.
+    let reason = match first_failed.status.err.as_str() {
         "" => reason,
         error => format!("{reason}: {}", error.replace("; ", ", ")),
     };
@@ -253,11 +265,12 @@ fn apply_failure_action(
         // A rollback that fails is never rolled back again.
         _ if rollback => {
             let message = format!("rollback paused {reason}");
-            service.update_status = Some(UpdateStatus { state: UpdateState::RollbackPaused, message, ..before });
+            service.update_status =
+                Some(UpdateStatus { state: UpdateState::RollbackPaused, message, ..previous_status });
         }
         _ => {
             let message = format!("update paused {reason}");
-            service.update_status = Some(UpdateStatus { state: UpdateState::Paused, message, ..before });
+            service.update_status = Some(UpdateStatus { state: UpdateState::Paused, message, ..previous_status });
         }
     }
     Some(service)
@@ -288,14 +301,14 @@ pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Servi
 /// of its tasks could start. Returns text for the status message.
 fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let Service { id, spec, .. } = service;
-    let others = || view.services().values().filter(|other| other.id != *id);
+    let other_services = || view.services().values().filter(|other| other.id != *id);
     let mut notes = String::new();
     spec.endpoint.ports.retain(|port| {
         if view.enabled_proxy().is_some_and(|proxy| port.is_used_by(proxy)) {
             notes += &format!("; the proxy has its port {} now", port.published_port);
             return false;
         }
-        let Some(other) = others().find(|other| other.conflicting_port(port).is_some()) else { return true };
+        let Some(other) = other_services().find(|other| other.conflicting_port(port).is_some()) else { return true };
         notes += &format!("; service {} has its port {} now", other.name(), port.published_port);
         false
     });
@@ -308,15 +321,16 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     notes
 }
 
-/// Drops from a rolled-back service the routes that another service has taken since, and restores its route ports in the
-/// same change, before the old tasks would get the update's. Returns text for the status message.
+/// Drops from a rolled-back service the routes that another service has taken since. Also restores its route ports in the same change, so
+/// that the old tasks do not get the route ports of the failed update. Returns text for the status message.
 fn roll_back_routes(view: &View, service: &mut Service) -> String {
     let mut message = String::new();
     let name = |route: &String| skep_routes::route_name(route).ok();
-    let others =
+    let other_services =
         view.services_in_group(&ServiceGroup::Routed).filter(|other| other.id != service.id && !other.pending_delete);
-    let owners: BTreeMap<String, &str> =
-        others.flat_map(|other| other.spec.routes.iter().filter_map(name).map(|route| (route, other.name()))).collect();
+    let owners: BTreeMap<String, &str> = other_services
+        .flat_map(|other| other.spec.routes.iter().filter_map(name).map(|route| (route, other.name())))
+        .collect();
     service.spec.routes.retain(|route| {
         let Some((route, owner)) = name(route).and_then(|name| owners.get_key_value(&name)) else { return true };
         message += &format!("; service {owner} has its route {route} now");
@@ -390,26 +404,26 @@ fn choose_slots_to_update(
         capacity = capacity.min(canary - canary_count);
     }
     // A slot that cannot be scheduled this time either would block all later slots.
-    let fit_again = waiting.iter().filter_map(|p| p.slot.current_task()).all(|task| {
+    let replacements_fit = waiting.iter().filter_map(|p| p.slot.current_task()).all(|task| {
         has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
     });
     waiting.sort_by_cached_key(|p| {
         (
             p.failure.is_some(),
-            fit_again && p.slot.is_unschedulable(context.view),
+            replacements_fit && p.slot.is_unschedulable(context.view),
             p.slot.has_running_task(),
             p.slot.id.clone(),
         )
     });
-    let mut chosen = BTreeSet::new();
-    for each in waiting.into_iter().take(capacity) {
-        if each.next_retry_time_ns() > context.now_ns {
-            decision.schedule_wakeup(each.next_retry_time_ns());
+    let mut selected_slots = BTreeSet::new();
+    for candidate in waiting.into_iter().take(capacity) {
+        if candidate.next_retry_time_ns() > context.now_ns {
+            decision.schedule_wakeup(candidate.next_retry_time_ns());
         } else {
-            chosen.insert(each.slot.id.clone());
+            selected_slots.insert(candidate.slot.id.clone());
         }
     }
-    (chosen, None)
+    (selected_slots, None)
 }
 
 /// Whether the service's new tasks have the same node requirements as this one.
@@ -440,8 +454,8 @@ fn pause_after_canary_succeeds(
 /// The service marked as awaiting promotion with this many slots updated, unless it already has that status.
 fn with_awaiting_promotion_status(service: &Service, updated: usize, slots: usize) -> Option<Service> {
     let message = format!("{updated} of {slots} tasks updated: promote or abort");
-    let before = service.update_status.clone().unwrap_or_default();
-    let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..before });
+    let previous_status = service.update_status.clone().unwrap_or_default();
+    let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..previous_status });
     (status != service.update_status).then(|| Service { update_status: status, ..service.clone() })
 }
 
@@ -466,12 +480,14 @@ fn finish_update(
     } else {
         (UpdateState::Completed, "update completed")
     };
-    let before = service.update_status.clone().unwrap_or_default();
-    // What the rollback had to drop.
-    let dropped_note = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
-    let cause = before.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
+    let previous_status = service.update_status.clone().unwrap_or_default();
+    // The part of the message that lists the settings that the rollback had to drop.
+    let dropped_note =
+        previous_status.message.find("; ").filter(|_| rollback).and_then(|at| previous_status.message.get(at..));
+    let cause =
+        previous_status.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
     let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
     let message = format!("{message}{cause}{}", dropped_note.unwrap_or_default());
-    let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..before };
+    let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..previous_status };
     (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
 }

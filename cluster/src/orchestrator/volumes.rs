@@ -25,14 +25,15 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
         return (volume_nodes != *recorded).then(|| Service { volume_nodes, ..service.clone() });
     }
     let node_exists = |node: &str| context.view.nodes().contains_key(node);
-    let found = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
+    let corrections = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
         let TaskSlot::Slot(number) = slot.id else { return None };
         let is_known = recorded.get(&number).is_some_and(|node| node_exists(node));
-        let last = tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| node_exists(&task.node_id))?;
-        Some((number, last.node_id.to_string()))
+        let last_writer =
+            tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| node_exists(&task.node_id))?;
+        Some((number, last_writer.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
-    let moved =
+    let rejoined =
         recorded.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
     let returned = slots.iter().filter_map(Slot::current_task).filter(|task| {
         let is_elsewhere = recorded.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
@@ -43,13 +44,13 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
             && context.view.find_rejoined_node(&task.node_id).is_none()
     });
     let returned = returned.map(|task| (task.slot, task.node_id.to_string()));
-    let found: Vec<_> = found.chain(returned).chain(moved).collect();
-    if found.is_empty() && recorded.values().all(|node| node_exists(node)) {
+    let corrections: Vec<_> = corrections.chain(returned).chain(rejoined).collect();
+    if corrections.is_empty() && recorded.values().all(|node| node_exists(node)) {
         return None;
     }
     let mut volume_nodes = recorded.clone();
     volume_nodes.retain(|_, node| node_exists(node));
-    volume_nodes.extend(found);
+    volume_nodes.extend(corrections);
     Some(Service { volume_nodes, ..service.clone() })
 }
 

@@ -12,7 +12,7 @@ use crate::volumes::role::backup_role;
 /// How far the clock of an earlier leader may have been ahead.
 const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
     for copy in view.volume_copies().values() {
         let is_suspect = view.probed_problem(copy) != DataProblem::None || view.node(&copy.node_id).is_none();
@@ -22,7 +22,7 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
         {
             let object = Object::new("volume", &copy.id, &copy.name).on_node(&copy.node_id);
             let remedy = "first check that the node's disk is mounted; `skep backup ls` shows what can be restored";
-            found.add(Kind::VolumeData, object.of_service(user_of(view, copy)), cause, remedy);
+            evaluation.add(Kind::VolumeData, object.of_service(user_of(view, copy)), cause, remedy);
         }
     }
     let health = backup_health(view, context.now_ns);
@@ -30,10 +30,10 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
         let cause = "this swarm was restored from a snapshot, and makes no backups yet";
         let remedy = "run `skep backup resume --replace-original` if the original is gone, or `skep backup resume --drill` \
                       if it still runs";
-        found.add(Kind::BackupFailed, Object::swarm(), cause, remedy);
+        evaluation.add(Kind::BackupFailed, Object::swarm(), cause, remedy);
     }
     for entry in &health {
-        check_backups(context, entry, found);
+        check_backups(context, entry, evaluation);
     }
 }
 
@@ -41,10 +41,10 @@ fn user_of<'a>(view: &'a View, copy: &VolumeCopy) -> Option<&'a Service> {
     copy.parsed_slots().find_map(|(name, _)| view.existing_service(name))
 }
 
-fn check_backups(context: Context<'_>, health: &BackupHealth, found: &mut Evaluation) {
+fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut Evaluation) {
     let view = context.view;
     let BackupHealth { target, volume, .. } = health;
-    // The data's ID follows a move.
+    // Prefer the data ID, which stays the same when the volume moves.
     let id = format!("{target}/{}", if health.data_id.is_empty() { &health.copy_id } else { &health.data_id });
     let copy = view.volume_copies().get(&health.copy_id);
     let node_id = copy.map_or("", |copy| &copy.node_id);
@@ -58,13 +58,13 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, found: &mut Evalua
     if health.problem.is_empty() {
         if health.last_good_ns.saturating_sub(context.now_ns) > CLOCK_TOLERANCE_NS {
             let cause = format!("target {target}: the last backup is dated in the future, so its age is unknown");
-            found.add(Kind::BackupOverdue, object, cause, format!("check the leader's clock, then run {command}"));
+            evaluation.add(Kind::BackupOverdue, object, cause, format!("check the leader's clock, then run {command}"));
         }
         return;
     }
-    // The health names only the first problem.
+    // `health` reports only the first problem, so the state of the other kinds is unknown.
     for kind in [Kind::BackupFailed, Kind::BackupOverdue, Kind::BackupCheck] {
-        found.mark_unknown(kind, &id);
+        evaluation.mark_unknown(kind, &id);
     }
     let Some(run) = view.volume_operations().get(&health.operation_id) else { return };
     let repository = Object::new("backup-target", target, target);
@@ -78,7 +78,7 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, found: &mut Evalua
         _ => (Kind::BackupFailed, object, command),
     };
     let remedy = format!("see `skep volume ps`, remove the cause, and run {command}");
-    let problem = found.add(kind, object, format!("target {target}: {}", health.problem), remedy);
+    let problem = evaluation.add(kind, object, format!("target {target}: {}", health.problem), remedy);
     problem.since_ns = if run.has_ended() { run.ended_ns } else { run.due_ns };
     problem.caused_by_node = context.down_node(&problem.node_id).to_owned();
 }

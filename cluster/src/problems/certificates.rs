@@ -13,24 +13,24 @@ use crate::ca::{NODE_VALIDITY, certificate_validity_period};
 /// How long the renewal of a route's certificate may take without an error.
 const RENEWAL_NS: i64 = 3600 * SECOND_NS;
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
-    check_nodes(context, found);
+    check_nodes(context, evaluation);
     if let Some(root) = view.cluster().and_then(|cluster| cluster.root_ca.as_ref()) {
         let remedy = match root.next() {
             Some(_) => "its rotation waits for every node: see `skep node ls`",
             None => "replace it with `skep swarm ca --rotate`",
         };
-        check_authority(context, "swarm-root", &root.cert_pem, remedy, found);
+        check_authority(context, "swarm-root", &root.cert_pem, remedy, evaluation);
     }
     if view.enabled_proxy().is_none() {
         return;
     }
-    check_routes(context, found);
-    let is_used = context.reports.routes.certificates.values().any(|tls| *tls == Tls::Internal);
-    if let Some(authority) = view.route_authorities().get(RouteAuthority::INTERNAL).filter(|_| is_used) {
+    check_routes(context, evaluation);
+    let uses_internal_ca = context.reports.routes.certificates.values().any(|tls| *tls == Tls::Internal);
+    if let Some(authority) = view.route_authorities().get(RouteAuthority::INTERNAL).filter(|_| uses_internal_ca) {
         let remedy = "replace it with `skep route ca --rotate`, and give the new root to the clients";
-        check_authority(context, "route-ca", authority.cert_pem.as_bytes(), remedy, found);
+        check_authority(context, "route-ca", authority.cert_pem.as_bytes(), remedy, evaluation);
     }
 }
 
@@ -41,11 +41,11 @@ fn describe_expiry(context: Context<'_>, expires_ns: i64) -> String {
     }
 }
 
-fn check_authority(context: Context<'_>, name: &str, pem: &[u8], remedy: &str, found: &mut Evaluation) {
+fn check_authority(context: Context<'_>, name: &str, pem: &[u8], remedy: &str, evaluation: &mut Evaluation) {
     let cause = match certificate_validity_period(pem) {
         Ok(validity) => {
             let expires_ns = validity.end.duration_since(UNIX_EPOCH).map_or(0, nanoseconds);
-            found.certificates.insert(("ca", name.to_owned()), expires_ns);
+            evaluation.certificates.insert(("ca", name.to_owned()), expires_ns);
             if expires_ns.saturating_sub(context.now_ns) >= Kind::CaCertificate.threshold_ns(context.view) {
                 return;
             }
@@ -53,23 +53,23 @@ fn check_authority(context: Context<'_>, name: &str, pem: &[u8], remedy: &str, f
         }
         Err(error) => format!("cannot read the certificate: {error}"),
     };
-    found.add(Kind::CaCertificate, Object::new("certificate", name, name), cause, remedy);
+    evaluation.add(Kind::CaCertificate, Object::new("certificate", name, name), cause, remedy);
 }
 
-fn check_nodes(context: Context<'_>, found: &mut Evaluation) {
+fn check_nodes(context: Context<'_>, evaluation: &mut Evaluation) {
     let lifetime_ns = context.view.cluster().map(|it| it.spec.node_cert_expiry_ns).filter(|lifetime| *lifetime > 0);
     let threshold_ns = Kind::NodeCertificate.threshold_ns(context.view);
-    // A node renews with at least a fifth of the lifetime left. Backdating moves that moment forward, never back.
+    // A node renews its certificate with at least a fifth of the lifetime left. Backdating can only make the renewal earlier.
     let limit_ns = threshold_ns.min(lifetime_ns.unwrap_or(nanoseconds(NODE_VALIDITY)) / 6);
     for (node, health) in context.reporting_nodes() {
         let (name, expires_ns) = (node.hostname(), health.certificate_expires_ns);
         if expires_ns != 0 {
-            let earliest = found.certificates.entry(("node", name.to_owned())).or_insert(expires_ns);
-            *earliest = expires_ns.min(*earliest);
+            let earliest_expiry_ns = evaluation.certificates.entry(("node", name.to_owned())).or_insert(expires_ns);
+            *earliest_expiry_ns = expires_ns.min(*earliest_expiry_ns);
         }
         let cause = match (health.certificate_error.as_str(), expires_ns) {
             ("", 0) => {
-                found.mark_unknown(Kind::NodeCertificate, &node.id);
+                evaluation.mark_unknown(Kind::NodeCertificate, &node.id);
                 continue;
             }
             ("", _) if expires_ns.saturating_sub(context.now_ns) >= limit_ns => continue,
@@ -78,13 +78,13 @@ fn check_nodes(context: Context<'_>, found: &mut Evaluation) {
             (error, _) => format!("{}, and its renewal fails: {error}", describe_expiry(context, expires_ns)),
         };
         let remedy = format!("check the clock and the disk of {name}, and any external CA; the node keeps trying");
-        found.add(Kind::NodeCertificate, Object::node(node), cause, remedy);
+        evaluation.add(Kind::NodeCertificate, Object::node(node), cause, remedy);
     }
 }
 
-fn check_routes(context: Context<'_>, found: &mut Evaluation) {
+fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
     let Context { view, reports, now_ns } = context;
-    // Among the services that share a host, the oldest comes last and stays.
+    // Iterate in reverse, so that the oldest of the services that share a host is inserted last and becomes its owner.
     let services = reports.routes.services.iter().rev();
     let owners: BTreeMap<String, &str> = services
         .flat_map(|service| service.routes.iter().map(|it| (it.matcher.host.to_string(), service.service_id.as_str())))
@@ -94,14 +94,14 @@ fn check_routes(context: Context<'_>, found: &mut Evaluation) {
     for (host, tls) in &reports.routes.certificates {
         let status = crate::certificates::status(view, host, tls, now_ns);
         if status.expires_at_ns != 0 {
-            found.certificates.insert(("route", host.clone()), status.expires_at_ns);
+            evaluation.certificates.insert(("route", host.clone()), status.expires_at_ns);
         }
         let is_left_alone = matches!(tls, Tls::Secret(_))
             || view.route_certificates().get(host).is_some_and(|it| now_ns.saturating_sub(it.renew_at_ns) > RENEWAL_NS);
         let cause = match status.expires_at_ns {
             _ if !status.error.is_empty() => status.error,
             0 => {
-                found.mark_unknown(Kind::RouteCertificate, host);
+                evaluation.mark_unknown(Kind::RouteCertificate, host);
                 pending.push(host.as_str());
                 continue;
             }
@@ -116,9 +116,10 @@ fn check_routes(context: Context<'_>, found: &mut Evaluation) {
             _ => format!("remove the cause, then run `skep route retry {host}`"),
         };
         let owner = owners.get(host).and_then(|id| view.services().get(*id)).map(|service| &**service);
-        found.add(Kind::RouteCertificate, Object::new("certificate", host, host).of_service(owner), cause, remedy);
+        evaluation.add(Kind::RouteCertificate, Object::new("certificate", host, host).of_service(owner), cause, remedy);
     }
     if !pending.is_empty() {
-        found.add_pending(&format!("the first certificate of {} is still being ordered", super::list_names(pending)));
+        evaluation
+            .add_pending(&format!("the first certificate of {} is still being ordered", super::list_names(pending)));
     }
 }

@@ -15,16 +15,16 @@ const TEXT_MAX: usize = 1000;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Evaluation {
-    /// By kind, then by name.
+    /// The problems, sorted by kind and then by object name.
     pub problems: Vec<Problem>,
     /// What could not be checked, as sentences.
     pub unchecked: Vec<String>,
-    /// Some of that only waits for a report that is due within seconds.
+    /// Whether some entries of `unchecked` only wait for a report that is due within seconds.
     pub has_pending_checks: bool,
     pub services: BTreeMap<ServiceId, Summary>,
     /// When each certificate expires, by its type and name.
     pub certificates: BTreeMap<(&'static str, String), i64>,
-    /// By kind and object ID, until `finish`.
+    /// The problems found so far, by kind and object ID. `finish` moves them to `problems`.
     collected: BTreeMap<(Kind, String), Problem>,
     unknown: BTreeSet<(Kind, String)>,
 }
@@ -86,7 +86,7 @@ impl<'a> Object<'a> {
     }
 }
 
-/// Empty if the service is in no stack.
+/// The name of the service's stack; empty if it is in none.
 pub(super) fn stack_of(service: &Service) -> &str {
     service.spec.annotations.labels.get(STACK_LABEL).map_or("", String::as_str)
 }
@@ -96,7 +96,7 @@ pub(super) fn one_line(text: &str) -> String {
 }
 
 impl Evaluation {
-    /// Whether the evidence about a problem that is not listed is missing, so that its absence is not its end.
+    /// Whether this evaluation lacked the evidence to check for `problem`. If so, its absence does not mean that it has ended.
     pub(crate) fn is_unknown(&self, problem: &Problem) -> bool {
         problem.kind.parse().is_ok_and(|kind| self.unknown.contains(&(kind, problem.object_id.clone())))
     }

@@ -16,16 +16,16 @@ use crate::store::View;
 const WINDOW_NS: i64 = 600 * SECOND_NS;
 /// A crash loop has ended when a task has run twice as long as any failed one, and this much longer.
 const RECOVERY_NS: i64 = 60 * SECOND_NS;
-/// A task that ends sooner has not done any work.
+/// A task that ends sooner than this is assumed to have done no work.
 pub(super) const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
-/// With a longer restart delay, a service that exits with 0 is a timer.
+/// A service that exits with 0 and has a longer restart delay than this is treated as a periodic job, not as failing.
 const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
 
 /// The failed tasks that this leader has seen, which the task history limit may have removed from the store.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FailureLog {
     tasks: BTreeMap<ServiceId, BTreeMap<TaskSlot, Vec<Arc<Task>>>>,
-    /// Of the last view.
+    /// The version of the last view that was processed.
     version: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ impl FailureLog {
         }
     }
 
-    /// Forgets what no longer counts.
+    /// Drops the failures that no longer count towards a problem.
     pub(super) fn expire(&mut self, view: &View, now_ns: i64) {
         let limit_ns = WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
         self.tasks.retain(|id, slots| {
@@ -99,7 +99,7 @@ impl<'a> Failures<'a> {
         Self(slots)
     }
 
-    /// The failed attempts to do what this task does, oldest first.
+    /// The failed attempts to run this task in its slot, oldest first.
     fn attempts(&self, task: &Task) -> impl DoubleEndedIterator<Item = &'a Task> {
         let failed = self.0.get(&task.task_slot()).into_iter().flatten().copied();
         failed.filter(|other| other.job_iteration == task.job_iteration && other.spec == task.spec)
@@ -114,33 +114,35 @@ impl<'a> Failures<'a> {
         if !task.is_desired_to_run() || task.has_completed() {
             return None;
         }
-        // A task inherits the count of failures when it is moved, or restarted after a reboot, however old they are.
-        let last = self.attempts(task).next_back()?;
+        // `task.failures` alone is not enough: a task inherits that count when it is moved or restarted after a reboot, however old the
+        // failures are.
+        let last_failure = self.attempts(task).next_back()?;
         let was_moved = task.not_before_ns == 0 && task.spec.restart_policy().backoff_after_failures(task.failures) > 0;
-        if was_moved || task.meta.created_at_ns.saturating_sub(last.applied_at_ns()) > WINDOW_NS {
+        if was_moved || task.meta.created_at_ns.saturating_sub(last_failure.applied_at_ns()) > WINDOW_NS {
             return None;
         }
-        let recent = self.attempts(task).filter(|it| context.age_ns(it.applied_at_ns()) < WINDOW_NS).collect_vec();
+        let recent_failures =
+            self.attempts(task).filter(|it| context.age_ns(it.applied_at_ns()) < WINDOW_NS).collect_vec();
         // The stored count also covers restart delays that are too long for the window.
-        let count = (recent.len() as u64).max(task.failures.into());
-        let longest_ns = recent.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
+        let count = (recent_failures.len() as u64).max(task.failures.into());
+        let longest_ns = recent_failures.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
         let has_recovered = task.state() == TaskState::Running
             && context.age_ns(task.status.running_at_ns) >= longest_ns.saturating_mul(2).saturating_add(RECOVERY_NS);
         (!has_recovered && count >= Kind::CrashLoop.threshold(context.view))
-            .then(|| format!("its tasks keep failing: {}", last.end_reason()))
+            .then(|| format!("its tasks keep failing: {}", last_failure.end_reason()))
     }
 
-    pub(super) fn check_memory(&self, context: Context<'_>, service: &Service, found: &mut Evaluation) {
-        let limit = |spec: &TaskSpec| spec.resources.limits.memory_bytes;
+    pub(super) fn check_memory(&self, context: Context<'_>, service: &Service, evaluation: &mut Evaluation) {
+        let memory_limit_of = |spec: &TaskSpec| spec.resources.limits.memory_bytes;
         let kills = self.0.values().flatten().filter(|task| {
             is_oom_kill(task)
-                && limit(&task.spec) == limit(&service.spec.task)
+                && memory_limit_of(&task.spec) == memory_limit_of(&service.spec.task)
                 && context.age_ns(task.applied_at_ns()) < Kind::OutOfMemory.threshold_ns(context.view)
         });
         let Some(task) = kills.max_by_key(|task| task.applied_at_ns()) else { return };
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]
-        let (cause, remedy) = match limit(&task.spec) {
+        let (cause, remedy) = match memory_limit_of(&task.spec) {
             0 => (
                 format!("a task was killed because {node} ran out of memory"),
                 format!(
@@ -152,6 +154,6 @@ impl<'a> Failures<'a> {
                 format!("make it use less, or run `skep service update --limit-memory SIZE {name}`"),
             ),
         };
-        found.add(Kind::OutOfMemory, Object::service(service), cause, remedy).since_ns = task.applied_at_ns();
+        evaluation.add(Kind::OutOfMemory, Object::service(service), cause, remedy).since_ns = task.applied_at_ns();
     }
 }

@@ -17,30 +17,32 @@ const UNFINISHED_RUNS_LIMIT: usize = 4;
 /// How long the run that replaces a stopped one may take to appear.
 const NEXT_RUN_GRACE_NS: i64 = 10 * SECOND_NS;
 
-pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
+pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
     let (service, object) = (subject.service, Object::service(subject.service));
     let is_cron = service.spec.schedule.is_some();
-    let active = || subject.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
-    let failure = if is_cron { check_runs(subject, found) } else { check_outcome(subject, found) };
-    // A job with a limit on its attempts has not failed before the last one.
-    let is_endless = |task: &&Task| task.spec.restart.is_none_or(|it| it.max_attempts == 0 || it.window_ns > 0);
-    let crash_loop = || active().filter(is_endless).find_map(|task| subject.failures.crash_loop(subject.context, task));
-    if let Some((cause, since_ns)) = failure.or_else(|| Some((crash_loop()?, 0))) {
+    let active_tasks =
+        || subject.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
+    let failure = if is_cron { check_runs(subject, evaluation) } else { check_outcome(subject, evaluation) };
+    // A job with a limited number of attempts counts as failed only after its last attempt.
+    let retries_forever = |task: &&Task| task.spec.restart.is_none_or(|it| it.max_attempts == 0 || it.window_ns > 0);
+    let find_crash_loop =
+        || active_tasks().filter(retries_forever).find_map(|task| subject.failures.crash_loop(subject.context, task));
+    if let Some((cause, since_ns)) = failure.or_else(|| Some((find_crash_loop()?, 0))) {
         let remedy = format!("{}; `skep service update --force {}` runs it again", subject.diagnosis(), service.name());
-        found.add(Kind::JobFailed, object, &cause, remedy).since_ns = since_ns;
+        evaluation.add(Kind::JobFailed, object, &cause, remedy).since_ns = since_ns;
         return Summary::new(State::Failed, &cause);
     }
-    let obstacle = match (active().next(), subject.verdict()) {
-        (Some(_), _) => active().find_map(|task| subject.obstacle(task)),
+    let obstacle = match (active_tasks().next(), subject.verdict()) {
+        (Some(_), _) => active_tasks().find_map(|task| subject.obstacle(task)),
         (None, _) if is_cron => return Summary::new(State::Scheduled, ""),
         (None, (ServiceOutcome::Converged, _)) => return Summary::new(State::Completed, ""),
         (None, (ServiceOutcome::Stalled, cause)) => Some(cause.to_owned()),
         (None, _) => subject.missing_tasks_cause(last_change_ns(subject)),
     };
     if let Some(cause) = &obstacle {
-        found.add(Kind::JobWaiting, object, cause, format!("see `skep service ps --no-trunc {}`", service.name()));
+        evaluation.add(Kind::JobWaiting, object, cause, format!("see `skep service ps --no-trunc {}`", service.name()));
     }
-    let state = if active().any(Task::is_running_as_desired) { State::Running } else { State::Starting };
+    let state = if active_tasks().any(Task::is_running_as_desired) { State::Running } else { State::Starting };
     Summary::new(state, &obstacle.unwrap_or_default())
 }
 
@@ -57,7 +59,8 @@ fn check_outcome(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(Strin
     (outcome == ServiceOutcome::Failed).then(|| (cause.to_owned(), last_change_ns(subject)))
 }
 
-/// Runs may overlap by design, so the oldest must also have taken twice as long as any that has completed.
+/// Whether unfinished runs are accumulating. Runs may overlap by design, so the oldest must also have taken twice as long as any completed
+/// run.
 fn are_runs_piling_up(subject: &Subject<'_>, runs: &[JobRun]) -> bool {
     let in_state = |state: TaskState| runs.iter().filter(move |run| run.state() == state);
     let last_result_ns = in_state(TaskState::Complete).chain(in_state(TaskState::Failed)).map(|run| run.ended_ns).max();
@@ -80,26 +83,27 @@ fn was_interrupted(subject: &Subject<'_>, run: &JobRun) -> bool {
 }
 
 /// Reports a skipped or interrupted run. Returns why and when the last run with a result has failed.
-fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
+fn check_runs(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Option<(String, i64)> {
     let (context, object) = (subject.context, Object::service(subject.service));
     let runs = list_job_runs(context.view, subject.service);
     let remedy = || format!("see `skep service ps --no-trunc {}`, and check its schedule", subject.service.name());
     let due_ns = subject.service.job_status.map_or(0, |status| status.next_execution_ns);
     if due_ns != 0 && context.now_ns.saturating_sub(due_ns) > PROGRESS_TIMEOUT_DEFAULT_NS {
-        found.add(Kind::JobMissed, object, "the leader has not started a run that is due", remedy()).since_ns = due_ns;
+        evaluation.add(Kind::JobMissed, object, "the leader has not started a run that is due", remedy()).since_ns =
+            due_ns;
     }
     match runs.iter().find(|run| run.state() != TaskState::Running) {
         Some(run) if run.state() == TaskState::Missed => {
-            found.add(Kind::JobMissed, object, format!("a run was skipped: {}", run.err), remedy()).since_ns =
+            evaluation.add(Kind::JobMissed, object, format!("a run was skipped: {}", run.err), remedy()).since_ns =
                 run.started_ns;
         }
         Some(run) if runs.first() == Some(run) && was_interrupted(subject, run) => {
             let remedy = format!("`skep service update --force {}` runs it now", subject.service.name());
-            found.add(Kind::JobMissed, object, "the last run was stopped before it completed", remedy).since_ns =
+            evaluation.add(Kind::JobMissed, object, "the last run was stopped before it completed", remedy).since_ns =
                 run.ended_ns;
         }
         Some(_) => {}
-        None => found.mark_unknown(Kind::JobMissed, object.id),
+        None => evaluation.mark_unknown(Kind::JobMissed, object.id),
     }
     let without_result = runs.iter().take_while(|run| !matches!(run.state(), TaskState::Complete | TaskState::Failed));
     if without_result.filter(|run| run.state() == TaskState::Shutdown).count() >= STOPPED_RUNS_LIMIT {
@@ -108,13 +112,16 @@ fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, 
     if are_runs_piling_up(subject, &runs) {
         return Some((format!("its runs pile up: {UNFINISHED_RUNS_LIMIT} or more are running, and none ends"), 0));
     }
-    let Some(last) = runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed)) else {
-        found.mark_unknown(Kind::JobFailed, object.id);
+    let Some(last_finished_run) =
+        runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed))
+    else {
+        evaluation.mark_unknown(Kind::JobFailed, object.id);
         return None;
     };
     // The run has no error if its task was rejected.
-    let tasks = subject.tasks.iter().filter(|task| task.job_iteration == last.iteration);
-    let mut errors = std::iter::once(&last.err).chain(tasks.map(|task| &task.status.err));
+    let tasks = subject.tasks.iter().filter(|task| task.job_iteration == last_finished_run.iteration);
+    let mut errors = std::iter::once(&last_finished_run.err).chain(tasks.map(|task| &task.status.err));
     let error = errors.find(|error| !error.is_empty()).map_or("its task gave no reason", String::as_str);
-    (last.state() == TaskState::Failed).then(|| (format!("the last run failed: {error}"), last.ended_ns))
+    (last_finished_run.state() == TaskState::Failed)
+        .then(|| (format!("the last run failed: {error}"), last_finished_run.ended_ns))
 }

@@ -16,7 +16,7 @@ pub enum Unit {
     Percent,
     /// The days until a certificate expires.
     Days,
-    /// A time.
+    /// A duration in seconds.
     Seconds,
 }
 
@@ -70,7 +70,7 @@ macro_rules! kinds {
                 seconds * SECOND_NS
             }
 
-            /// The value from which it is a problem, if the kind has one.
+            /// The default value at which a problem is reported, if this kind has a threshold.
             pub fn default_threshold(self) -> Option<(u64, Unit)> {
                 match self { $(Self::$variant => $threshold,)* }
             }
@@ -134,7 +134,8 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let found = Self::ALL.iter().copied().find(|kind| kind.name() == name);
-        found.ok_or_else(|| format!("unknown kind of problem {name:?}: use one of {}", Self::ALL.iter().join(", ")))
+        let matching_kind = Self::ALL.iter().copied().find(|kind| kind.name() == name);
+        matching_kind
+            .ok_or_else(|| format!("unknown kind of problem {name:?}: use one of {}", Self::ALL.iter().join(", ")))
     }
 }

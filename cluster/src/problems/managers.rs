@@ -10,7 +10,7 @@ pub(crate) enum ManagerReport {
     /// The manager has not had time to respond to this leader.
     Pending,
     Unreachable,
-    /// With the reason.
+    /// The manager cannot write to its storage, for this reason.
     CannotWrite(String),
 }
 
@@ -20,20 +20,21 @@ pub fn no_leader(error: &str) -> Problem {
     Object::swarm().problem(Kind::Quorum, error, remedy)
 }
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let (view, managers) = (context.view, &context.reports.managers);
     if context.reports.is_store_frozen {
-        found.add_unchecked("the leader cannot store changes, so the states of tasks and nodes may be out of date");
+        evaluation
+            .add_unchecked("the leader cannot store changes, so the states of tasks and nodes may be out of date");
     }
-    let mut failed = Vec::new();
+    let mut failed_managers = Vec::new();
     for (id, report) in managers {
         let name = view.node_name(id);
         let (cause, remedy) = match report {
             ManagerReport::Working => continue,
             ManagerReport::Pending => {
-                found.mark_unknown(Kind::ManagerFailed, id);
-                found.mark_unknown(Kind::Quorum, Object::swarm().id);
-                found.add_pending(&format!("manager {name} has not answered the new leader yet"));
+                evaluation.mark_unknown(Kind::ManagerFailed, id);
+                evaluation.mark_unknown(Kind::Quorum, Object::swarm().id);
+                evaluation.add_pending(&format!("manager {name} has not answered the new leader yet"));
                 continue;
             }
             ManagerReport::Unreachable => (
@@ -44,22 +45,22 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
                 (format!("it cannot store the swarm's state: {reason}"), format!("check the disk of {name}"))
             }
         };
-        failed.push(name);
+        failed_managers.push(name);
         if let Some(node) = view.node(id).filter(|node| !node.is_down()) {
-            found.add(Kind::ManagerFailed, Object::node(node), cause, remedy);
+            evaluation.add(Kind::ManagerFailed, Object::node(node), cause, remedy);
         } else {
-            found.mark_unknown(Kind::ManagerFailed, id);
+            evaluation.mark_unknown(Kind::ManagerFailed, id);
         }
     }
-    let (working, majority) = (managers.len() - failed.len(), managers.len() / 2 + 1);
-    if !failed.is_empty() && working <= majority {
+    let (working, majority) = (managers.len() - failed_managers.len(), managers.len() / 2 + 1);
+    if !failed_managers.is_empty() && working <= majority {
         let effect = if working < majority || context.reports.is_store_frozen {
             "the swarm cannot be changed"
         } else {
             "one more failure loses the quorum"
         };
         let cause = format!("only {working} of {} managers work, so {effect}", managers.len());
-        let names = list_names(failed);
+        let names = list_names(failed_managers);
         let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {
             format!(
                 "bring back {names}; replace a manager that is gone for good with `skep node demote` and `skep node promote`"
@@ -67,6 +68,6 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
         } else {
             format!("check the disk of {names}")
         };
-        found.add(Kind::Quorum, Object::swarm(), cause, remedy);
+        evaluation.add(Kind::Quorum, Object::swarm(), cause, remedy);
     }
 }

@@ -36,7 +36,7 @@ use crate::model::{NodeId, ServiceId};
 use crate::node_reports::NodeReport;
 use crate::store::View;
 
-/// What the leader knows besides the store.
+/// The leader's in-memory reports, which are not in the store.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
@@ -59,7 +59,7 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// The time since `time_ns`. A time in the future comes from a wrong clock, and is not waited for.
+    /// The time since `time_ns`, as an absolute value. A future time comes from a wrong clock, so it is treated like a past one.
     fn age_ns(self, time_ns: i64) -> i64 {
         self.now_ns.saturating_sub(time_ns).saturating_abs()
     }
@@ -67,29 +67,29 @@ impl Context<'_> {
 
 /// Lists the swarm's problems. `since_ns` is 0 where the inputs do not say when a problem began.
 pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluation {
-    let (context, mut found) = (Context { view, reports, now_ns }, Evaluation::default());
-    managers::check(context, &mut found);
-    nodes::check(context, &mut found);
-    services::check(context, &mut found);
-    updates::check_releases(context, &mut found);
-    backups::check(context, &mut found);
+    let (context, mut result) = (Context { view, reports, now_ns }, Evaluation::default());
+    managers::check(context, &mut result);
+    nodes::check(context, &mut result);
+    services::check(context, &mut result);
+    updates::check_releases(context, &mut result);
+    backups::check(context, &mut result);
     // The route check uses the service states computed above.
-    routes::check(context, &mut found);
-    certificates::check(context, &mut found);
-    check_alert_targets(context, &mut found);
-    found.finish()
+    routes::check(context, &mut result);
+    certificates::check(context, &mut result);
+    check_alert_targets(context, &mut result);
+    result.finish()
 }
 
-fn check_alert_targets(context: Context<'_>, found: &mut Evaluation) {
+fn check_alert_targets(context: Context<'_>, evaluation: &mut Evaluation) {
     for target in context.view.alert_targets() {
         let (name, object) = (&target.name, Object::new("alert-target", &target.id, &target.name));
         if target.is_paused {
             let cause = "it is paused, because this swarm was restored or recovered and may be a copy";
             let remedy = format!("if the original is gone, run `skep alert target resume {name}`");
-            found.add(Kind::AlertTarget, object, cause, remedy);
+            evaluation.add(Kind::AlertTarget, object, cause, remedy);
         } else if !target.error.is_empty() {
             let remedy = format!("check the receiver and the URL in its secret, then run `skep alert test {name}`");
-            found.add(Kind::AlertTarget, object, &target.error, remedy);
+            evaluation.add(Kind::AlertTarget, object, &target.error, remedy);
         }
     }
 }
@@ -106,7 +106,7 @@ fn list_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.sort_unstable();
     names.dedup();
     match names.split_at_checked(NAMES_MAX) {
-        Some((first, others)) if !others.is_empty() => format!("{} and {} more", first.join(", "), others.len()),
+        Some((shown, omitted)) if !omitted.is_empty() => format!("{} and {} more", shown.join(", "), omitted.len()),
         _ => names.join(", "),
     }
 }

@@ -27,7 +27,7 @@ const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How many services are probed at once.
 const PROBE_PARALLELISM: usize = 8;
 
-/// One for each term of a leader. Clones share their state.
+/// Monitors the swarm for problems during one leader term. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Monitor {
     store: Arc<dyn Store>,
@@ -37,9 +37,9 @@ pub(crate) struct Monitor {
     timing: Timing,
     nodes: NodeReports,
     started: Instant,
-    /// The probes and failures. Held only briefly.
+    /// The probe results and task failures. The lock is held only briefly.
     gathered: Arc<Mutex<Reports>>,
-    /// Held during an evaluation.
+    /// The problems of earlier evaluations. The lock is held during an evaluation.
     history: Arc<Mutex<History>>,
 }
 
@@ -78,22 +78,22 @@ impl Monitor {
         reports.is_store_frozen = self.raft.as_ref().is_some_and(|raft| raft.storage_error().is_some());
         reports.routes = history.routes.resolve(&view);
         let mut evaluation = evaluate(&view, &reports, now_ns);
-        let mut earlier = std::mem::take(&mut history.open);
+        let mut previously_open = std::mem::take(&mut history.open);
         for problem in &mut evaluation.problems {
             let key = (problem.kind.clone(), problem.object_id.clone());
-            let seen_ns = earlier.remove(&key).map(|it| it.since_ns);
+            let seen_ns = previously_open.remove(&key).map(|it| it.since_ns);
             let times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
             problem.since_ns = times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
             problem.is_silenced = view.is_silenced(problem, now_ns);
             history.open.insert(key, problem.clone());
         }
-        history.open.extend(earlier.into_iter().filter(|(_, problem)| evaluation.is_unknown(problem)));
+        history.open.extend(previously_open.into_iter().filter(|(_, problem)| evaluation.is_unknown(problem)));
         evaluation
     }
 
     fn manager_reports(&self, view: &View) -> BTreeMap<NodeId, ManagerReport> {
         let Some(raft) = &self.raft else { return BTreeMap::new() };
-        let is_new =
+        let is_new_leader =
             self.env.clock.instant().saturating_duration_since(self.started) < self.timing.quorum_loss_timeout();
         let voters = raft.members().into_iter().filter(|member| member.voter);
         let reports = voters.map(|member| {
@@ -106,7 +106,7 @@ impl Monitor {
             let report = match (raft.is_member_reachable(member.raft_id), error.filter(|error| !error.is_empty())) {
                 (_, Some(error)) => ManagerReport::CannotWrite(error),
                 (true, None) => ManagerReport::Working,
-                (false, None) if is_new => ManagerReport::Pending,
+                (false, None) if is_new_leader => ManagerReport::Pending,
                 (false, None) => ManagerReport::Unreachable,
             };
             (member.node_id.into(), report)
@@ -153,15 +153,15 @@ impl Monitor {
         let mut views = self.store.watch();
         loop {
             views.mark_unchanged();
-            let is_settled = self.probe_due_services(broker).await;
+            let all_passed = self.probe_due_services(broker).await;
             self.env.clock.sleep(PROBE_PAUSE).await;
-            if is_settled && views.changed().await.is_err() {
+            if all_passed && views.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Returns whether all services had passed already.
+    /// Probes the services that are due. Returns whether all services had already passed their probes.
     async fn probe_due_services(&self, broker: &LogBroker) -> bool {
         let (view, now) = (self.store.view(), self.env.clock.instant());
         let mut probes = lock(&self.gathered).probes.clone();

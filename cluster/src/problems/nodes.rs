@@ -11,7 +11,7 @@ use crate::api::{FilesystemUsage, NodeHealth};
 use crate::ca::longest_certificate_validity;
 use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
 
-/// The kinds that only a node's report can end.
+/// The kinds of problems that only a node's health report can resolve.
 const REPORTED_KINDS: [Kind; 7] = [
     Kind::NodeNetwork,
     Kind::Tunnel,
@@ -30,8 +30,8 @@ impl<'a> Context<'a> {
 
     /// The nodes that are up and have reported their health.
     pub(super) fn reporting_nodes(self) -> impl Iterator<Item = (&'a Node, &'a NodeHealth)> {
-        let up = self.members().filter(|node| !node.is_down());
-        up.filter_map(move |node| Some((node, self.reports.nodes.get(&node.id)?.health.as_ref()?)))
+        let up_nodes = self.members().filter(|node| !node.is_down());
+        up_nodes.filter_map(move |node| Some((node, self.reports.nodes.get(&node.id)?.health.as_ref()?)))
     }
 
     /// Whether a node that may be up has sent this leader no heartbeat yet.
@@ -41,47 +41,47 @@ impl<'a> Context<'a> {
 
     /// The node's ID if it has the problem `node-down`; empty otherwise.
     pub(super) fn down_node(self, id: &str) -> &'a str {
-        let is_missed = |node: &&Node| node.is_down() && node.spec.availability != NodeAvailability::Drain;
-        self.view.node(id).filter(is_missed).filter(|node| !node.has_left()).map_or("", |node| &node.id)
+        let is_unexpectedly_down = |node: &&Node| node.is_down() && node.spec.availability != NodeAvailability::Drain;
+        self.view.node(id).filter(is_unexpectedly_down).filter(|node| !node.has_left()).map_or("", |node| &node.id)
     }
 }
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let (mut silent, mut outdated) = (Vec::new(), Vec::new());
     for node in context.members() {
         let report = context.reports.nodes.get(&node.id).filter(|_| !node.is_down());
         let health = report.and_then(|report| report.health.as_ref());
         match health {
-            Some(health) => check_agent(node, health, found),
-            None => REPORTED_KINDS.iter().for_each(|kind| found.mark_unknown(*kind, &node.id)),
+            Some(health) => check_agent(node, health, evaluation),
+            None => REPORTED_KINDS.iter().for_each(|kind| evaluation.mark_unknown(*kind, &node.id)),
         }
         if node.is_down() {
-            check_down_node(context, node, found);
+            check_down_node(context, node, evaluation);
             continue;
         }
         if report.is_none() || node.status.state != NodeState::Ready {
-            found.mark_unknown(Kind::NodeDown, &node.id);
+            evaluation.mark_unknown(Kind::NodeDown, &node.id);
             silent.push(node.hostname());
         } else if health.is_none() {
             outdated.push(node.hostname());
         }
-        check_networks(context, node, health, found);
-        check_disks(context, node, health, found);
+        check_networks(context, node, health, evaluation);
+        check_disks(context, node, health, evaluation);
     }
     if !silent.is_empty() {
-        found.add_pending(&format!("the leader has no report from {} yet", list_names(silent)));
+        evaluation.add_pending(&format!("the leader has no report from {} yet", list_names(silent)));
     }
     if !outdated.is_empty() {
         let names = list_names(outdated);
-        found.add_unchecked(&format!(
+        evaluation.add_unchecked(&format!(
             "the release of skep on {names} does not report its health: see `skep swarm upgrade`"
         ));
     }
-    check_tunnels(context, found);
-    check_clocks(context, found);
+    check_tunnels(context, evaluation);
+    check_clocks(context, evaluation);
 }
 
-fn check_down_node(context: Context<'_>, node: &Node, found: &mut Evaluation) {
+fn check_down_node(context: Context<'_>, node: &Node, evaluation: &mut Evaluation) {
     if context.down_node(&node.id).is_empty() {
         return;
     }
@@ -99,24 +99,25 @@ fn check_down_node(context: Context<'_>, node: &Node, found: &mut Evaluation) {
              update --availability drain {id}`"
         ),
     };
-    found.add(Kind::NodeDown, Object::node(node), cause, remedy).since_ns = node.status.since_ns;
+    evaluation.add(Kind::NodeDown, Object::node(node), cause, remedy).since_ns = node.status.since_ns;
 }
 
-fn check_agent(node: &Node, health: &NodeHealth, found: &mut Evaluation) {
-    let describe =
-        |parts: &BTreeMap<String, String>| parts.iter().map(|(name, reason)| format!("{name}: {reason}")).join("; ");
+fn check_agent(node: &Node, health: &NodeHealth, evaluation: &mut Evaluation) {
+    let describe = |reasons_by_name: &BTreeMap<String, String>| {
+        reasons_by_name.iter().map(|(name, reason)| format!("{name}: {reason}")).join("; ")
+    };
     let name = node.hostname();
     if !health.stalled_loops.is_empty() {
         let remedy = format!("run `skep system dump` on {name} for a bug report, then restart its agent");
-        found.add(Kind::LoopStalled, Object::node(node), describe(&health.stalled_loops), remedy);
+        evaluation.add(Kind::LoopStalled, Object::node(node), describe(&health.stalled_loops), remedy);
     }
     if !health.failed_features.is_empty() {
         let remedy = format!("remove the cause on {name}, or change the agent's settings and restart it");
-        found.add(Kind::FeatureFailed, Object::node(node), describe(&health.failed_features), remedy);
+        evaluation.add(Kind::FeatureFailed, Object::node(node), describe(&health.failed_features), remedy);
     }
 }
 
-fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, found: &mut Evaluation) {
+fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, evaluation: &mut Evaluation) {
     let failures = node.network_report.iter().flat_map(|report| &report.failures).filter_map(|(id, reason)| {
         let network = context.view.networks().get(id.as_str()).filter(|network| !network.pending_delete)?;
         Some(format!("network {}: {reason}", network.spec.annotations.name))
@@ -125,7 +126,7 @@ fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>
     let error = error.or_else(|| node.unready_reason().filter(|_| node.has_network_error()).map(str::to_owned));
     let cause = error.into_iter().chain(failures).join("; ");
     if !cause.is_empty() {
-        found.add(
+        evaluation.add(
             Kind::NodeNetwork,
             Object::node(node),
             cause,
@@ -134,18 +135,19 @@ fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>
     }
 }
 
-fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, found: &mut Evaluation) {
+fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, evaluation: &mut Evaluation) {
     let limit = Kind::Disk.threshold(context.view);
     let disks = health.map_or(&[][..], |health| &health.disks);
     if disks.is_empty() {
-        found.mark_unknown(Kind::Disk, &node.id);
+        evaluation.mark_unknown(Kind::Disk, &node.id);
     }
-    let refusal = (node.is_unready() && !node.has_network_error()).then(|| format!("the node {}", node.status.message));
-    let cause = disks.iter().filter_map(|disk| describe_disk(disk, limit)).chain(refusal).join("; ");
+    let unready_cause =
+        (node.is_unready() && !node.has_network_error()).then(|| format!("the node {}", node.status.message));
+    let cause = disks.iter().filter_map(|disk| describe_disk(disk, limit)).chain(unready_cause).join("; ");
     if !cause.is_empty() {
         let remedy =
             format!("check or enlarge the disk of {}; `skep system df` there shows what uses it", node.hostname());
-        found.add(Kind::Disk, Object::node(node), cause, remedy);
+        evaluation.add(Kind::Disk, Object::node(node), cause, remedy);
     }
 }
 
@@ -166,8 +168,8 @@ fn describe_disk(disk: &FilesystemUsage, limit_percent: u64) -> Option<String> {
         .map(|percent| format!("{path} uses {percent}% of its inodes"))
 }
 
-/// A dead tunnel is the problem of the end that has more of them, or else of the node that joined later.
-fn check_tunnels(context: Context<'_>, found: &mut Evaluation) {
+/// Reports dead tunnels. Each is attributed to the node with more dead tunnels or, on a tie, to the node that joined later.
+fn check_tunnels(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
     let mut peers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let mut is_incomplete = context.awaits_reports();
@@ -179,27 +181,28 @@ fn check_tunnels(context: Context<'_>, found: &mut Evaluation) {
         }
     }
     if is_incomplete {
-        context.members().for_each(|node| found.mark_unknown(Kind::Tunnel, &node.id));
+        context.members().for_each(|node| evaluation.mark_unknown(Kind::Tunnel, &node.id));
     }
     let port = view.cluster().map(|it| it.data_path_port).filter(|port| *port != 0).unwrap_or(DATA_PATH_PORT_DEFAULT);
     let rank = |id: &str| (peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)));
-    for (id, others) in &peers {
-        let Some(node) = view.node(id).filter(|_| others.iter().any(|other| rank(other) < rank(id))) else {
-            found.mark_unknown(Kind::Tunnel, id);
+    for (id, unreachable_peers) in &peers {
+        let Some(node) = view.node(id).filter(|_| unreachable_peers.iter().any(|other| rank(other) < rank(id))) else {
+            evaluation.mark_unknown(Kind::Tunnel, id);
             continue;
         };
-        let others = list_names(others.iter().map(|id| view.node_name(id)));
-        let cause = format!("no overlay traffic passes between {} and {others}", node.hostname());
+        let unreachable_peers = list_names(unreachable_peers.iter().map(|id| view.node_name(id)));
+        let cause = format!("no overlay traffic passes between {} and {unreachable_peers}", node.hostname());
         let remedy = format!(
             "open {port}/udp between them, and check with `skep network doctor`; a node behind NAT must join with its \
              outer address as --advertise-addr"
         );
-        found.add(Kind::Tunnel, Object::node(node), cause, remedy);
+        evaluation.add(Kind::Tunnel, Object::node(node), cause, remedy);
     }
 }
 
-/// Compares each clock with the median, so that the leader's own can be the wrong one. The leader wins a tie.
-fn check_clocks(context: Context<'_>, found: &mut Evaluation) {
+/// Compares each node's clock with the median, so that a wrong clock on the leader is detected too. Of two middle values, the one closer to
+/// the leader's clock is used.
+fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
     let offset = |node: &Node| context.reports.nodes.get(&node.id).map_or(0, |report| report.clock_offset_ns);
     let offsets = context.reporting_nodes().map(|(node, _)| offset(node)).sorted().collect_vec();
     let middle = [offsets.len().saturating_sub(1) / 2, offsets.len() / 2].map(|index| offsets.get(index));
@@ -211,9 +214,9 @@ fn check_clocks(context: Context<'_>, found: &mut Evaluation) {
             let direction = if ahead_ns > 0 { "ahead of" } else { "behind" };
             let cause = format!("its clock is {} {direction} the other nodes", describe_duration(ahead_ns));
             let remedy = format!("compare the clocks, and turn on NTP on {} and the others", node.hostname());
-            found.add(Kind::Clock, Object::node(node), cause, remedy);
+            evaluation.add(Kind::Clock, Object::node(node), cause, remedy);
         } else if is_incomplete {
-            found.mark_unknown(Kind::Clock, &node.id);
+            evaluation.mark_unknown(Kind::Clock, &node.id);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Connects to the ports of routes, so that a wrong port is found before any client asks for it.
 //!
-//! A service is probed until it accepts, and again when its ports or its oldest task change. The proxies report later refusals.
+//! A service is probed until it accepts connections, and again when its ports or its oldest task change. The proxies report connections
+//! that are refused later.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// `None` if no task runs, or if the tasks are too new for their refusal to count.
+    /// Probes the service's route ports. `None` if no task runs, or if the tasks are too new for a refused connection to count.
     pub(super) async fn run(broker: &LogBroker, clock: &dyn Clock, view: &View, service: &Service) -> Option<Self> {
         let task = oldest_task(view, service)?;
         let changed_ns = task.status.running_at_ns.max(service.meta.updated_at_ns);

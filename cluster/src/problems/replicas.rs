@@ -25,7 +25,7 @@ enum Replica<'a> {
 struct Fault<'a> {
     cause: String,
     since_ns: i64,
-    /// The ID of the node that explains it by being down, or empty.
+    /// The ID of the down node that causes this fault; empty if there is none.
     node: &'a str,
 }
 
@@ -49,10 +49,10 @@ impl<'a> Tally<'a> {
     }
 }
 
-pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
+pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
     let (service, object) = (subject.service, Object::service(subject.service));
     if let Some(cause) = subject.tasks.iter().find_map(|task| subject.failures.crash_loop(subject.context, task)) {
-        found.add(Kind::CrashLoop, object, cause, subject.diagnosis());
+        evaluation.add(Kind::CrashLoop, object, cause, subject.diagnosis());
     }
     if let Some(task) =
         subject.tasks.iter().find(|task| task.is_running_as_desired() && !task.volume_warning.is_empty())
@@ -61,19 +61,19 @@ pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
             "see `skep volume ls --all-nodes`; if the earlier data is not needed, run `skep service update --force {}`",
             service.name()
         );
-        found.add(Kind::VolumeData, object, &task.volume_warning, remedy).since_ns = task.status.running_at_ns;
+        evaluation.add(Kind::VolumeData, object, &task.volume_warning, remedy).since_ns = task.status.running_at_ns;
     }
     let Tally { total, running, starting, faults } = count_replicas(subject);
     // A problem ends when the tasks run, not when a new attempt begins.
     if starting > 0 || !faults.is_empty() {
-        found.mark_unknown(Kind::ServiceDegraded, object.id);
+        evaluation.mark_unknown(Kind::ServiceDegraded, object.id);
         if running == 0 {
-            found.mark_unknown(Kind::ServiceDown, object.id);
-            found.mark_unknown(Kind::CrashLoop, object.id);
+            evaluation.mark_unknown(Kind::ServiceDown, object.id);
+            evaluation.mark_unknown(Kind::CrashLoop, object.id);
         }
     }
-    // A node covers the problem only if no replica has a fault of its own. It is the last one to fail, because the
-    // alerts of the others may have been sent already.
+    // The problem is attributed to a down node only if no replica has a fault of its own. The node that failed last is chosen, because the
+    // alerts for the others may already have been sent.
     let down_since =
         |fault: &Fault<'_>| subject.context.view.node(fault.node).map(|node| Reverse(node.status.since_ns));
     if let Some(fault) = faults.iter().min_by_key(|fault| (down_since(fault), fault.since_ns)) {
@@ -83,7 +83,7 @@ pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
             _ => (Kind::ServiceDegraded, State::Degraded, times.min()),
         };
         let cause = format!("{running} of {total} tasks running: {}", fault.cause);
-        let problem = found.add(kind, object, cause, subject.diagnosis());
+        let problem = evaluation.add(kind, object, cause, subject.diagnosis());
         (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), fault.node.to_owned());
         return Summary::new(state, &fault.cause);
     }
@@ -142,7 +142,7 @@ fn count_global_replicas<'a>(
 /// Judges the tasks of a slot that has needed one since `needed_ns`, or since the service's last change.
 fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
     let (context, view) = (subject.context, subject.context.view);
-    let is_lost = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
+    let is_on_down_node = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
     // A task that keeps failing is running for a moment each time.
     let is_stable = |task: &Task| {
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
@@ -150,53 +150,57 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
     };
     if tasks
         .iter()
-        .any(|task| task.is_running_as_desired() && !task.status.draining && !is_lost(task) && is_stable(task))
+        .any(|task| task.is_running_as_desired() && !task.status.draining && !is_on_down_node(task) && is_stable(task))
     {
         return Replica::Running;
     }
-    let missing = |since_ns| match subject.missing_tasks_cause(since_ns) {
+    let missing_replica = |since_ns| match subject.missing_tasks_cause(since_ns) {
         Some(cause) => Replica::Broken(Fault { cause, since_ns: 0, node: "" }),
         None => Replica::Starting,
     };
     let Some(task) = tasks.iter().copied().max_by_key(|task| (task.is_desired_to_run(), task.creation_order_key()))
     else {
-        return missing(needed_ns);
+        return missing_replica(needed_ns);
     };
     let previous = tasks.iter().copied().filter(|it| it.id != task.id).max_by_key(|it| it.creation_order_key());
-    let lost = [Some(task), previous].into_iter().flatten().find(|task| is_lost(task) && !task.has_exited());
-    let home = subject.service.node_holding_slot_volumes(task.slot).or(lost.map(|task| task.node_id.as_str()));
-    let node = home.map_or("", |id| context.down_node(id));
-    let broken = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
+    let lost_task =
+        [Some(task), previous].into_iter().flatten().find(|task| is_on_down_node(task) && !task.has_exited());
+    let home_node_id =
+        subject.service.node_holding_slot_volumes(task.slot).or(lost_task.map(|task| task.node_id.as_str()));
+    let node = home_node_id.map_or("", |id| context.down_node(id));
+    let broken_replica = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
     if !task.is_desired_to_run() {
         let is_final = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
         let is_server = !subject.service.route_ports().is_empty() || !subject.service.spec.endpoint.ports.is_empty();
         return match task.state() {
             TaskState::Complete if is_final && !is_server && !has_failed(task) => Replica::Finished,
-            _ if is_final => broken(format!("its restart policy does not replace a task: {}", task.end_reason()), node),
+            _ if is_final => {
+                broken_replica(format!("its restart policy does not replace a task: {}", task.end_reason()), node)
+            }
             _ if view.node_of(task).is_some_and(|node| !node.may_take_tasks()) => Replica::Finished,
-            _ => missing(needed_ns.max(task.meta.updated_at_ns)),
+            _ => missing_replica(needed_ns.max(task.meta.updated_at_ns)),
         };
     }
-    if task.is_running_as_desired() && task.status.draining && !is_lost(task) {
+    if task.is_running_as_desired() && task.status.draining && !is_on_down_node(task) {
         if !task.spec.container.mounts.is_empty() && context.age_ns(task.meta.updated_at_ns) < VOLUME_PAUSE_NS {
             return Replica::Starting;
         }
         let name = view.node_name(&task.node_id);
-        return broken(format!("its container on {name} is paused, or is being stopped after a failure"), "");
+        return broken_replica(format!("its container on {name} is paused, or is being stopped after a failure"), "");
     }
     if let Some(cause) = subject.obstacle(task) {
-        return broken(cause, node);
+        return broken_replica(cause, node);
     }
     // A task that was moved inherits the count of failures, but has no restart delay.
     let is_retry =
         previous.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
     if has_failed(task) || is_retry {
-        return broken(subject.failures.last_reason(task).to_owned(), "");
+        return broken_replica(subject.failures.last_reason(task).to_owned(), "");
     }
     match task.waits_out.as_str() {
-        _ if task.state() == TaskState::Running && !is_lost(task) => Replica::Running,
-        "" if !node.is_empty() => broken(format!("node {} is down", view.node_name(node)), node),
-        reason if !reason.is_empty() && lost.is_some() => broken(reason.to_owned(), node),
+        _ if task.state() == TaskState::Running && !is_on_down_node(task) => Replica::Running,
+        "" if !node.is_empty() => broken_replica(format!("node {} is down", view.node_name(node)), node),
+        reason if !reason.is_empty() && lost_task.is_some() => broken_replica(reason.to_owned(), node),
         _ => Replica::Starting,
     }
 }

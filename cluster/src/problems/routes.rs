@@ -18,34 +18,39 @@ enum Finding {
     NoTasks,
     NotProbedYet,
     CannotProbe(String),
-    /// With the cause and the remedy.
+    /// The route fails, with the cause and the remedy.
     Fails(String, String),
 }
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let (view, resolved) = (context.view, &context.reports.routes);
     let Some(proxy) = view.enabled_proxy() else {
         if !resolved.services.is_empty() {
             let names = list_names(resolved.services.iter().map(|service| service.service_name.as_str()));
             let cause = format!("the proxy is off, so the routes of {names} are not served");
-            found.add(Kind::Proxy, Object::swarm(), cause, "run `skep swarm update --proxy on`, or remove the routes");
+            evaluation.add(
+                Kind::Proxy,
+                Object::swarm(),
+                cause,
+                "run `skep swarm update --proxy on`, or remove the routes",
+            );
         }
         return;
     };
-    check_proxies(context, proxy, found);
+    check_proxies(context, proxy, evaluation);
     for problem in &resolved.problems {
         let Some(service) = view.services().get(problem.service_id.as_str()) else {
-            add_file_problem(&problem.service_id, &problem.name, &problem.message, found);
+            add_file_problem(&problem.service_id, &problem.name, &problem.message, evaluation);
             continue;
         };
         // While a release moves a route, two services declare it.
         if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
-            found.mark_unknown(Kind::Route, &route_id(service, &problem.name));
+            evaluation.mark_unknown(Kind::Route, &route_id(service, &problem.name));
         } else {
-            add_problem(service, &problem.name, &problem.message, &correction(service), found);
+            add_problem(service, &problem.name, &problem.message, &correction(service), evaluation);
         }
     }
-    check_served_routes(context, found);
+    check_served_routes(context, evaluation);
 }
 
 fn route_id(service: &Service, name: &str) -> String {
@@ -61,11 +66,11 @@ fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, found: 
     );
 }
 
-/// Adds the problem if it is one of a router in Traefik's imported files, and not of a service that was just removed.
-fn add_file_problem(service_id: &str, name: &str, cause: &str, found: &mut Evaluation) {
+/// Adds the problem if it belongs to a router from Traefik's imported files, rather than to a service that was just removed.
+fn add_file_problem(service_id: &str, name: &str, cause: &str, evaluation: &mut Evaluation) {
     if service_id == FILE_PROVIDER {
         let remedy = "correct or remove the router in Traefik's dynamic files, and run `skep route import`";
-        found.add(Kind::Route, Object::new("route", &format!("{FILE_PROVIDER}/{name}"), name), cause, remedy);
+        evaluation.add(Kind::Route, Object::new("route", &format!("{FILE_PROVIDER}/{name}"), name), cause, remedy);
     }
 }
 
@@ -73,29 +78,34 @@ fn correction(service: &Service) -> String {
     format!("see `skep route ls`, and correct the route of service {}", service.name())
 }
 
-fn check_proxies(context: Context<'_>, proxy: &ProxySpec, found: &mut Evaluation) {
+fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evaluation) {
     let is_selected = proxy_node_filter(proxy);
     let mut has_node = false;
     for node in context.members().filter(|node| is_selected(node)) {
         if node.is_down() {
-            found.mark_unknown(Kind::Proxy, &node.id);
+            evaluation.mark_unknown(Kind::Proxy, &node.id);
             continue;
         }
         has_node = true;
         let error = node.network_report.as_ref().map_or("", |report| &report.proxy_error);
         if !node.supports_routes() {
-            found.add(Kind::Proxy, Object::node(node), "its release of skep has no proxy", "see `skep swarm upgrade`");
+            evaluation.add(
+                Kind::Proxy,
+                Object::node(node),
+                "its release of skep has no proxy",
+                "see `skep swarm upgrade`",
+            );
         } else if node.ignores_proxy_options(context.view.proxy_options()) {
             let cause = "its release of skep does not support the settings for fronts, so it runs no proxy";
-            found.add(Kind::Proxy, Object::node(node), cause, "see `skep swarm upgrade`");
+            evaluation.add(Kind::Proxy, Object::node(node), cause, "see `skep swarm upgrade`");
         } else if !error.is_empty() {
             let remedy = "remove the cause, or leave the node out with `skep swarm update --proxy-constraint`";
-            found.add(Kind::Proxy, Object::node(node), error, remedy);
+            evaluation.add(Kind::Proxy, Object::node(node), error, remedy);
         }
     }
     if !has_node {
         let cause = "no node that is up meets the proxy's constraints";
-        found.add(
+        evaluation.add(
             Kind::Proxy,
             Object::swarm(),
             cause,
@@ -104,7 +114,7 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, found: &mut Evaluation
     }
 }
 
-fn check_served_routes(context: Context<'_>, found: &mut Evaluation) {
+fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
     let mut refusals: BTreeMap<&str, Vec<(&Node, &RouteFailure)>> = BTreeMap::new();
     let mut lacks_reports = context.awaits_reports();
     for (node, health) in context.reporting_nodes() {
@@ -114,33 +124,34 @@ fn check_served_routes(context: Context<'_>, found: &mut Evaluation) {
         }
     }
     let (mut pending, mut unprobed) = (Vec::new(), BTreeMap::new());
-    for declared in &context.reports.routes.services {
-        for route in &declared.routes {
+    for service_routes in &context.reports.routes.services {
+        for route in &service_routes.routes {
             let name = route.matcher.to_string();
             // A valid router of Traefik's files counts as a route of its target.
             let target =
-                route.target.as_ref().filter(|_| declared.service_id == FILE_PROVIDER && route.error.is_none());
-            let id = target.map_or(&declared.service_id, |target| &target.service_id);
+                route.target.as_ref().filter(|_| service_routes.service_id == FILE_PROVIDER && route.error.is_none());
+            let id = target.map_or(&service_routes.service_id, |target| &target.service_id);
             let Some(service) = context.view.services().get(id.as_str()) else {
-                route.error.iter().for_each(|error| add_file_problem(id, &name, error, found));
+                route.error.iter().for_each(|error| add_file_problem(id, &name, error, evaluation));
                 continue;
             };
             let refusals = refusals.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            match judge_route(context, service, route, refusals, found) {
+            match judge_route(context, service, route, refusals, evaluation) {
                 Finding::Works if !lacks_reports => continue,
                 Finding::Works | Finding::NoTasks => {}
                 Finding::NotProbedYet => pending.push(service.name()),
                 Finding::CannotProbe(reason) => unprobed.extend([(service.name(), reason)]),
-                Finding::Fails(cause, remedy) => add_problem(service, &name, &cause, &remedy, found),
+                Finding::Fails(cause, remedy) => add_problem(service, &name, &cause, &remedy, evaluation),
             }
-            found.mark_unknown(Kind::Route, &route_id(service, &name));
+            evaluation.mark_unknown(Kind::Route, &route_id(service, &name));
         }
     }
     if !pending.is_empty() {
-        found.add_pending(&format!("the routes of {} have not accepted a connection yet", list_names(pending)));
+        evaluation.add_pending(&format!("the routes of {} have not accepted a connection yet", list_names(pending)));
     }
     if let Some(reason) = unprobed.values().next() {
-        found.add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(unprobed.keys().copied())));
+        evaluation
+            .add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(unprobed.keys().copied())));
     }
 }
 
@@ -149,7 +160,7 @@ fn judge_route(
     service: &Service,
     route: &Route,
     refusals: &[(&Node, &RouteFailure)],
-    found: &Evaluation,
+    evaluation: &Evaluation,
 ) -> Finding {
     if let Some(error) = configuration_errors(context.view, route).next() {
         return Finding::Fails(error, correction(service));
@@ -158,9 +169,9 @@ fn judge_route(
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     });
-    // A service that was stopped has no problem of its own, but the routes that ask it refuse every request.
+    // A stopped service has no problem of its own, but routes that use it for forward authentication reject every request.
     let is_stopped =
-        |id: &str| found.services.get(id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed));
+        |id: &str| evaluation.services.get(id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed));
     let stopped = authenticators.clone().find(|target| is_stopped(&target.service_id));
     if let Some(stopped) = stopped.and_then(|target| context.view.services().get(target.service_id.as_str()))
         && route.target.as_ref().is_none_or(|target| !is_stopped(&target.service_id))
@@ -172,7 +183,7 @@ fn judge_route(
         );
     }
     let targets = route.target.iter().chain(authenticators);
-    let finding = targets.map(|target| judge_target(context, target, found)).max().unwrap_or(Finding::Works);
+    let finding = targets.map(|target| judge_target(context, target, evaluation)).max().unwrap_or(Finding::Works);
     let is_route_service =
         |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
     let refusals = || refusals.iter().filter(|(_, failure)| is_route_service(&failure.service_id));
@@ -188,10 +199,10 @@ fn judge_route(
     }
 }
 
-fn judge_target(context: Context<'_>, target: &Target, found: &Evaluation) -> Finding {
+fn judge_target(context: Context<'_>, target: &Target, evaluation: &Evaluation) -> Finding {
     let (view, id, port) = (context.view, target.service_id.as_str(), u32::from(target.port));
     let Some(service) = view.services().get(id) else { return Finding::NoTasks };
-    let state = found.services.get(id).map(|summary| summary.state);
+    let state = evaluation.services.get(id).map(|summary| summary.state);
     match count_backends(view, target) {
         _ if state == Some(State::Down) => return Finding::NoTasks,
         Ok(_) => {}

@@ -63,14 +63,14 @@ impl From<Summary> for ServiceSummary {
     }
 }
 
-pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     for service in context.view.services().values().filter(|service| !service.pending_delete) {
         let summary = match crate::one_off::is_one_off(&service.spec.annotations) {
             // The client of a one-off job reports its outcome.
             true => Subject::new(context, service).check(&mut Evaluation::default()),
-            false => Subject::new(context, service).check(found),
+            false => Subject::new(context, service).check(evaluation),
         };
-        found.services.insert(service.id.clone(), summary);
+        evaluation.services.insert(service.id.clone(), summary);
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
 pub(super) struct Subject<'a> {
     pub context: Context<'a>,
     pub service: &'a Service,
-    /// Without those of removed slots.
+    /// The service's tasks, excluding those of removed slots.
     pub tasks: Vec<&'a Task>,
     pub failures: Failures<'a>,
     verdict: OnceCell<ServiceCheck>,
@@ -115,7 +115,7 @@ impl<'a> Subject<'a> {
         format!("see `skep service ps --no-trunc {name}` and `skep service logs {name}`")
     }
 
-    /// Why a task that should start does not; `None` while it is on its way.
+    /// Why a task that should start does not; `None` while it is still making progress.
     pub(super) fn obstacle(&self, task: &Task) -> Option<String> {
         if !task.is_desired_to_run() || task.state() >= TaskState::Running {
             return None;
@@ -137,7 +137,7 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Whether a task that is within its time to stop may hold what a new one needs.
+    /// Whether a task is stopping and still within its time limit. It may hold resources that a new task needs.
     fn has_stopping_task(&self) -> bool {
         let view = self.context.view;
         *self.has_stopping_task.get_or_init(|| {

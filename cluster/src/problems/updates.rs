@@ -8,31 +8,36 @@ use crate::model::{TaskReason, UpdateState, UpdateStatus};
 use crate::orchestrator::update::is_automatic_rollback;
 use crate::releases::history::is_stack_removed;
 
-pub(super) fn check_service(subject: &Subject<'_>, found: &mut Evaluation) {
+pub(super) fn check_service(subject: &Subject<'_>, evaluation: &mut Evaluation) {
     let (service, name, object) = (subject.service, subject.service.name(), Object::service(subject.service));
-    let retry = || format!("{}; then deploy a corrected version", subject.diagnosis());
-    let retry_or_undo = || format!("{}, or run `skep service rollback {name}`", retry());
+    let retry_hint = || format!("{}; then deploy a corrected version", subject.diagnosis());
+    let retry_or_rollback_hint = || format!("{}, or run `skep service rollback {name}`", retry_hint());
     if let Some(task) = subject.tasks.iter().find(|it| {
         it.is_running_as_desired()
             && matches!(it.error_reason(), Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated))
     }) {
-        found.add(Kind::UpdateFailed, object, format!("task {}: {}", task.id, task.status.err), retry_or_undo());
+        evaluation.add(
+            Kind::UpdateFailed,
+            object,
+            format!("task {}: {}", task.id, task.status.err),
+            retry_or_rollback_hint(),
+        );
     }
     let Some(status) = &service.update_status else { return };
     if service.phase().is_active() {
-        found.mark_unknown(Kind::UpdateFailed, object.id);
+        evaluation.mark_unknown(Kind::UpdateFailed, object.id);
         let (outcome, cause) = subject.verdict();
-        let stall = (outcome == ServiceOutcome::Stalled).then(|| cause.to_owned());
-        if let Some(cause) = stall.or_else(|| subject.tasks.iter().find_map(|task| subject.obstacle(task))) {
-            let remedy = if service.has_rollback_status() { retry() } else { retry_or_undo() };
-            found.add(Kind::UpdateWaiting, object, cause, remedy);
+        let stall_cause = (outcome == ServiceOutcome::Stalled).then(|| cause.to_owned());
+        if let Some(cause) = stall_cause.or_else(|| subject.tasks.iter().find_map(|task| subject.obstacle(task))) {
+            let remedy = if service.has_rollback_status() { retry_hint() } else { retry_or_rollback_hint() };
+            evaluation.add(Kind::UpdateWaiting, object, cause, remedy);
         }
     }
     let (kind, remedy) = match status.state {
-        UpdateState::Paused => (Kind::UpdateFailed, retry_or_undo()),
-        UpdateState::RollbackPaused => (Kind::UpdateFailed, retry()),
+        UpdateState::Paused => (Kind::UpdateFailed, retry_or_rollback_hint()),
+        UpdateState::RollbackPaused => (Kind::UpdateFailed, retry_hint()),
         UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(subject, status) => {
-            (Kind::UpdateFailed, format!("{}, or keep this one with `skep service update {name}`", retry()))
+            (Kind::UpdateFailed, format!("{}, or keep this one with `skep service update {name}`", retry_hint()))
         }
         UpdateState::Canary
             if subject.context.age_ns(status.started_at_ns)
@@ -42,7 +47,7 @@ pub(super) fn check_service(subject: &Subject<'_>, found: &mut Evaluation) {
         }
         _ => return,
     };
-    found.add(kind, object, &status.message, remedy).since_ns = status.started_at_ns;
+    evaluation.add(kind, object, &status.message, remedy).since_ns = status.started_at_ns;
 }
 
 /// Whether the rollback was automatic, and no release of the service's stack has succeeded since.
@@ -52,7 +57,7 @@ fn is_open_rollback(subject: &Subject<'_>, status: &UpdateStatus) -> bool {
         && !releases.iter().any(|it| it.state() == ReleaseState::Succeeded && it.started_at_ns > status.started_at_ns)
 }
 
-pub(super) fn check_releases(context: Context<'_>, found: &mut Evaluation) {
+pub(super) fn check_releases(context: Context<'_>, evaluation: &mut Evaluation) {
     let describe = |failure: &ReleaseFailure| match failure.service.as_str() {
         "" => failure.cause.clone(),
         service => format!("{service}: {}", failure.cause),
@@ -62,7 +67,7 @@ pub(super) fn check_releases(context: Context<'_>, found: &mut Evaluation) {
         let outcome = match release.state() {
             ReleaseState::Succeeded | ReleaseState::Superseded => continue,
             ReleaseState::Running => {
-                found.mark_unknown(Kind::ReleaseFailed, stack);
+                evaluation.mark_unknown(Kind::ReleaseFailed, stack);
                 continue;
             }
             _ if is_stack_removed(context.view, release) => continue,
@@ -77,6 +82,6 @@ pub(super) fn check_releases(context: Context<'_>, found: &mut Evaluation) {
         if release.previous_good != 0 {
             remedy += &format!(", or run `skep stack rollback --to {} {stack}`", release.previous_good);
         }
-        found.add(Kind::ReleaseFailed, Object::stack(stack), cause, remedy).since_ns = release.ended_at_ns;
+        evaluation.add(Kind::ReleaseFailed, Object::stack(stack), cause, remedy).since_ns = release.ended_at_ns;
     }
 }

@@ -52,20 +52,20 @@ pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
     if !content.starts_with(HEADER) {
         return LogContents { memory, length: 0, number: 0, last: Vec::new(), end: TailState::Damaged };
     }
-    let (mut length, mut number, mut last) = (HEADER.len(), 0, 0..0);
-    while let Some((record, size)) = record::decode_record(&content[length..], number, key) {
+    let (mut length, mut record_count, mut last_record_range) = (HEADER.len(), 0, 0..0);
+    while let Some((record, size)) = record::decode_record(&content[length..], record_count, key) {
         memory.apply_record(record);
-        last = length..length + size;
+        last_record_range = length..length + size;
         length += size;
-        number += 1;
+        record_count += 1;
     }
     let tail = &content[length..];
-    let end = match tail.iter().all(|byte| *byte == 0) {
+    let tail_state = match tail.iter().all(|byte| *byte == 0) {
         true => TailState::Clean,
-        false if record::is_torn_write(tail, length, number, key) => TailState::Torn,
+        false if record::is_torn_write(tail, length, record_count, key) => TailState::Torn,
         false => TailState::Damaged,
     };
-    LogContents { memory, length, number, last: content[last].to_vec(), end }
+    LogContents { memory, length, number: record_count, last: content[last_record_range].to_vec(), end: tail_state }
 }
 
 /// Reads the file at `path`; `None` if there is none.
@@ -131,7 +131,7 @@ pub(super) struct LogFile {
     number: u64,
     /// Records appended since compaction began.
     missed: Option<Vec<Record>>,
-    /// Size of the largest entry that did not fit and still does not.
+    /// The size of the largest entry for which space could not be reserved, until that space is available.
     needed_bytes: Option<u64>,
     /// Non-zero data may follow the records, in memory or on disk.
     soiled: bool,
@@ -162,13 +162,13 @@ impl LogFile {
         };
         let file = files.open(path, false).map_err(file_error("open", path))?;
         let length = length as u64;
-        let mut filled = file.length().map_err(file_error("measure", path))?;
+        let mut file_length = file.length().map_err(file_error("measure", path))?;
         if end == TailState::Torn {
-            let bytes = filled - length;
+            let bytes = file_length - length;
             tracing::warn!(path = %path.display(), bytes, "dropped an unfinished record at the end of the raft log");
-            filled = length;
-            let cut = remove_synced_length(files.as_ref(), path).and_then(|()| file.set_length(length));
-            cut.and_then(|()| file.sync()).map_err(file_error("truncate", path))?;
+            file_length = length;
+            let truncate_result = remove_synced_length(files.as_ref(), path).and_then(|()| file.set_length(length));
+            truncate_result.and_then(|()| file.sync()).map_err(file_error("truncate", path))?;
         }
         // Rewrite the last record: after a failed sync, the kernel may hold it only in memory and never write it.
         match file.write(&last, length - last.len() as u64).and_then(|()| file.sync()) {
@@ -180,7 +180,13 @@ impl LogFile {
         // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
         // replace it.
         Ok((
-            Self { length, filled, number, soiled: true, ..Self::from_empty_file(files, path, key, agreed, file) },
+            Self {
+                length,
+                filled: file_length,
+                number,
+                soiled: true,
+                ..Self::from_empty_file(files, path, key, agreed, file)
+            },
             memory,
         ))
     }
@@ -224,12 +230,13 @@ impl LogFile {
         records: &[Record],
     ) -> Result<Self, RaftError> {
         let file = files.open(path, true).map_err(file_error("create", path))?;
-        let mut disk = Self::from_empty_file(files, path, key, agreed, file);
-        let written = disk.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| disk.write_record(r)));
-        match written.and_then(|()| disk.file.sync()) {
-            Ok(()) => Ok(disk),
+        let mut log_file = Self::from_empty_file(files, path, key, agreed, file);
+        let write_result =
+            log_file.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| log_file.write_record(r)));
+        match write_result.and_then(|()| log_file.file.sync()) {
+            Ok(()) => Ok(log_file),
             Err(error) => {
-                let _ = disk.files.remove(path);
+                let _ = log_file.files.remove(path);
                 Err(file_error("write", path)(error))
             }
         }
@@ -253,8 +260,8 @@ impl LogFile {
             let _ = self.finish_pending_file_repairs();
             return Err(error);
         }
-        if let Some(missed) = &mut self.missed {
-            missed.push(record.clone());
+        if let Some(appended_during_compaction) = &mut self.missed {
+            appended_during_compaction.push(record.clone());
         }
         if self.recorded_length < self.filled {
             self.recorded_length = self.filled;
@@ -294,12 +301,13 @@ impl LogFile {
     /// torn. Preallocated space is kept if possible.
     fn erase_tail(&mut self) -> Result<(), io::Error> {
         // Overwrite in place: on a full disk, another process would take any space that is freed.
-        let zeros = |at: &u64| &ZEROS[..usize::try_from(self.filled - at).unwrap_or(usize::MAX).min(ZEROS.len())];
-        let erased = self.file.set_length(self.filled).and_then(|()| {
-            let mut parts = (self.length..self.filled).step_by(ZEROS.len());
-            parts.try_for_each(|at| self.file.write(zeros(&at), at))
+        let zeros_at =
+            |offset: &u64| &ZEROS[..usize::try_from(self.filled - offset).unwrap_or(usize::MAX).min(ZEROS.len())];
+        let erase_result = self.file.set_length(self.filled).and_then(|()| {
+            let mut offsets = (self.length..self.filled).step_by(ZEROS.len());
+            offsets.try_for_each(|offset| self.file.write(zeros_at(&offset), offset))
         });
-        if erased.is_err() {
+        if erase_result.is_err() {
             self.recorded_length = 0;
             remove_synced_length(self.files.as_ref(), &self.path)?;
             self.file.set_length(self.length)?;
@@ -338,20 +346,20 @@ impl LogFile {
     }
 
     fn preallocate_for_entry(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let needed = self.required_file_length(bytes);
-        if self.filled >= needed {
+        let required_length = self.required_file_length(bytes);
+        if self.filled >= required_length {
             return Ok(());
         }
-        match self.fill_with_zeros(needed + PREALLOCATION_STEP) {
-            Err(error) if self.filled < needed => Err(error),
+        match self.fill_with_zeros(required_length + PREALLOCATION_STEP) {
+            Err(error) if self.filled < required_length => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn fill_with_zeros(&mut self, upto: u64) -> Result<(), io::Error> {
-        while self.filled < upto {
-            let missing = usize::try_from(upto - self.filled).unwrap_or(usize::MAX).min(ZEROS.len());
-            match self.file.write_some(&ZEROS[..missing], self.filled)? {
+    fn fill_with_zeros(&mut self, target_length: u64) -> Result<(), io::Error> {
+        while self.filled < target_length {
+            let chunk_length = usize::try_from(target_length - self.filled).unwrap_or(usize::MAX).min(ZEROS.len());
+            match self.file.write_some(&ZEROS[..chunk_length], self.filled)? {
                 0 => return Err(io::ErrorKind::StorageFull.into()),
                 written => self.filled += written as u64,
             }
@@ -388,13 +396,15 @@ impl LogFile {
     /// # Errors
     /// If the copy could not be made or completed. The old file is then still there.
     pub(super) fn finish_compaction(&mut self, copy: Result<Self, RaftError>) -> Result<(), RaftError> {
-        let missed = self.missed.take().unwrap_or_default();
+        let appended_during_compaction = self.missed.take().unwrap_or_default();
         let mut copy = copy?;
-        let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.write_record(record)));
+        let append_result = self
+            .check_open()
+            .and_then(|()| appended_during_compaction.iter().try_for_each(|record| copy.write_record(record)));
         self.recorded_length = 0;
-        let synced = completed.and_then(|()| copy.file.sync());
-        let synced = synced.and_then(|()| remove_synced_length(self.files.as_ref(), &self.path));
-        if let Err(error) = synced.and_then(|()| self.files.rename(&copy.path, &self.path)) {
+        let sync_result = append_result.and_then(|()| copy.file.sync());
+        let sync_result = sync_result.and_then(|()| remove_synced_length(self.files.as_ref(), &self.path));
+        if let Err(error) = sync_result.and_then(|()| self.files.rename(&copy.path, &self.path)) {
             let _ = self.files.remove(&copy.path);
             return Err(file_error("replace", &self.path)(error));
         }

@@ -66,9 +66,9 @@ impl DiskSpace {
         work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
-        let done = self.write_in_background(path, work).await;
+        let result = self.write_in_background(path, work).await;
         self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
-        done
+        result
     }
 
     /// As `retry_write_while_disk_full`, for writes that do not block Raft: they never cause a
@@ -86,9 +86,9 @@ impl DiskSpace {
                 Err(error) if is_disk_full(&error) && !self.closing.is_cancelled() => {
                     self.set_space_available(path, SpaceNeed::Now, false)
                 }
-                done => {
+                result => {
                     self.set_space_available(path, SpaceNeed::Now, true);
-                    return done;
+                    return result;
                 }
             }
             // Cancel safe: both arms only wait.

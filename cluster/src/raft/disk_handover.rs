@@ -3,12 +3,12 @@
 use super::node::{Member, RaftNode};
 use crate::store::Store;
 
-/// Both in milliseconds, before scaling.
+/// This and the retry interval are in milliseconds, before scaling.
 const CHECK_INTERVAL_MS: u64 = 3000;
 const RETRY_INTERVAL_MS: u64 = 30_000;
 
 impl RaftNode {
-    /// Runs during one term, for as long as it is polled.
+    /// Transfers the leadership if the disk is full. Runs during one term, for as long as it is polled.
     ///
     /// `has_handed_over` outlives the term, so that the leadership does not go round in circles if all disks fill at once.
     pub(super) async fn hand_over_when_disk_is_full(&self, has_handed_over: &mut bool) {
@@ -32,7 +32,7 @@ impl RaftNode {
         }
     }
 
-    /// `None` unless the other voters can commit without this one.
+    /// The member to transfer the leadership to. `None` unless the other voters can commit without this one.
     fn successor_with_disk_space(&self) -> Option<Member> {
         let view = self.view();
         let voters = Vec::from_iter(self.members().into_iter().filter(|member| member.voter));
@@ -41,9 +41,11 @@ impl RaftNode {
                 !node.is_unready() && node.manager_status.as_ref().is_some_and(|status| status.trouble.is_empty())
             })
         };
-        let others = Vec::from_iter(
+        let writable_voters = Vec::from_iter(
             voters.iter().filter(|it| it.raft_id != self.id && self.is_member_reachable(it.raft_id) && can_write(it)),
         );
-        self.most_up_to_date_member(others.iter().copied()).filter(|_| others.len() > voters.len() / 2).cloned()
+        self.most_up_to_date_member(writable_voters.iter().copied())
+            .filter(|_| writable_voters.len() > voters.len() / 2)
+            .cloned()
     }
 }

@@ -56,9 +56,9 @@ impl LeaderContact {
     }
 
     /// Whether `member` has sent that signal within `limit`.
-    pub(super) fn has_recent_signal(&self, sign: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
-        let at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(sign, member)).copied();
-        at.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
+    pub(super) fn has_recent_signal(&self, signal: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
+        let received_at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(signal, member)).copied();
+        received_at.is_some_and(|received_at| self.clock.instant().saturating_duration_since(received_at) < limit)
     }
 
     pub(super) fn time_since_contact(&self) -> Duration {
@@ -133,26 +133,26 @@ impl Elections {
 
     /// Drives heartbeats and elections until openraft stops.
     pub(super) async fn run_election_timer(self) {
-        while let Ok(pause) = self.heartbeat_or_start_election().await {
-            self.env.clock.sleep(pause).await;
+        while let Ok(delay) = self.heartbeat_or_start_election().await {
+            self.env.clock.sleep(delay).await;
         }
     }
 
     /// Sends a heartbeat or starts an election if due. Returns the time until the next check.
     async fn heartbeat_or_start_election(&self) -> Result<Duration, Fatal<RaftId>> {
-        let now = self.raft.metrics().borrow().clone();
-        let membership = now.membership_config.membership();
-        let others: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != now.id).collect();
-        if now.state == ServerState::Leader {
+        let raft_metrics = self.raft.metrics().borrow().clone();
+        let membership = raft_metrics.membership_config.membership();
+        let other_voters: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != raft_metrics.id).collect();
+        if raft_metrics.state == ServerState::Leader {
             if !*self.handing_over.borrow() {
                 self.raft.trigger().heartbeat().await?;
             }
             return Ok(self.timing.heartbeat_interval());
         }
-        if !membership.voter_ids().any(|id| id == now.id) {
+        if !membership.voter_ids().any(|id| id == raft_metrics.id) {
             return Ok(self.timing.heartbeat_interval());
         }
-        if others.is_empty() {
+        if other_voters.is_empty() {
             self.raft.trigger().elect().await?;
             return Ok(self.timing.heartbeat_interval());
         }
@@ -161,8 +161,8 @@ impl Elections {
             // Add jitter, so that the members do not all act at the same moment.
             return Ok(lease.saturating_sub(silence) + self.random_jitter());
         }
-        if self.should_start_election(&now, others).await {
-            tracing::info!(term = now.current_term + 1, "there is no leader: standing for election");
+        if self.should_start_election(&raft_metrics, other_voters).await {
+            tracing::info!(term = raft_metrics.current_term + 1, "there is no leader: standing for election");
             self.raft.trigger().elect().await?;
             return Ok(self.timing.heartbeat_interval() + self.random_jitter());
         }
@@ -170,10 +170,10 @@ impl Elections {
     }
 
     /// Whether the leader is gone or silent for long enough, and a majority would vote for this member.
-    async fn should_start_election(&self, now: &RaftMetrics<RaftId, Node>, others: BTreeSet<RaftId>) -> bool {
-        let membership = now.membership_config.membership();
+    async fn should_start_election(&self, metrics: &RaftMetrics<RaftId, Node>, other_voters: BTreeSet<RaftId>) -> bool {
+        let membership = metrics.membership_config.membership();
         let request = PreVote { last_log_id: self.log.last_log_id() };
-        let peers = others.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
+        let peers = other_voters.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
         let responses = join_all(peers.map(|(id, node)| {
             let mut network = self.network.clone();
             async move {
@@ -202,11 +202,12 @@ impl Elections {
         }
         // With no leader at all, an election has failed, so there is no reason to wait.
         let is_leader_gone =
-            now.current_leader.is_none_or(|leader| members_with(PreVoteResponse::Gone).any(|id| id == leader));
-        let silence = self.env.chance.within(1.0..1.3);
-        let patient = !is_leader_gone
-            && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(silence);
-        !patient && is_majority(membership, &members_with(PreVoteResponse::Yes).chain([now.id]).collect())
+            metrics.current_leader.is_none_or(|leader| members_with(PreVoteResponse::Gone).any(|id| id == leader));
+        let jitter_factor = self.env.chance.within(1.0..1.3);
+        let still_waits_for_leader = !is_leader_gone
+            && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(jitter_factor);
+        !still_waits_for_leader
+            && is_majority(membership, &members_with(PreVoteResponse::Yes).chain([metrics.id]).collect())
     }
 
     fn random_jitter(&self) -> Duration {

@@ -34,12 +34,12 @@ struct KeyRing {
 
 impl KeyRing {
     fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
-        let (parts, rest) = bytes.as_chunks::<KEY_BYTES>();
-        if parts.is_empty() || !rest.is_empty() {
+        let (chunks, remainder) = bytes.as_chunks::<KEY_BYTES>();
+        if chunks.is_empty() || !remainder.is_empty() {
             return Err(EncryptionError::Key);
         }
-        let key = |part: &[u8; KEY_BYTES]| UnboundKey::new(&AES_256_GCM, part).map(LessSafeKey::new);
-        let keys = parts.iter().map(key).collect::<Result<_, _>>().map_err(|_| EncryptionError::Key)?;
+        let to_key = |key_bytes: &[u8; KEY_BYTES]| UnboundKey::new(&AES_256_GCM, key_bytes).map(LessSafeKey::new);
+        let keys = chunks.iter().map(to_key).collect::<Result<_, _>>().map_err(|_| EncryptionError::Key)?;
         Ok(Self { bytes: bytes.to_vec(), keys })
     }
 }
@@ -122,8 +122,8 @@ impl DiskKey {
             .find_map(|key| {
                 let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
                 let mut body = body.to_vec();
-                let plain = key.open_in_place(nonce, Aad::from(context), &mut body).ok()?.len();
-                body.truncate(plain);
+                let plaintext_len = key.open_in_place(nonce, Aad::from(context), &mut body).ok()?.len();
+                body.truncate(plaintext_len);
                 Some(body)
             })
             .ok_or(EncryptionError::Open)

@@ -19,7 +19,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// Runs `work` outside the async threads, to completion even if the caller stops waiting.
     fn begin(&self, work: Work);
 
-    /// The same for short, latency-critical work, which runs in order and does not queue behind other blocking work.
+    /// Like `begin`, but for short, latency-critical work, which runs in order and does not queue behind other blocking work.
     fn begin_in_turn(&self, work: Work) {
         self.begin(work);
     }
@@ -125,12 +125,12 @@ impl FileSystem for SystemFiles {
     }
 
     fn begin_in_turn(&self, work: Work) {
-        let start = || {
+        let start_thread = || {
             WorkerThread::start("raft-log")
                 .inspect_err(|error| tracing::warn!(%error, "cannot start the raft log thread"))
                 .ok()
         };
-        match self.thread.get_or_init(start) {
+        match self.thread.get_or_init(start_thread) {
             Some(thread) => thread.submit(work),
             None => self.begin(work),
         }

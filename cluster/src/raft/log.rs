@@ -1,8 +1,8 @@
 //! Storage of the Raft log and vote: in memory, and on disk as one append-only file of encrypted records. When most
 //! records are of purged entries, the file is compacted into a copy.
 //!
-//! What one call writes is one [`super::record`]: it counts wholly or not at all. A crash can only have torn the last record:
-//! it is dropped. Any other damage was not done by a crash, and the file is refused.
+//! Each call writes one [`super::record`], which takes effect atomically. A crash can only tear the last record, which is then dropped. Any
+//! other damage cannot come from a crash, so the file is rejected.
 //!
 //! **A leader writes a transaction in parallel with its followers** (Ongaro, Consensus: Bridging Theory and Practice,
 //! 10.2.1). openraft replicates only what it believes to be on disk, so the write is reported complete early, and
@@ -197,20 +197,21 @@ impl Log {
     /// Makes the entries visible to readers and starts writing them.
     async fn append_unsynced(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
         self.finish_pending_write().await?;
-        self.tip.send_modify(|tip| tip.unsynced = entries.first().map(|entry| entry.log_id.index));
+        self.tip.send_modify(|progress| progress.unsynced = entries.first().map(|entry| entry.log_id.index));
         let record = Arc::new(Record::Append(entries));
-        let written = self.start_write(&record);
+        let attempt = self.start_write(&record);
         self.publish_record(&record);
-        *self.pending_write.lock().unwrap_or_else(PoisonError::into_inner) = Some(PendingWrite { record, written });
+        *self.pending_write.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(PendingWrite { record, written: attempt });
         Ok(())
     }
 
     /// Waits until everything visible to readers is on disk. A failure is permanent.
     async fn finish_pending_write(&self) -> Result<(), std::io::Error> {
         let pending = self.pending_write.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(PendingWrite { record, written }) = pending {
-            self.complete_write(&record, written).await?;
-            self.tip.send_modify(|tip| tip.unsynced = None);
+        if let Some(PendingWrite { record, written: attempt }) = pending {
+            self.complete_write(&record, attempt).await?;
+            self.tip.send_modify(|progress| progress.unsynced = None);
         }
         let unsynced = self.tip.borrow().unsynced;
         match unsynced {
@@ -230,16 +231,16 @@ impl Log {
     /// Starts one attempt to write the record. It completes even if the caller stops waiting.
     fn start_write(&self, record: &Arc<Record>) -> WriteAttempt {
         let (log, record) = (self.clone(), record.clone());
-        let put = move || {
-            let mut disk = log.lock_log_file();
-            disk.append(&record)?;
+        let write_record = move || {
+            let mut log_file = log.lock_log_file();
+            log_file.append(&record)?;
             log.publish_record(&record);
             // Preallocate space for the next records, which also detects a full disk early.
-            let _ = disk.reserve_space(0);
-            log.disk_space.record_free_space(&log.path, !disk.is_out_of_space());
+            let _ = log_file.reserve_space(0);
+            log.disk_space.record_free_space(&log.path, !log_file.is_out_of_space());
             Ok(())
         };
-        spawn_with_result_channel(put, |work| self.disk_space.files().begin_in_turn(work))
+        spawn_with_result_channel(write_record, |work| self.disk_space.files().begin_in_turn(work))
     }
 
     /// Waits for the `first` attempt, then retries while the disk is full.
@@ -316,11 +317,11 @@ impl Log {
             return None;
         }
         let mut bytes = 0;
-        let beyond = |entry: &&LogEntry| {
+        let exceeds_limit = |entry: &&LogEntry| {
             bytes += payload_size(entry);
             bytes > limit
         };
-        memory.entries.values().rev().find(beyond).map(|entry| entry.log_id.index)
+        memory.entries.values().rev().find(exceeds_limit).map(|entry| entry.log_id.index)
     }
 
     /// Waits until all writes have ended, so that another instance can open the file.
@@ -374,22 +375,22 @@ impl InMemoryLog {
     fn to_compacted_records(&self, limit: usize) -> Vec<Record> {
         let purge = self.purged.map(Record::Purge);
         let vote = self.vote.map(Record::Vote);
-        let mut parts: Vec<Vec<LogEntry>> = Vec::new();
-        let mut filled = 0;
+        let mut batches: Vec<Vec<LogEntry>> = Vec::new();
+        let mut batch_bytes = 0;
         for entry in self.entries.values() {
             let bytes = payload_size(entry);
-            match parts.last_mut() {
-                Some(part) if filled + bytes <= limit => {
-                    part.push(entry.clone());
-                    filled += bytes;
+            match batches.last_mut() {
+                Some(batch) if batch_bytes + bytes <= limit => {
+                    batch.push(entry.clone());
+                    batch_bytes += bytes;
                 }
                 _ => {
-                    parts.push(vec![entry.clone()]);
-                    filled = bytes;
+                    batches.push(vec![entry.clone()]);
+                    batch_bytes = bytes;
                 }
             }
         }
-        purge.into_iter().chain(vote).chain(parts.into_iter().map(Record::Append)).collect()
+        purge.into_iter().chain(vote).chain(batches.into_iter().map(Record::Append)).collect()
     }
 }
 
@@ -420,15 +421,15 @@ impl RaftLogReader<TypeConfig> for Log {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, Failure> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         let mut bytes = 0;
-        let mut chosen = Vec::new();
+        let mut batch = Vec::new();
         for (_, entry) in memory.entries.range(start..end) {
             bytes += payload_size(entry);
-            if !chosen.is_empty() && bytes > READ_BYTES_MAX {
+            if !batch.is_empty() && bytes > READ_BYTES_MAX {
                 break;
             }
-            chosen.push(entry.clone());
+            batch.push(entry.clone());
         }
-        Ok(chosen)
+        Ok(batch)
     }
 }
 
@@ -461,13 +462,13 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let written = match self.can_append_unsynced(&entries) {
+        let write_result = match self.can_append_unsynced(&entries) {
             true => self.append_unsynced(entries).await,
             false => self.write_and_publish_record(Record::Append(entries)).await,
         };
-        match written {
+        match write_result {
             Ok(()) => {
-                self.tip.send_modify(|tip| tip.appended = self.last_log_id());
+                self.tip.send_modify(|progress| progress.appended = self.last_log_id());
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -481,7 +482,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     /// openraft applies nothing before this returns. The commit index is not persisted: the leader sends it again.
     async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> Result<(), Failure> {
-        self.tip.send_modify(|tip| tip.accepted = committed);
+        self.tip.send_modify(|progress| progress.accepted = committed);
         if self.tip.borrow().has_synced(committed) {
             return Ok(());
         }
@@ -497,13 +498,13 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
         if let Some(snapshot) = &mut self.snapshot {
-            // openraft purges the log while it installs the leader's snapshot, and a crash in between would leave
-            // neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
+            // Wait until the snapshot is saved. openraft purges the log while it installs the leader's snapshot, and a crash in between
+            // would leave neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
             let closed = self.disk_space.wait_until_closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
-                saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
+                saved = snapshot.wait_for(|snapshot_log_id| *snapshot_log_id >= Some(log_id)) => drop(saved),
                 () = closed => {
                     let error = format!("cannot install the leader's snapshot: {}", self.disk_space.close_reason());
                     return Err(StorageIOError::write_logs(AnyError::error(error)).into());

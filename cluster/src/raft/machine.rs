@@ -32,7 +32,7 @@ pub(super) struct StateMachine {
     file: Arc<SnapshotFile>,
     disk_space: DiskSpace,
     agreed: AgreedSchemaVersion,
-    /// The ID of the member that owns it.
+    /// The ID of the Raft member that owns this state machine.
     member: Option<RaftId>,
 }
 
@@ -87,8 +87,8 @@ impl StateMachine {
         .await;
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
-        let older = snapshots_to_keep(&self.views.borrow());
-        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), older);
+        let keep_count = snapshots_to_keep(&self.views.borrow());
+        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), keep_count);
         self.disk_space
             .retry_write_while_disk_full(self.file.path(), write)
             .await
@@ -145,7 +145,7 @@ pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]
 /// The view in the snapshot at `path`.
 ///
 /// # Errors
-/// If a newer release has written it.
+/// If a newer release wrote the snapshot.
 pub(super) fn view_from_snapshot(stored: &StoredSnapshot, path: &Path) -> Result<View, RaftError> {
     let snapshot = decode_rejecting_unknown_fields(&stored.data);
     snapshot
@@ -156,7 +156,7 @@ pub(super) fn view_from_snapshot(stored: &StoredSnapshot, path: &Path) -> Result
 /// Applies one entry. An entry that conflicts with the view changes nothing.
 ///
 /// # Errors
-/// If a newer release has written it. The view is as before.
+/// If a newer release wrote the entry. The view is then unchanged.
 pub(super) fn apply_entry(view: &mut View, entry: &Entry<TypeConfig>) -> Result<Outcome, UnknownFieldsError> {
     apply_transaction(view, entry.log_id.index, decode_transaction(entry)?.as_ref())
 }
@@ -208,8 +208,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // entry.
                 tokio::task::yield_now().await;
             }
-            let applied =
-                decode_transaction(&entry).and_then(|read| self.apply_transaction(entry.log_id.index, read.as_ref()));
+            let applied = decode_transaction(&entry)
+                .and_then(|transaction| self.apply_transaction(entry.log_id.index, transaction.as_ref()));
             outcomes.push(applied.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
@@ -265,19 +265,19 @@ pub(super) struct ViewSnapshotBuilder {
 
 impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
-        let at = self.applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
+        let position = self.applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            snapshot_id: format!("{at}-{}", SystemRng.id()),
+            snapshot_id: format!("{position}-{}", SystemRng.id()),
         };
         let view = self.view.clone();
         let data =
             files::run_blocking(self.disk_space.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
         let stored = StoredSnapshot { meta, data: Arc::new(data) };
-        let older = snapshots_to_keep(&self.view);
-        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), older);
+        let keep_count = snapshots_to_keep(&self.view);
+        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), keep_count);
         self.disk_space
             .write_in_background(self.file.path(), write)
             .await
@@ -291,7 +291,7 @@ fn snapshots_to_keep(view: &View) -> u64 {
     view.cluster().map_or(0, |cluster| cluster.spec.max_snapshots)
 }
 
-/// One attempt, outside of the async threads.
+/// Makes one attempt to save a snapshot, on a blocking thread.
 async fn save_snapshot(
     file: Arc<SnapshotFile>,
     disk_space: &DiskSpace,

@@ -38,7 +38,7 @@ pub(crate) enum MembershipError {
     /// The new manager cannot be reached.
     #[error("could not connect to prospective new cluster member using its advertised address {addr}: {reason}")]
     Unreachable {
-        /// The address that it gave.
+        /// The address that the new manager advertised.
         addr: String,
         /// Why the connection failed.
         reason: String,
@@ -106,21 +106,21 @@ impl RaftNode {
         if level < self.level() {
             return Err(MembershipError::Outdated);
         }
-        let removed = self.view().cluster().is_some_and(|cluster| cluster.removed_raft_ids.contains(&raft_id));
-        if raft_id == 0 || removed {
+        let was_removed = self.view().cluster().is_some_and(|cluster| cluster.removed_raft_ids.contains(&raft_id));
+        if raft_id == 0 || was_removed {
             return Err(MembershipError::Removed);
         }
         self.probe_manager(&node.addr).await?;
         self.reject_non_member_with_log(raft_id, &node.addr).await?;
-        let stale: Vec<Member> =
+        let stale_members: Vec<Member> =
             self.members().into_iter().filter(|m| m.node_id == node.node_id && m.raft_id != raft_id).collect();
-        for member in stale {
+        for member in stale_members {
             self.remove_raft_member(member.raft_id).await?;
         }
         let existing = self.members().into_iter().find(|m| m.raft_id == raft_id);
-        if let Some(before) = existing.as_ref().filter(|member| member.addr != node.addr) {
-            self.reject_cloned_member(before, &node.addr).await?;
-            // It has moved. Messages name their intended member, so one member is never mistaken for another.
+        if let Some(moved_member) = existing.as_ref().filter(|member| member.addr != node.addr) {
+            self.reject_cloned_member(moved_member, &node.addr).await?;
+            // The member has a new address. Raft messages name their intended member, so one member is never mistaken for another.
             self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
         // Skip this for a learner that retries: on every membership change, openraft restarts the snapshot transfer.
@@ -153,10 +153,10 @@ impl RaftNode {
     /// Completes a membership change that a previous leader left unfinished.
     ///
     /// # Errors
-    /// Why it could not be completed.
+    /// If the pending membership change could not be completed.
     pub(crate) async fn finish_joint_config(&self) -> Result<(), MembershipError> {
-        let joint = self.raft.metrics().borrow().membership_config.membership().get_joint_config().len() > 1;
-        if joint {
+        let is_joint = self.raft.metrics().borrow().membership_config.membership().get_joint_config().len() > 1;
+        if is_joint {
             let _one_at_a_time = self.changing.lock().await;
             self.commit_membership_change(ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
         }
@@ -166,7 +166,7 @@ impl RaftNode {
     /// Raises the schema level to the highest that every manager has recently reported. No manager is added meanwhile.
     ///
     /// # Errors
-    /// If it could not be committed.
+    /// If the new schema level could not be committed.
     pub(crate) async fn raise_schema_version(&self) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         let level_of = |id| match id == self.id {
@@ -210,13 +210,14 @@ impl RaftNode {
     /// If no voter can take over, or the transfer times out.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
         // A member that lacks entries gets no votes, and the lease does not expire while entries are in flight.
-        let (last, wait) =
+        let (last_index, wait) =
             (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request_timeout())));
-        let committed = wait.applied_index_at_least(last, "another voter has the log").await;
+        let committed = wait.applied_index_at_least(last_index, "another voter has the log").await;
         committed.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
         let members = self.members();
-        let others = members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_member_reachable(m.raft_id));
-        self.transfer_leadership_to(self.most_up_to_date_member(others).ok_or(MembershipError::Last)?).await
+        let candidates =
+            members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_member_reachable(m.raft_id));
+        self.transfer_leadership_to(self.most_up_to_date_member(candidates).ok_or(MembershipError::Last)?).await
     }
 
     /// The candidate that has replicated the most of this leader's log.
@@ -229,25 +230,25 @@ impl RaftNode {
     pub(super) async fn transfer_leadership_to(&self, successor: &Member) -> Result<(), MembershipError> {
         let _silence = HandoverGuard::new(self);
         let timing = self.settings.timing;
-        let unreachable = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
+        let unreachable_error = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
         self.settings.env.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
         // If this member's port refuses connections, the others have already held an election.
         if !self.elections.other_member_is_leader().await {
             let channel =
-                self.settings.peers.channel(&successor.addr).map_err(|error| unreachable(error.to_string()))?;
+                self.settings.peers.channel(&successor.addr).map_err(|error| unreachable_error(error.to_string()))?;
             let mut request = Request::new(TakeOverRequest {});
             request.set_timeout(timing.request_timeout());
             RaftMembershipClient::new(channel)
                 .take_over(request)
                 .await
-                .map_err(|status| unreachable(status.message().to_owned()))?;
+                .map_err(|status| unreachable_error(status.message().to_owned()))?;
         }
         let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
-        let followed =
+        let new_leader_elected =
             wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
         // Cancel safe: one arm only waits, and the other only polls.
         tokio::select! {
-            followed = followed => followed.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
+            new_leader_elected = new_leader_elected => new_leader_elected.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
             error = self.wait_for_successor() => Err(error),
         }
     }
@@ -304,28 +305,28 @@ impl RaftNode {
     async fn wait_for_catch_up(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let target = self.raft.metrics().borrow().last_log_index.unwrap_or(0);
         let wait = self.raft.wait(Some(self.settings.timing.manager_catch_up_timeout()));
-        let waited = wait.metrics(
+        let caught_up = wait.metrics(
             |metrics| {
                 let matched = metrics.replication.as_ref().and_then(|r| r.get(&raft_id)).copied().flatten();
                 matched.is_some_and(|log_id| log_id.index >= target) || metrics.replication.is_none()
             },
             "the new member has caught up",
         );
-        let metrics = waited.await.map_err(|error| MembershipError::Timeout(error.to_string()))?;
+        let metrics = caught_up.await.map_err(|error| MembershipError::Timeout(error.to_string()))?;
         if metrics.replication.is_none() { Err(MembershipError::NotLeader) } else { Ok(()) }
     }
 
     /// Sends the new manager an unprivileged request, to detect a wrong address before it counts towards the quorum.
     async fn probe_manager(&self, addr: &str) -> Result<(), MembershipError> {
-        let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
-        let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
+        let unreachable_error = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
+        let channel = self.settings.peers.channel(addr).map_err(|error| unreachable_error(error.to_string()))?;
         let mut request = Request::new(GetRootCaRequest {});
         request.set_timeout(self.settings.timing.connect_timeout());
         match CaClient::new(channel).get_root_ca(request).await {
             Ok(_) => Ok(()),
             Err(status) => {
                 self.settings.peers.drop_connections_to(addr);
-                Err(unreachable(crate::transport::describe_status(&status)))
+                Err(unreachable_error(crate::transport::describe_status(&status)))
             }
         }
     }
@@ -333,16 +334,16 @@ impl RaftNode {
     /// Rejects a clone of a member's host, which believes that it has moved to `addr` and would replace the running
     /// member.
     async fn reject_cloned_member(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
-        let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
+        let known_node = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
         let is_duplicate = match member.raft_id == self.id {
             true => addr != self.settings.addr,
-            false => self.elections.is_member_reachable_at(member.raft_id, &before).await,
+            false => self.elections.is_member_reachable_at(member.raft_id, &known_node).await,
         };
-        if is_duplicate { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
+        if is_duplicate { Err(MembershipError::Twice(known_node.addr)) } else { Ok(()) }
     }
 
-    /// Rejects a non-member that has log entries. They may predate the swarm's recreation from a state too old to list
-    /// its ID as removed, and Raft would take them for its own.
+    /// Rejects a non-member that has log entries. They may date from before the swarm was recreated from a state too old to list this Raft
+    /// ID as removed, and Raft would mistake them for entries of the current log.
     async fn reject_non_member_with_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
         let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
         if is_member() || !self.peer_has_log_entries(addr).await? {
@@ -356,8 +357,8 @@ impl RaftNode {
 
     /// Whether the manager at `addr` has anything in its log.
     async fn peer_has_log_entries(&self, addr: &str) -> Result<bool, MembershipError> {
-        let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
-        let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
+        let unreachable_error = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
+        let channel = self.settings.peers.channel(addr).map_err(|error| unreachable_error(error.to_string()))?;
         let mut request = Request::new(PositionRequest {});
         request.set_timeout(self.settings.timing.connect_timeout());
         match RaftMembershipClient::new(channel).position(request).await {
@@ -366,7 +367,7 @@ impl RaftNode {
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
             // An earlier release does not implement this call.
             Err(status) if status.code() == Code::Unimplemented => Ok(false),
-            Err(status) => Err(unreachable(crate::transport::describe_status(&status))),
+            Err(status) => Err(unreachable_error(crate::transport::describe_status(&status))),
         }
     }
 
@@ -470,13 +471,13 @@ impl RaftMembership for MembershipService {
         // The change continues if the caller disconnects, so that it is not left half done.
         let raft = self.raft.clone();
         #[expect(clippy::disallowed_methods, reason = "awaited here; goes on when the caller hangs up")]
-        let added = tokio::spawn(async move {
+        let add_task = tokio::spawn(async move {
             let node_id = node.node_id.clone();
             raft.add_member_with_schema_version(request.raft_id, node, request.level).await?;
             raft.store_manager_error(&node_id, &request.trouble).await
         })
         .await;
-        added.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
+        add_task.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
         let members = self.raft.members().into_iter();
         let members = members.map(|m| RaftMember { raft_id: m.raft_id, node_id: m.node_id, addr: m.addr }).collect();
         let cluster_id = view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
@@ -495,8 +496,8 @@ impl RaftMembership for MembershipService {
         tracing::info!(node = %caller.node_id, "a manager leaves");
         let raft = self.raft.clone();
         #[expect(clippy::disallowed_methods, reason = "awaited here; goes on when the caller hangs up")]
-        let removed = tokio::spawn(async move { raft.remove_node(&request.node_id).await }).await;
-        removed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
+        let removal_result = tokio::spawn(async move { raft.remove_node(&request.node_id).await }).await;
+        removal_result.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(LeaveRaftResponse {}))
     }
 
@@ -507,8 +508,8 @@ impl RaftMembership for MembershipService {
     }
 
     async fn reach(&self, request: Request<ReachRequest>) -> Result<Response<ReachResponse>, Status> {
-        let requested = request.into_inner().raft_ids;
-        Ok(Response::new(ReachResponse { raft_ids: self.raft.probe_members(&requested).await }))
+        let requested_ids = request.into_inner().raft_ids;
+        Ok(Response::new(ReachResponse { raft_ids: self.raft.probe_members(&requested_ids).await }))
     }
 
     async fn position(&self, _request: Request<PositionRequest>) -> Result<Response<PositionResponse>, Status> {

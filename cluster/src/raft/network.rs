@@ -51,13 +51,13 @@ pub(super) struct PeerLiveness {
 #[derive(Debug, Default)]
 struct PeerStatus {
     last_response: Option<Instant>,
-    /// The state schema version that it last reported.
+    /// The state schema version that the peer last reported.
     level: u32,
-    /// The time scale that it last reported.
+    /// The time scale that the peer last reported, in percent.
     limits_percent: u64,
     /// The last call got no response. Only changes of this are logged.
     silent: bool,
-    /// When and why it last refused a call, unless it has responded since.
+    /// When and why the peer last rejected a call, unless it has responded since.
     refusal: Option<(Instant, String)>,
 }
 
@@ -94,8 +94,8 @@ impl PeerLiveness {
 
     /// Whether a member reports for the first time a time scale that differs from this member's.
     fn is_new_time_scale_mismatch(&self, member: RaftId, percent: u64) -> bool {
-        let before = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
-        percent != before && percent != 0 && percent != self.timing.scale_percent()
+        let previous_percent = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
+        percent != previous_percent && percent != 0 && percent != self.timing.scale_percent()
     }
 
     fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
@@ -171,7 +171,7 @@ pub(super) struct Connection {
     delivery: Option<InFlightAppend>,
     /// The last message carried entries, and the member accepted them.
     has_delivered: bool,
-    /// A quorum had those entries before this member did.
+    /// Whether a quorum had the last delivered entries before this member did.
     is_spare: bool,
     /// The last log entry that the member has acknowledged.
     confirmed: Option<LogId<RaftId>>,
@@ -179,8 +179,8 @@ pub(super) struct Connection {
 
 type AppendResult = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>>;
 
-/// Entries in flight. openraft allows them one heartbeat interval and then retries; restarted each time, they would
-/// never cross a slow link.
+/// An append request that is in flight. openraft retries a request after one heartbeat interval. If each retry restarted the transfer, the
+/// entries would never cross a slow link.
 #[derive(Debug, Clone)]
 struct InFlightAppend {
     after: Option<LogId<RaftId>>,
@@ -227,8 +227,11 @@ impl PeerClient {
 
     async fn send_raw_request(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
         let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
-        let mut client =
-            self.grpc_client(if let Method::Append(lane) = method { lane } else { ConnectionKind::Calls })?;
+        let mut client = self.grpc_client(if let Method::Append(connection_kind) = method {
+            connection_kind
+        } else {
+            ConnectionKind::Calls
+        })?;
         let call = async {
             match method {
                 Method::Append(_) => client.append_entries(request).await,
@@ -256,9 +259,14 @@ impl PeerClient {
     }
 
     /// Sends the message without its entries, as a heartbeat.
-    async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: ConnectionKind) -> AppendResult {
-        let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
-        self.send_rpc(Method::Append(lane), &empty, self.liveness.timing.follower_response_timeout()).await
+    async fn send_heartbeat(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        connection_kind: ConnectionKind,
+    ) -> AppendResult {
+        let heartbeat = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
+        self.send_rpc(Method::Append(connection_kind), &heartbeat, self.liveness.timing.follower_response_timeout())
+            .await
     }
 
     /// Sends a heartbeat after a delay: openraft sends none while entries are in flight.
@@ -351,8 +359,13 @@ impl Connection {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
         }
-        let next = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
-        self.line.liveness.clock.timeout(COMMIT_PIGGYBACK_DELAY, next).await.is_ok_and(|next| next.is_ok())
+        let next_entry = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
+        self.line
+            .liveness
+            .clock
+            .timeout(COMMIT_PIGGYBACK_DELAY, next_entry)
+            .await
+            .is_ok_and(|next_entry| next_entry.is_ok())
     }
 
     /// Asks whether the member would vote for this node.

@@ -142,13 +142,14 @@ impl RaftNode {
         let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.env)?;
         let clock = settings.env.clock.clone();
         let disk_space = DiskSpace::new(files.clone(), clock.clone());
-        let agreed = AgreedSchemaVersion::default();
-        let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed.clone())?;
+        let agreed_version = AgreedSchemaVersion::default();
+        let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed_version.clone())?;
         let pristine = log.was_never_written();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
-        let mut state_machine = StateMachine::new(snapshot, &path, disk_space.clone(), agreed)?.with_member_id(id);
+        let mut state_machine =
+            StateMachine::new(snapshot, &path, disk_space.clone(), agreed_version)?.with_member_id(id);
         force_reelection(id, log.clone(), &mut state_machine).await?;
         let (views, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
         let liveness = PeerLiveness::new(clock.clone(), settings.timing);
@@ -158,7 +159,7 @@ impl RaftNode {
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
         let (sender, leadership) = watch::channel(Leadership::default());
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
-        let observer = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
+        let leadership_task = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let snapshots = tokio::spawn(run_snapshot_loop(
             raft.clone(),
@@ -179,7 +180,7 @@ impl RaftNode {
             env: settings.env.clone(),
         };
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
-        let elector = tokio::spawn(elections.clone().run_election_timer());
+        let election_task = tokio::spawn(elections.clone().run_election_timer());
         Ok(Arc::new(Self {
             raft,
             id,
@@ -196,7 +197,7 @@ impl RaftNode {
             views,
             leadership,
             elections,
-            helpers: [observer, snapshots, elector],
+            helpers: [leadership_task, snapshots, election_task],
         }))
     }
 
@@ -213,7 +214,7 @@ impl RaftNode {
     /// Rewrites all files, encrypted with the node's newest key. Blocking.
     ///
     /// # Errors
-    /// If one cannot be written: the older keys are still needed then.
+    /// If a file cannot be written. The older keys are then still needed.
     pub(crate) fn reencrypt(&self) -> Result<(), RaftError> {
         self.log.reencrypt()?;
         self.snapshots.reencrypt()
@@ -277,10 +278,10 @@ impl RaftNode {
     /// The leader, if it is this member with a quorum, or has been heard within its lease. [`Leadership::leader`] of a follower
     /// never expires.
     pub(crate) fn live_leader(&self) -> Option<Member> {
-        let now = self.leadership.borrow();
-        let is_live =
-            now.leading || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
-        now.leader.clone().filter(|_| is_live)
+        let current = self.leadership.borrow();
+        let is_live = current.leading
+            || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
+        current.leader.clone().filter(|_| is_live)
     }
 
     /// Returns when [`Store::view`] shows everything that was committed before the call, and this member still leads.
@@ -291,7 +292,7 @@ impl RaftNode {
         self.wait_for_leadership_transfer().await?;
         let confirm = async {
             loop {
-                let refused = match self.raft.ensure_linearizable().await {
+                let rejection = match self.raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
                     // Retry: a follower with a busy disk or CPU may respond next time.
                     Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => None,
@@ -300,8 +301,8 @@ impl RaftNode {
                     }
                     Err(CoreError::Fatal(error)) => Some(ProposeError::Stopped(error.to_string())),
                 };
-                if let Some(refused) = refused {
-                    return Err(refused);
+                if let Some(rejection) = rejection {
+                    return Err(rejection);
                 }
                 self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
@@ -321,13 +322,13 @@ impl RaftNode {
 
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
     pub(crate) async fn wait_for_voters(&self) {
-        let met = async {
+        let all_responded = async {
             while self.members().iter().any(|member| member.voter && !self.is_member_reachable(member.raft_id)) {
                 self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
         // A voter that is silent this long counts as unreachable.
-        let _ = self.with_timeout(self.settings.timing.follower_response_timeout() * 2, met).await;
+        let _ = self.with_timeout(self.settings.timing.follower_response_timeout() * 2, all_responded).await;
     }
 
     /// Runs `work` with a timeout of `limit`.
@@ -374,8 +375,9 @@ impl RaftNode {
     /// The error message for users while Raft has stopped here or is blocked on its disk, and so cannot learn of a new
     /// leader.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
-        let failed = self.leadership.borrow().failed.clone();
-        let reason = failed.or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))?;
+        let raft_failure = self.leadership.borrow().failed.clone();
+        let reason =
+            raft_failure.or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))?;
         Some(format!(
             "The manager at {} does not work: {reason}. Fix that, or use another manager. A change that was under \
              way may still be made.",
@@ -406,14 +408,14 @@ impl RaftNode {
         outcome.inspect(|_| metrics.record_commit_latency(clock.instant().saturating_duration_since(proposal.started)))
     }
 
-    /// Takes the same transaction if it timed out in this term. A duplicate behind it would take even longer and delay
-    /// all others.
+    /// Takes the pending proposal of the same transaction if it timed out in this term. Submitting a duplicate behind it would take even
+    /// longer and delay all other writes.
     fn take_timed_out_proposal(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
         let mut timed_out = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
-        timed_out.retain(|earlier| earlier.term == term);
-        let index = timed_out.iter_mut().position(|earlier| {
-            earlier.transaction.time_ns = transaction.time_ns;
-            earlier.transaction == *transaction
+        timed_out.retain(|proposal| proposal.term == term);
+        let index = timed_out.iter_mut().position(|proposal| {
+            proposal.transaction.time_ns = transaction.time_ns;
+            proposal.transaction == *transaction
         })?;
         Some(timed_out.remove(index))
     }
@@ -426,7 +428,7 @@ impl RaftNode {
             Err(error) if disk_full::is_disk_full(&error) => {
                 Err(ProposeError::Full(disk_full::disk_full_message(&self.settings.dir.join("log"))))
             }
-            // The append decides: it succeeds, or it stops Raft, so that a manager with a working disk takes over.
+            // Try the append anyway. It either succeeds or stops Raft, so that a manager with a working disk takes over.
             Err(error) => {
                 tracing::warn!(%error, "cannot preallocate space for the raft log");
                 Ok(())
@@ -470,20 +472,23 @@ impl Store for RaftNode {
         }
         let term = self.leadership.borrow().term;
         transaction.time_ns = self.settings.env.clock.now_ns();
-        if let Some(earlier) = self.take_timed_out_proposal(term, &transaction) {
-            return self.await_proposal(earlier).await;
+        if let Some(pending_proposal) = self.take_timed_out_proposal(term, &transaction) {
+            return self.await_proposal(pending_proposal).await;
         }
         let encoded = transaction.encode_to_vec();
         if encoded.len() > TRANSACTION_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
         // Reserve space for all in-flight proposals. The empty proposal with which a leader starts is always allowed.
-        let submitted = InFlightBytes::new(&self.submitted, encoded.len());
+        let in_flight_guard = InFlightBytes::new(&self.submitted, encoded.len());
         if !is_empty {
             // If the disk hangs, let Raft block on it too, so that another leader is elected.
-            self.with_timeout(self.settings.timing.proposal_timeout(), self.reserve_log_space(submitted.together))
-                .await
-                .unwrap_or(Ok(()))?;
+            self.with_timeout(
+                self.settings.timing.proposal_timeout(),
+                self.reserve_log_space(in_flight_guard.together),
+            )
+            .await
+            .unwrap_or(Ok(()))?;
         }
         let written = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded.into())));
         let proposal = Proposal { term, transaction, started: self.settings.env.clock.instant(), written };
@@ -493,9 +498,9 @@ impl Store for RaftNode {
 
 async fn commit_transaction(raft: Raft<TypeConfig>, transaction: Transaction) -> Result<u64, ProposeError> {
     match raft.client_write(transaction).await {
-        Ok(written) => match written.data.refused {
-            Some(refused) => Err(refused.into()),
-            None => Ok(written.data.version),
+        Ok(response) => match response.data.refused {
+            Some(apply_error) => Err(apply_error.into()),
+            None => Ok(response.data.version),
         },
         Err(CoreError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
@@ -536,25 +541,25 @@ impl Drop for InFlightBytes {
 /// indexes, and followers mistake the new entries for those they have. So it must be re-elected, unless it is the only
 /// member.
 async fn force_reelection(id: RaftId, mut log: Log, state_machine: &mut StateMachine) -> Result<(), RaftError> {
-    let stored = StorageHelper::<TypeConfig, _, _>::new(&mut log, state_machine).get_membership().await;
-    let stored = stored.map_err(|error| RaftError::Core(error.to_string()))?;
-    if stored.effective().nodes().any(|(member, _)| *member != id) {
+    let stored_membership = StorageHelper::<TypeConfig, _, _>::new(&mut log, state_machine).get_membership().await;
+    let stored_membership = stored_membership.map_err(|error| RaftError::Core(error.to_string()))?;
+    if stored_membership.effective().nodes().any(|(member, _)| *member != id) {
         log.clear_own_leadership(id);
     }
     Ok(())
 }
 
 fn openraft_config(settings: &RaftSettings) -> Result<Config, RaftError> {
-    let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let timing = settings.timing;
     let config = Config {
         cluster_name: "skep".into(),
         // These openraft settings serve only as response timeouts: skep runs heartbeats and elections itself.
-        heartbeat_interval: ms(timing.follower_response_timeout()),
-        election_timeout_min: ms(timing.leader_lease_duration()) - 1,
-        election_timeout_max: ms(timing.leader_lease_duration()),
+        heartbeat_interval: to_millis(timing.follower_response_timeout()),
+        election_timeout_min: to_millis(timing.leader_lease_duration()) - 1,
+        election_timeout_max: to_millis(timing.leader_lease_duration()),
         enable_elect: false,
-        install_snapshot_timeout: ms(timing.request_timeout()),
+        install_snapshot_timeout: to_millis(timing.request_timeout()),
         snapshot_policy: SnapshotPolicy::Never,
         replication_lag_threshold: settings.snapshot_interval.saturating_add(ENTRIES_KEPT),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
@@ -607,24 +612,24 @@ async fn track_leadership(
     timing: Timing,
     clock: Arc<dyn Clock>,
 ) {
-    let (mut leader_since, mut reported) = (None, clock.instant());
+    let (mut leader_since, mut reported_at) = (None, clock.instant());
     loop {
         let mut observed = metrics.borrow_and_update().clone();
         // openraft publishes no metrics while it waits for the disk, so add the age of the last report.
-        let age = clock.instant().saturating_duration_since(reported);
+        let age = clock.instant().saturating_duration_since(reported_at);
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         observed.millis_since_quorum_ack = observed.millis_since_quorum_ack.map(|ms| ms.saturating_add(age));
-        let next = leadership(&observed, &mut leader_since, timing, clock.instant());
+        let new_leadership = leadership(&observed, &mut leader_since, timing, clock.instant());
         sender.send_if_modified(|current| {
-            let changed = *current != next;
-            *current = next;
+            let changed = *current != new_leadership;
+            *current = new_leadership;
             changed
         });
         clock.sleep(METRICS_MIN_INTERVAL).await;
         // Cancel safe: both arms only wait.
         tokio::select! {
             changed = metrics.changed() => match changed {
-                Ok(()) => reported = clock.instant(),
+                Ok(()) => reported_at = clock.instant(),
                 Err(_) => return,
             },
             () = clock.sleep(timing.scaled_millis(500)) => {}
@@ -638,33 +643,35 @@ async fn run_snapshot_loop(
     raft: Raft<TypeConfig>,
     log: Log,
     views: watch::Receiver<Arc<View>>,
-    unset: u64,
+    default_interval: u64,
     clock: Arc<dyn Clock>,
 ) {
     let mut metrics = raft.metrics();
-    let (mut cut, mut requested) = (0, None);
+    let (mut purged_index, mut triggered_at_snapshot) = (0, None);
     while metrics.changed().await.is_ok() {
         let (applied, snapshot) = {
-            let now = metrics.borrow_and_update();
+            let current = metrics.borrow_and_update();
             let index = |id: Option<openraft::LogId<RaftId>>| id.map_or(0, |id| id.index);
-            (index(now.last_applied), index(now.snapshot))
+            (index(current.last_applied), index(current.snapshot))
         };
         let lag = applied.saturating_sub(snapshot);
         let is_large =
             log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot) > LOG_BYTES_MAX / 2;
-        let is_due = lag >= snapshot_interval(&views.borrow(), unset) || is_large;
+        let is_due = lag >= snapshot_interval(&views.borrow(), default_interval) || is_large;
         // Trigger only once: every trigger makes Raft publish metrics, and a full disk may delay the snapshot for a long time.
-        if is_due && requested != Some(snapshot) {
-            requested = Some(snapshot);
+        if is_due && triggered_at_snapshot != Some(snapshot) {
+            triggered_at_snapshot = Some(snapshot);
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "cannot trigger a raft snapshot");
             }
         }
-        if let Some(upto) =
-            log.purge_index_for_size(LOG_BYTES_KEPT).map(|upto| upto.min(snapshot)).filter(|upto| *upto > cut)
+        if let Some(purge_index) = log
+            .purge_index_for_size(LOG_BYTES_KEPT)
+            .map(|purge_index| purge_index.min(snapshot))
+            .filter(|purge_index| *purge_index > purged_index)
         {
-            cut = upto;
-            if let Err(error) = raft.trigger().purge_log(upto).await {
+            purged_index = purge_index;
+            if let Err(error) = raft.trigger().purge_log(purge_index).await {
                 tracing::warn!(%error, "cannot purge the raft log entries that the snapshot covers");
             }
         }
@@ -672,9 +679,9 @@ async fn run_snapshot_loop(
     }
 }
 
-fn snapshot_interval(view: &View, unset: u64) -> u64 {
-    let set = view.cluster().map_or(0, |cluster| cluster.spec.snapshot_interval);
-    if set == 0 { unset } else { set }
+fn snapshot_interval(view: &View, default_interval: u64) -> u64 {
+    let configured = view.cluster().map_or(0, |cluster| cluster.spec.snapshot_interval);
+    if configured == 0 { default_interval } else { configured }
 }
 
 fn leadership(
@@ -689,9 +696,9 @@ fn leadership(
         *leader_since = None;
     }
     let is_sole_voter = metrics.membership_config.membership().voter_ids().count() == 1;
-    let lost = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
+    let quorum_timeout_ms = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
     let has_quorum_ack = match metrics.millis_since_quorum_ack {
-        Some(ms) => ms < lost,
+        Some(ms) => ms < quorum_timeout_ms,
         None => now.saturating_duration_since(since) < timing.quorum_loss_timeout(),
     };
     let leading = is_leader && (is_sole_voter || has_quorum_ack);

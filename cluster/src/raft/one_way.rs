@@ -44,11 +44,11 @@ impl RaftNode {
 
     /// Explains a missing leader if this manager has an address that the others do not know yet.
     pub(crate) fn moved_address_message(&self) -> Option<String> {
-        let (members, new) = (self.members(), &self.settings.addr);
-        let old = &members.iter().find(|member| member.raft_id == self.id())?.addr;
-        (old != new && members.len() > 1).then(|| {
+        let (members, new_addr) = (self.members(), &self.settings.addr);
+        let old_addr = &members.iter().find(|member| member.raft_id == self.id())?.addr;
+        (old_addr != new_addr && members.len() > 1).then(|| {
             format!(
-                "This manager has moved from {old} to {new}. If the others have moved too, they are not lost: give {} of \
+                "This manager has moved from {old_addr} to {new_addr}. If the others have moved too, they are not lost: give {} of \
                  the {} managers the old address back until \"skep node ls\" shows all as reachable.",
                 members.len() / 2,
                 members.len()

@@ -66,15 +66,18 @@ impl ReachabilityMonitor {
     /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
     /// connect to this manager, and now can connect to it or to its successor.
     pub(crate) async fn check_leader_reachability(&self) -> bool {
-        let mut until = self.until.lock().await;
-        if self.raft.is_leader() && until.rest <= Some(self.now()) && self.hand_over_if_unreachable(&mut until).await {
-            until.heartbeat_grace = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
+        let mut deadlines = self.until.lock().await;
+        if self.raft.is_leader()
+            && deadlines.rest <= Some(self.now())
+            && self.hand_over_if_unreachable(&mut deadlines).await
+        {
+            deadlines.heartbeat_grace = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
         }
-        !self.raft.is_leader() || until.heartbeat_grace > Some(self.now())
+        !self.raft.is_leader() || deadlines.heartbeat_grace > Some(self.now())
     }
 
     /// Returns whether the port was blocked and has since opened, or a leadership transfer was attempted.
-    async fn hand_over_if_unreachable(&self, until: &mut Deadlines) -> bool {
+    async fn hand_over_if_unreachable(&self, deadlines: &mut Deadlines) -> bool {
         let (raft, local_id) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
         let Some(witness) = self.find_voter_unable_to_connect(&voters).await else { return false };
@@ -82,14 +85,14 @@ impl ReachabilityMonitor {
         let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
         let queries: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
         let responses = join_all(queries).await;
-        let reached: ReachabilityMap =
+        let reachability: ReachabilityMap =
             ids.iter().zip(responses).filter_map(|(id, response)| Some((*id, response?))).collect();
-        if !raft.is_leader() || !is_unreachable_by_majority(local_id, ids.len(), &reached) {
-            return can_reach(&reached, witness, local_id);
+        if !raft.is_leader() || !is_unreachable_by_majority(local_id, ids.len(), &reachability) {
+            return can_reach(&reachability, witness, local_id);
         }
-        until.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
+        deadlines.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
         let successor = raft.most_up_to_date_member(
-            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, local_id, ids.len(), &reached)),
+            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, local_id, ids.len(), &reachability)),
         );
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
@@ -116,9 +119,9 @@ impl ReachabilityMonitor {
                 && self
                     .raft
                     .has_member_responded_within(voter.raft_id, self.raft.settings.timing.follower_response_timeout())
-                && let Some(reached) = self.query_reachability(voter, &[local_id]).await
+                && let Some(reachable_ids) = self.query_reachability(voter, &[local_id]).await
             {
-                return reached.is_empty().then_some(voter.raft_id);
+                return reachable_ids.is_empty().then_some(voter.raft_id);
             }
         }
         None
@@ -183,11 +186,13 @@ fn is_unreachable_by_majority(leader: RaftId, voters: usize, reached: &Reachabil
     reached.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voters
 }
 
-/// The leader must also have reached the successor: a leader merely too busy to accept connections in time cannot open
-/// any either.
-fn is_eligible_successor(id: RaftId, leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
-    let in_touch = reached.keys().filter(|other| can_reach(reached, id, **other) && can_reach(reached, **other, id));
-    can_reach(reached, leader, id) && in_touch.count() * 2 > voters
+/// Whether a voter may take over the leadership. The leader must also have reached that voter, because a leader that is merely too busy to
+/// accept connections in time cannot open any either.
+fn is_eligible_successor(id: RaftId, leader: RaftId, voter_count: usize, reachability: &ReachabilityMap) -> bool {
+    let connected_voters = reachability
+        .keys()
+        .filter(|other| can_reach(reachability, id, **other) && can_reach(reachability, **other, id));
+    can_reach(reachability, leader, id) && connected_voters.count() * 2 > voter_count
 }
 
 #[cfg(test)]

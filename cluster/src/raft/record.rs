@@ -39,15 +39,15 @@ pub(super) enum Record {
 /// Encodes a record in its on-disk form.
 ///
 /// # Errors
-/// If it is too long to be read again.
+/// If the record is too long to be read back.
 pub(super) fn encode_record(
     record: &Record,
     number: u64,
     key: &DiskKey,
     form: Codec,
 ) -> Result<Vec<u8>, std::io::Error> {
-    let plain = form.encode(record)?;
-    let ciphertext = key.encrypt(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
+    let plaintext = form.encode(record)?;
+    let ciphertext = key.encrypt(&number.to_le_bytes(), plaintext).map_err(std::io::Error::other)?;
     let length = checked_record_length(ciphertext.len())?;
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + ciphertext.len());
     bytes.extend_from_slice(RECORD_MAGIC);
@@ -65,14 +65,14 @@ fn checked_record_length(bytes: usize) -> Result<u32, std::io::Error> {
 /// Decodes the record at the start of `content` and returns it with its size; `None` if it is incomplete or fails
 /// authentication.
 pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
-    let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
-    let (mark, length) = frame.split_at(RECORD_MAGIC.len());
+    let (frame, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (magic, length) = frame.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
-    if mark != RECORD_MAGIC || length > RECORD_BYTES_MAX {
+    if magic != RECORD_MAGIC || length > RECORD_BYTES_MAX {
         return None;
     }
-    let plain = key.decrypt(&number.to_le_bytes(), rest.get(..length)?).ok()?;
-    let record = codec::decode(&plain).ok()?;
+    let plaintext = key.decrypt(&number.to_le_bytes(), body.get(..length)?).ok()?;
+    let record = codec::decode(&plaintext).ok()?;
     Some((record, FRAME_HEADER_BYTES + length))
 }
 
@@ -84,35 +84,37 @@ pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Optio
 /// gap's size allows. It need not be authenticated if another record follows: four random bytes are unlikely to form a
 /// marker whose length field points to another marker.
 pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
-    let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
+    let frame_offsets = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
     let has_next_record = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
     // If the very first record fails to decrypt and more data follows, the file belongs to another node.
-    let of_another_node = number == 0 && bytes_after_frame(tail).is_some_and(|next| !next.is_empty());
-    let chained =
-        || frames().any(|offset| bytes_after_frame(&tail[offset..]).is_some_and(|next| next.starts_with(RECORD_MAGIC)));
+    let is_from_other_node = number == 0 && bytes_after_frame(tail).is_some_and(|next| !next.is_empty());
+    let has_chained_frames = || {
+        frame_offsets()
+            .any(|offset| bytes_after_frame(&tail[offset..]).is_some_and(|next| next.starts_with(RECORD_MAGIC)))
+    };
     let has_decryptable_record = || {
-        frames().any(|offset| {
+        frame_offsets().any(|offset| {
             let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
             bytes_after_frame(&tail[offset..]).is_some()
                 && (number + 1..=number + swallowed_max.max(1))
-                    .any(|later| decode_record(&tail[offset..], later, key).is_some())
+                    .any(|later_number| decode_record(&tail[offset..], later_number, key).is_some())
         })
     };
     !(has_next_record
-        || of_another_node
+        || is_from_other_node
         || was_fully_written(tail, at, number, key)
-        || chained()
+        || has_chained_frames()
         || has_decryptable_record())
 }
 
 /// Whether the record at the start of `tail` was fully written and corrupted later. A crash leaves only a truncated
 /// file or sectors that are still zero.
-fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
+fn was_fully_written(tail: &[u8], file_offset: usize, number: u64, key: &DiskKey) -> bool {
     if tail.len() < FRAME_HEADER_BYTES {
         return false;
     }
     let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == 0);
-    let first_sector = SECTOR - at % SECTOR;
+    let first_sector = SECTOR - file_offset % SECTOR;
     let (head, rest) = tail.split_at(tail.len().min(first_sector));
     if is_zero(head) {
         return false;
@@ -125,10 +127,10 @@ fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool
         return true;
     }
     // If the length is damaged, find the record's end by trial decryption: the record itself may end in zeros.
-    let written = tail.len() - tail.iter().rev().take_while(|byte| **byte == 0).count();
+    let written_len = tail.len() - tail.iter().rev().take_while(|byte| **byte == 0).count();
     let decrypts =
         |end| tail.get(FRAME_HEADER_BYTES..end).is_some_and(|body| key.decrypt(&number.to_le_bytes(), body).is_ok());
-    if (written..=written + ENCRYPTION_OVERHEAD).any(decrypts) {
+    if (written_len..=written_len + ENCRYPTION_OVERHEAD).any(decrypts) {
         return true;
     }
     let Some(trailing) = bytes_after_frame(tail) else { return false };
@@ -139,10 +141,10 @@ fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool
 
 /// The bytes after the frame at the start of `content`; `None` if the frame is missing or incomplete.
 fn bytes_after_frame(content: &[u8]) -> Option<&[u8]> {
-    let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
-    let (mark, length) = frame.split_at(RECORD_MAGIC.len());
+    let (frame, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (magic, length) = frame.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
-    if mark != RECORD_MAGIC || length > RECORD_BYTES_MAX { None } else { rest.get(length..) }
+    if magic != RECORD_MAGIC || length > RECORD_BYTES_MAX { None } else { body.get(length..) }
 }
 
 #[cfg(test)]

@@ -53,9 +53,9 @@ impl SnapshotFile {
     pub(super) fn open(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>) -> Result<Self, RaftError> {
         let current = match files.read(path) {
             Ok(ciphertext) => {
-                let failure = || RaftError::Sealed { path: path.to_owned() };
-                let plain = key.decrypt(ENCRYPTION_CONTEXT, &ciphertext).map_err(|_| failure())?;
-                Some(decode_stored_snapshot(&plain).ok_or_else(failure)?)
+                let decrypt_error = || RaftError::Sealed { path: path.to_owned() };
+                let plaintext = key.decrypt(ENCRYPTION_CONTEXT, &ciphertext).map_err(|_| decrypt_error())?;
+                Some(decode_stored_snapshot(&plaintext).ok_or_else(decrypt_error)?)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(file_error("read", path)(error)),
@@ -82,8 +82,8 @@ impl SnapshotFile {
     /// Replaces the snapshot unless a newer one exists, and keeps the given number of older ones. Blocking.
     ///
     /// # Errors
-    /// If it cannot be written. The older one is then still there.
-    pub(super) fn save(&self, stored: StoredSnapshot, older: u64) -> Result<(), std::io::Error> {
+    /// If the snapshot cannot be written. The previous snapshot then remains.
+    pub(super) fn save(&self, stored: StoredSnapshot, keep_count: u64) -> Result<(), std::io::Error> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.current();
         if current.as_ref().is_some_and(|c| c.meta.last_log_id > stored.meta.last_log_id) {
@@ -91,20 +91,20 @@ impl SnapshotFile {
         }
         let meta = serde_json::to_vec(&stored.meta)?;
         let length = u32::try_from(meta.len()).map_err(std::io::Error::other)?;
-        let mut plain = length.to_le_bytes().to_vec();
-        plain.extend(meta);
-        plain.extend_from_slice(&stored.data);
-        let ciphertext = self.key.encrypt(ENCRYPTION_CONTEXT, plain).map_err(std::io::Error::other)?;
-        if let Some(before) = current.as_ref().filter(|_| older > 0) {
-            let index = before.meta.last_log_id.map_or(0, |id| id.index);
+        let mut plaintext = length.to_le_bytes().to_vec();
+        plaintext.extend(meta);
+        plaintext.extend_from_slice(&stored.data);
+        let ciphertext = self.key.encrypt(ENCRYPTION_CONTEXT, plaintext).map_err(std::io::Error::other)?;
+        if let Some(previous) = current.as_ref().filter(|_| keep_count > 0) {
+            let index = previous.meta.last_log_id.map_or(0, |id| id.index);
             // The link already exists if an earlier attempt crashed before the replacement.
             let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLD_SNAPSHOT_PREFIX}{index:020}")));
         }
         self.files.replace(&self.path, &ciphertext).map_err(RaftError::from)?;
-        let reaches = stored.meta.last_log_id;
+        let last_covered = stored.meta.last_log_id;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
-        self.reaches.send_replace(reaches);
-        if let Err(error) = self.remove_excess_old_snapshots(usize::try_from(older).unwrap_or(usize::MAX)) {
+        self.reaches.send_replace(last_covered);
+        if let Err(error) = self.remove_excess_old_snapshots(usize::try_from(keep_count).unwrap_or(usize::MAX)) {
             tracing::warn!(error = crate::error::format_error_chain(&error), "cannot remove old snapshots");
         }
         Ok(())
@@ -118,8 +118,8 @@ impl SnapshotFile {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.current();
         let newest = current.is_some().then(|| self.path.clone());
-        let older = self.list_old_snapshots().map_err(file_error("list the snapshots beside", &self.path))?;
-        for path in older.into_iter().chain(newest) {
+        let old_snapshots = self.list_old_snapshots().map_err(file_error("list the snapshots beside", &self.path))?;
+        for path in old_snapshots.into_iter().chain(newest) {
             let ciphertext = self.files.read(&path).map_err(file_error("read", &path))?;
             let Ok(plain) = self.key.decrypt(ENCRYPTION_CONTEXT, &ciphertext) else {
                 tracing::warn!(path = %path.display(), "cannot re-encrypt a damaged snapshot");
@@ -138,19 +138,19 @@ impl SnapshotFile {
     /// The retained older snapshots, sorted by age.
     fn list_old_snapshots(&self) -> Result<Vec<PathBuf>, std::io::Error> {
         let Some(directory) = self.path.parent() else { return Ok(Vec::new()) };
-        let is_older = |path: &PathBuf| {
+        let is_old_snapshot = |path: &PathBuf| {
             path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(OLD_SNAPSHOT_PREFIX))
         };
-        let mut older = self.files.list(directory)?;
-        older.retain(is_older);
-        older.sort();
-        Ok(older)
+        let mut old_snapshots = self.files.list(directory)?;
+        old_snapshots.retain(is_old_snapshot);
+        old_snapshots.sort();
+        Ok(old_snapshots)
     }
 
     fn remove_excess_old_snapshots(&self, keep: usize) -> Result<(), std::io::Error> {
-        let older = self.list_old_snapshots()?;
-        let excess = older.len().saturating_sub(keep);
-        older.iter().take(excess).try_for_each(|path| self.files.remove(path))
+        let old_snapshots = self.list_old_snapshots()?;
+        let excess = old_snapshots.len().saturating_sub(keep);
+        old_snapshots.iter().take(excess).try_for_each(|path| self.files.remove(path))
     }
 }
 

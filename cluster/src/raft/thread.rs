@@ -16,8 +16,10 @@ impl WorkerThread {
     /// # Errors
     /// If the thread cannot be spawned.
     pub(super) fn start(name: &str) -> io::Result<Self> {
-        let (sender, waiting) = channel::<Work>();
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || waiting.into_iter().for_each(|work| work()))?;
+        let (sender, receiver) = channel::<Work>();
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || receiver.into_iter().for_each(|work| work()))?;
         Ok(Self(sender))
     }
 

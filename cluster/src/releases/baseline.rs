@@ -27,7 +27,7 @@ const VOLUME_AFFINITY: &[u8] = b"volume affinity";
 /// what was changed by hand since.
 pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns: i64) -> ReleaseBaseline {
     let stored = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
-    // A stack whose first release did not succeed may be in use all the same, and must not return to nothing.
+    // A stack whose first release did not succeed may still be in use, so it must not be rolled back to an empty stack.
     let inherited = stored.filter(|it| it.services.iter().any(|saved| saved.service.is_some())).unwrap_or_default();
     let mut services: BTreeMap<_, _> =
         inherited.services.into_iter().filter_map(|saved| Some((saved.name.clone(), inherit(view, saved)?))).collect();
@@ -93,11 +93,11 @@ pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
 }
 
 fn add_fingerprints(saved: &mut ReleaseBaselineService, spec: Option<&ServiceSpec>) {
-    let added = spec.map_or(vec![ABSENT], |spec| {
+    let new_fingerprints = spec.map_or(vec![ABSENT], |spec| {
         vec![container_fingerprint(spec), replicas_fingerprint(spec), protections_fingerprint(spec)]
     });
-    saved.fingerprints.retain(|known| !added.contains(known));
-    saved.fingerprints.splice(0..0, added);
+    saved.fingerprints.retain(|known| !new_fingerprints.contains(known));
+    saved.fingerprints.splice(0..0, new_fingerprints);
     saved.fingerprints.truncate(FINGERPRINTS_MAX);
 }
 
@@ -108,12 +108,14 @@ pub(super) fn service_named<'a>(view: &'a View, name: &str) -> Option<&'a Servic
 
 /// Whether the service's container spec was changed, or the service removed, outside the release.
 pub(super) fn was_changed_by_hand(saved: &ReleaseBaselineService, current: Option<&Service>) -> bool {
-    let of = |service: Option<&Service>| service.map_or(ABSENT, |service| container_fingerprint(&service.spec));
-    let found = of(current);
-    !saved.fingerprints.contains(&found) && found != of(saved_service(saved, None).as_ref())
+    let fingerprint_of =
+        |service: Option<&Service>| service.map_or(ABSENT, |service| container_fingerprint(&service.spec));
+    let current_fingerprint = fingerprint_of(current);
+    !saved.fingerprints.contains(&current_fingerprint)
+        && current_fingerprint != fingerprint_of(saved_service(saved, None).as_ref())
 }
 
-/// The service to return to. It keeps a number of replicas and the protections that were set by hand.
+/// The service to roll back to. It keeps the replica count and the protections (routes, backup policies and flags) that were set manually.
 pub(super) fn saved_service(saved: &ReleaseBaselineService, current: Option<&Service>) -> Option<Service> {
     let mut service = Service::from(saved.service.clone()?);
     if let Some(current) = current.filter(|it| !saved.fingerprints.contains(&replicas_fingerprint(&it.spec))) {
@@ -126,12 +128,12 @@ pub(super) fn saved_service(saved: &ReleaseBaselineService, current: Option<&Ser
 }
 
 fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
-    let mut list = PROTECTIONS.to_vec();
-    list.extend(spec.routes.iter().flat_map(|route| specs::hash(route.as_bytes())));
-    list.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
+    let mut fingerprint = PROTECTIONS.to_vec();
+    fingerprint.extend(spec.routes.iter().flat_map(|route| specs::hash(route.as_bytes())));
+    fingerprint.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
     let flags = [spec.task.single.then_some(SINGLE), spec.volume_affinity.then_some(VOLUME_AFFINITY)];
-    list.extend(flags.into_iter().flatten().flat_map(specs::hash));
-    list
+    fingerprint.extend(flags.into_iter().flatten().flat_map(specs::hash));
+    fingerprint
 }
 
 /// Copies the protections that no release has found or planned from `current` to `goal`.

@@ -28,8 +28,8 @@ pub(super) fn order_steps(mut steps: Vec<Step>, outcome: &View) -> Vec<Step> {
     order.into_iter().map(|index| std::mem::take(&mut steps[index])).collect()
 }
 
-/// A cron service with the image of a job that this release runs waits for it, since it needs the same schema. One that
-/// has dependents does not, as that could close a cycle.
+/// Makes a cron service wait for a job of this release that has the same image, since it needs the same schema. A cron service that has
+/// dependents does not wait, because that could create a cycle.
 fn add_cron_conditions(steps: &mut [Step], outcome: &View) {
     let awaited: BTreeSet<String> = steps.iter().flat_map(|it| &it.1.conditions).map(|it| it.service.clone()).collect();
     let mut jobs = BTreeMap::<String, Vec<Dependency>>::new();
@@ -67,7 +67,8 @@ impl Pass<'_> {
 
     fn check_condition(&self, index: usize, dependency: &Dependency) -> Condition {
         let name = &dependency.service;
-        // A running service that stays as it is only passes the release's changes on to its dependents.
+        // A running service that the release does not change only waits for dependencies that are changing, so that its own dependents wait
+        // for them too.
         let is_running_unchanged = self.entry(index).action() == ReleaseAction::Keep && self.is_admitted(index);
         let position = self.positions.get(name).filter(|it| self.entry(**it).action() != ReleaseAction::Remove);
         let Some(&position) = position else {
@@ -77,22 +78,25 @@ impl Pass<'_> {
                 check_dependency(self.view(), dependency, ANY_VERSION)
             };
         };
-        let other = self.entry(position);
-        let has_failed = other.stage() == ReleaseStage::Failed;
-        let failed = || Condition::Failed(format!("its dependency {name} has failed"));
-        match other.stage() {
+        let dependency_entry = self.entry(position);
+        let has_failed = dependency_entry.stage() == ReleaseStage::Failed;
+        let dependency_failed = || Condition::Failed(format!("its dependency {name} has failed"));
+        match dependency_entry.stage() {
             ReleaseStage::Waiting => return Condition::Waiting(wait_reason(dependency)),
             ReleaseStage::Skipped => return Condition::Failed(format!("its dependency {name} was skipped")),
-            _ if has_failed && !may_still_meet_conditions(other.failure_kind()) => return failed(),
+            _ if has_failed && !may_still_meet_conditions(dependency_entry.failure_kind()) => {
+                return dependency_failed();
+            }
             _ if is_running_unchanged && !self.is_changing(position) => return Condition::Met,
             _ => {}
         }
-        // New services and jobs start beside a canary, which may need them to be judged.
-        let accepts_canary = other.stage() == ReleaseStage::Canary
+        // New services and jobs may start while a dependency is in its canary stage, because evaluating the canary may require them.
+        let accepts_canary = dependency_entry.stage() == ReleaseStage::Canary
             && (!self.is_admitted(index) || self.service(index).is_some_and(|service| service.spec.mode.is_job()));
-        let since = if self.is_changing(position) && !accepts_canary { other.spec_version } else { ANY_VERSION };
-        match check_dependency(self.view(), dependency, since) {
-            Condition::Waiting(_) if has_failed => failed(),
+        let min_version =
+            if self.is_changing(position) && !accepts_canary { dependency_entry.spec_version } else { ANY_VERSION };
+        match check_dependency(self.view(), dependency, min_version) {
+            Condition::Waiting(_) if has_failed => dependency_failed(),
             condition => condition,
         }
     }

@@ -9,7 +9,7 @@ use crate::api::{Meta, Object, StoreAction, object};
 use crate::model::Service;
 use crate::store::{ObjectId, View, create, update};
 
-/// Further steps are left to the next commit. This is half of what a Raft entry holds.
+/// The size at which further steps are left to the next commit. This is half of what a Raft entry holds.
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone)]
@@ -63,9 +63,9 @@ impl Draft {
 
     pub(super) fn remove_service(&mut self, id: &str) {
         if let Some(service) = super::live_service(&self.view, id) {
-            // Marks are only added, since a draft cannot create what it has removed.
-            let marks = self.view.record_external_volumes(&service).into_iter();
-            self.apply(marks.filter(|it| matches!(it.action, Some(Action::Create(_)))));
+            // External volume records are only added here, never removed, because a draft cannot recreate an object that it has removed.
+            let volume_records = self.view.record_external_volumes(&service).into_iter();
+            self.apply(volume_records.filter(|it| matches!(it.action, Some(Action::Create(_)))));
             self.put_service(Service { pending_delete: true, ..Service::clone(&service) });
         }
     }
@@ -75,7 +75,8 @@ impl Draft {
     }
 }
 
-/// The store checks every action against the state before the transaction, so the first one's kind and version count.
+/// Merges two actions on the same object. The store checks every action against the state before the transaction, so the result keeps the
+/// kind and version of the earlier action.
 fn merge(mut earlier: StoreAction, mut later: StoreAction) -> StoreAction {
     let (Some(Action::Create(old) | Action::Update(old)), Some(Action::Update(new))) =
         (&mut earlier.action, &mut later.action)

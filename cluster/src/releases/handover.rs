@@ -1,7 +1,7 @@
 //! Passes routes, ports, addresses and volumes from one service of a release to another.
 //!
-//! While a route moves, both services declare it. The new owner is on standby: its tasks join the ingress network, but
-//! it loses the conflict. The commit that takes the route from the old owner therefore moves it.
+//! While a route moves, both services declare it. The new owner is on standby, which means that its tasks join the ingress network but the
+//! old owner wins the conflict over the route. The commit that removes the route from the old owner therefore moves it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,10 +44,11 @@ fn route_owners(resolved: &Resolved) -> BTreeSet<(String, String)> {
     services.flat_map(|it| it.routes.iter().map(|route| (route.matcher.to_string(), it.service_id.clone()))).collect()
 }
 
-/// Ends the standby of the services that lose no conflict any more.
+/// Ends the standby of the services that no longer lose a route conflict.
 pub(crate) fn finished_standbys(validator: &dyn Validator, view: &View) -> Vec<StoreAction> {
-    let loses = |id: &String| validator.resolve_routes(view).conflicts.iter().any(|it| it.service_ids[1] == *id);
-    let finished = view.standby_services().into_iter().filter(|id| !loses(id));
+    let loses_conflict =
+        |id: &String| validator.resolve_routes(view).conflicts.iter().any(|it| it.service_ids[1] == *id);
+    let finished = view.standby_services().into_iter().filter(|id| !loses_conflict(id));
     finished.map(|id| remove_record::<ReleaseData>(&format!("{STANDBY_PREFIX}{id}"))).collect()
 }
 
@@ -61,13 +62,13 @@ pub(super) fn holds_endpoint(holder: &Service, spec: &ServiceSpec) -> bool {
         || spec.task.networks.iter().any(has_address)
 }
 
-/// Whether a service that is to be removed must go before another changes from `current` to `spec`.
+/// Whether `holder`, which is to be removed, must be removed before another service changes from `current` to `spec`.
 pub(super) fn must_go_first(holder: &Service, current: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool {
     let gained = &node_resources(spec) - &current.map(node_resources).unwrap_or_default();
     holds_endpoint(holder, spec) || !gained.is_disjoint(&node_resources(&holder.spec))
 }
 
-/// What two tasks on one node may be unable to share.
+/// A resource that two tasks on one node may be unable to share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum NodeResource<'a> {
     Port(u32),
@@ -87,7 +88,7 @@ fn node_resources(spec: &ServiceSpec) -> BTreeSet<NodeResource<'_>> {
 /// Includes skep's additions to Traefik's routers and services.
 fn is_traefik_label(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
-    ["traefik.", "skep.routers.", "skep.services."].iter().any(|start| key.starts_with(start))
+    ["traefik.", "skep.routers.", "skep.services."].iter().any(|prefix| key.starts_with(prefix))
 }
 
 fn copy_traefik_labels(from: &ServiceSpec, to: &mut ServiceSpec) {
@@ -154,11 +155,11 @@ impl Pass<'_> {
 
     fn drop_moved_routes(&mut self, index: usize) -> Result<(), Error> {
         let (Some(current), Some(planned)) = (self.service(index), self.planned_spec(index)) else { return Ok(()) };
-        let goal = self.with_retained_routes(index, &current.spec, planned);
+        let target_spec = self.with_retained_routes(index, &current.spec, planned);
         let is_moved = |name: String| self.plan.route_moves.iter().any(|it| it.route == name);
         let mut spec = current.spec.clone();
-        spec.routes.retain(|route| goal.routes.contains(route) || !route_name(route).is_ok_and(is_moved));
-        copy_traefik_labels(&goal, &mut spec);
+        spec.routes.retain(|route| target_spec.routes.contains(route) || !route_name(route).is_ok_and(is_moved));
+        copy_traefik_labels(&target_spec, &mut spec);
         if spec == current.spec || current.update_state() == UpdateState::RollbackStarted {
             return Ok(());
         }

@@ -37,7 +37,7 @@ pub(super) fn write_data(draft: &mut Draft, key: &str, data: &[u8]) -> Result<()
     Ok(())
 }
 
-/// A release's document has the same key as the release.
+/// Reads and decompresses the data stored under `key`. A release's document is stored under the same key as the release.
 pub(crate) fn read_data(view: &View, key: &str) -> Result<Vec<u8>, Error> {
     let stored = view.record::<ReleaseData>(key).ok_or_else(|| data_error(key, "it is missing"))?;
     let mut data = Vec::new();
@@ -78,11 +78,11 @@ pub(crate) fn abort_release(view: &View, release: &Release, cause: &str, now_ns:
     vec![plan, view.put_record(&release_key(&release.stack, release.number), release)]
 }
 
-/// Fails the active releases of a restored snapshot. What they did after it was taken is unknown.
+/// Marks the active releases of a restored snapshot as failed, because their progress after the snapshot was taken is unknown.
 pub(crate) fn abort_saved_releases(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let cause = "the swarm was restored from a snapshot: deploy the stack again";
-    let active = view.latest_releases().filter(|release| is_active(release));
-    active.flat_map(|release| abort_release(view, release, cause, now_ns)).collect()
+    let active_releases = view.latest_releases().filter(|release| is_active(release));
+    active_releases.flat_map(|release| abort_release(view, release, cause, now_ns)).collect()
 }
 
 fn remove_release(release: &Release) -> [StoreAction; 2] {
@@ -97,23 +97,23 @@ pub(crate) fn remove_history(view: &View, stack: &str) -> Vec<StoreAction> {
     releases.chain(data.map(|key| remove_record::<ReleaseData>(key))).collect()
 }
 
-/// Removes the oldest releases beyond the limits. The restorable ones go last. The last good one stays, and so do the two
-/// latest, for which clients may be waiting.
+/// Removes the oldest releases that exceed the history limits. Restorable releases are removed last. The last good release is always kept,
+/// as are the two latest releases, for which clients may be waiting.
 pub(super) fn trim_history(view: &View, stack: &str) -> Vec<StoreAction> {
-    let size = |release: &Release| {
+    let release_size = |release: &Release| {
         let document = view.record::<ReleaseData>(&release_key(stack, release.number));
         release.encoded_len() + document.map_or(0, Message::encoded_len)
     };
     let mut candidates = view.releases_of(stack);
-    let (mut count, mut bytes) = (candidates.len(), candidates.iter().map(|it| size(it)).sum::<usize>());
-    let restorable: Vec<u64> = view.restorable_releases(stack).iter().map(|release| release.number).collect();
+    let (mut count, mut bytes) = (candidates.len(), candidates.iter().map(|it| release_size(it)).sum::<usize>());
+    let restorable_numbers: Vec<u64> = view.restorable_releases(stack).iter().map(|release| release.number).collect();
     candidates.truncate(count.saturating_sub(2));
-    candidates.retain(|release| Some(&release.number) != restorable.first());
-    candidates.sort_by_key(|release| restorable.contains(&release.number));
+    candidates.retain(|release| Some(&release.number) != restorable_numbers.first());
+    candidates.sort_by_key(|release| restorable_numbers.contains(&release.number));
     let mut actions = Vec::new();
     for release in candidates {
         if count > RELEASES_MAX || bytes > HISTORY_BYTES_MAX {
-            (count, bytes) = (count - 1, bytes - size(release));
+            (count, bytes) = (count - 1, bytes - release_size(release));
             actions.extend(remove_release(release));
         }
     }
@@ -125,10 +125,14 @@ pub(super) fn is_in_stack(annotations: &Annotations, stack: &str) -> bool {
 }
 
 /// Whether the stack of this latest release has no service or network left, as after `docker stack rm`.
-pub(crate) fn is_stack_removed(view: &View, latest: &Release) -> bool {
-    let remains = |is_removed: bool, annotations| !is_removed && is_in_stack(annotations, &latest.stack);
-    !is_active(latest)
-        && !latest.services.iter().any(|entry| !entry.is_external && live_service(view, &entry.service_id).is_some())
-        && !view.networks().values().any(|network| remains(network.pending_delete, &network.spec.annotations))
-        && !view.services().values().any(|service| remains(service.pending_delete, &service.spec.annotations))
+pub(crate) fn is_stack_removed(view: &View, latest_release: &Release) -> bool {
+    let is_live_in_stack =
+        |is_removed: bool, annotations| !is_removed && is_in_stack(annotations, &latest_release.stack);
+    !is_active(latest_release)
+        && !latest_release
+            .services
+            .iter()
+            .any(|entry| !entry.is_external && live_service(view, &entry.service_id).is_some())
+        && !view.networks().values().any(|network| is_live_in_stack(network.pending_delete, &network.spec.annotations))
+        && !view.services().values().any(|service| is_live_in_stack(service.pending_delete, &service.spec.annotations))
 }

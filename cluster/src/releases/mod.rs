@@ -39,7 +39,7 @@ pub(crate) trait Validator {
     /// The service `id` as created or updated with `spec`. Its routes may conflict with those of the services in `peers`.
     fn with_spec(&self, view: &View, id: &str, spec: ServiceSpec, peers: &BTreeSet<String>) -> Result<Service, Error>;
 
-    /// Makes a stored version of a secret or config current, also for its services other than those in `except`.
+    /// Makes a stored version of a secret or config current, and applies it to the services that use it, except those in `except`.
     fn restore_blob(&self, view: &View, blob: &ReleaseBlob, except: &[String]) -> Result<Vec<StoreAction>, Error>;
 
     fn remove_unused_logins(&self, view: &View) -> Vec<StoreAction>;
@@ -54,7 +54,8 @@ fn live_service(view: &View, id: &str) -> Option<Arc<Service>> {
     view.services().get(id).filter(|service| !service.pending_delete).cloned()
 }
 
-/// Whether the service has never been allowed to start. One without conditions may just have had no task yet.
+/// Whether the service has never been allowed to start. A service without start conditions is not held merely because it has had no task
+/// yet.
 fn is_held(view: &View, service: &Service) -> bool {
     view.admission(service) == AdmissionState::Never
         && (!service.spec.after.is_empty() || view.release_hold_reason(service).is_some())

@@ -18,7 +18,7 @@ const PROBE_INTERVAL_NS: i64 = SECOND_NS;
 
 #[derive(Default)]
 struct Probe {
-    /// The check to refine, while the probe has yet to start.
+    /// The service check that the requested probe will refine. Set until the probe starts.
     request: Option<ServiceCheck>,
     is_pending: bool,
     /// The last result, and its time.
@@ -35,7 +35,7 @@ pub(crate) struct Monitor {
     plan: Option<Arc<ReleasePlan>>,
     now_ns: i64,
     pub(super) elapsed_ns: i64,
-    /// The release waits for an operator, which counts against no limit.
+    /// Whether the release is waiting for an operator. That time does not count towards any timeout.
     pub(super) is_suspended: bool,
     had_pending_removals: bool,
     stalls: BTreeMap<String, StallTimer>,
@@ -56,7 +56,7 @@ impl Monitor {
         }
     }
 
-    /// A release's rollback gets a new monitor.
+    /// Whether this monitor belongs to `release`. A release's rollback gets a new monitor.
     pub(crate) fn is_for(&self, release: &Release) -> bool {
         self.release_id == release.id && self.state == release.state()
     }
@@ -74,11 +74,11 @@ impl Monitor {
     }
 
     pub(super) fn wake_after(&mut self, delay_ns: i64) {
-        let at = self.now_ns.saturating_add(delay_ns);
-        self.wake_at_ns = Some(self.wake_at_ns.map_or(at, |earlier| earlier.min(at)));
+        let requested_ns = self.now_ns.saturating_add(delay_ns);
+        self.wake_at_ns = Some(self.wake_at_ns.map_or(requested_ns, |scheduled_ns| scheduled_ns.min(requested_ns)));
     }
 
-    /// Whether `passed_ns` has reached the limit. If not, requests a pass for when it will. A limit of 0 is none.
+    /// Whether `passed_ns` has reached the limit. If not, schedules a pass for the time when it will. A limit of 0 means no limit.
     pub(super) fn has_reached(&mut self, passed_ns: i64, limit_ns: i64) -> bool {
         if limit_ns > 0 && passed_ns < limit_ns {
             self.wake_after(limit_ns - passed_ns);
@@ -95,7 +95,8 @@ impl Monitor {
         check.outcome() == ServiceOutcome::Stalled && self.has_reached(stalled_ns, limit_ns)
     }
 
-    /// Restarts the progress timers once the pruned services are gone. It takes the stored state, since a pass may be repeated.
+    /// Restarts the progress timers once the pruned services are gone. `are_pending` comes from the stored state, because a pass may be
+    /// repeated.
     pub(super) fn observe_removals(&mut self, are_pending: bool) {
         if std::mem::replace(&mut self.had_pending_removals, are_pending) && !are_pending {
             self.stalls.clear();

@@ -7,11 +7,11 @@ use crate::model::ServiceSpec;
 use crate::store::releases::is_active;
 use crate::store::{AdmissionState, View};
 
-/// Refuses the removal of `object`, such as "network back", if `uses` holds for such a spec.
+/// Rejects the removal of `object`, such as "network back", if `uses` is true for a spec that is not current but may still run.
 pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&ServiceSpec) -> bool) -> Result<(), Error> {
-    let live = view.services().values().filter(|service| !service.pending_delete);
-    let mut waiting = live.filter(|service| view.admission(service) == AdmissionState::Withheld);
-    if let Some(service) = waiting.find(|service| uses(&view.admitted_service(service).spec)) {
+    let live_services = view.services().values().filter(|service| !service.pending_delete);
+    let mut withheld_services = live_services.filter(|service| view.admission(service) == AdmissionState::Withheld);
+    if let Some(service) = withheld_services.find(|service| uses(&view.admitted_service(service).spec)) {
         let name = service.name();
         return Err(Error::in_use(format!(
             "{object} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
@@ -35,11 +35,12 @@ pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&Service
 /// The specs of the waiting steps, and those that an atomic rollback would restore.
 fn stored_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
     let plan: ReleasePlan = history::read_message(view, &history::plan_key(&release.stack))?;
-    let waiting = release.services.iter().zip(plan.steps).filter(|(entry, _)| entry.stage() == ReleaseStage::Waiting);
-    let mut specs: Vec<_> = waiting.filter_map(|(_, step)| step.spec).map(ServiceSpec::from).collect();
+    let waiting_steps =
+        release.services.iter().zip(plan.steps).filter(|(entry, _)| entry.stage() == ReleaseStage::Waiting);
+    let mut specs: Vec<_> = waiting_steps.filter_map(|(_, step)| step.spec).map(ServiceSpec::from).collect();
     if release.options.as_ref().is_some_and(|options| options.atomic) {
-        let saved: ReleaseBaseline = history::read_message(view, &history::baseline_key(&release.stack))?;
-        specs.extend(saved.services.iter().filter_map(|it| Some(baseline::saved_service(it, None)?.spec)));
+        let saved_baseline: ReleaseBaseline = history::read_message(view, &history::baseline_key(&release.stack))?;
+        specs.extend(saved_baseline.services.iter().filter_map(|it| Some(baseline::saved_service(it, None)?.spec)));
     }
     Ok(specs)
 }

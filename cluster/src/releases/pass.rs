@@ -15,11 +15,12 @@ use crate::model::{Service, ServiceSpec};
 use crate::store::releases::is_active;
 use crate::store::{AdmissionState, View, remove_record};
 
-/// The elapsed time is stored this many times within a timeout, so that an election loses little of it.
+/// A release's elapsed time is stored this many times per timeout period, so that a leader election loses little of the elapsed time.
 const CHECKPOINTS: i64 = 8;
 const CAUSE_CHARS_MAX: usize = 1000;
 
-/// Services are addressed by their index in the release, which is also that of their step in the plan.
+/// One pass over an active release. Services are addressed by their index in the release, which is also the index of their step in the
+/// plan.
 pub(super) struct Pass<'a> {
     pub validator: &'a dyn Validator,
     pub draft: &'a mut Draft,
@@ -32,13 +33,13 @@ pub(super) struct Pass<'a> {
     pub service_ids: BTreeSet<String>,
     /// Whether services were waiting to be pruned when the pass began.
     pub has_pending_removals: bool,
-    /// Whether one of them may keep a changed service from converging.
+    /// Whether a service that is waiting to be pruned may hold a lock that keeps a changed service from converging.
     pub suspects_lock: bool,
     /// The last checks of the services that are still converging.
     unfinished: BTreeMap<usize, ServiceCheck>,
 }
 
-/// Adds what the stack's active release can do now to the draft. Adds nothing if the release only waits.
+/// Adds to the draft the changes that the stack's active release can apply now. Adds nothing if the release is only waiting.
 pub(crate) fn advance(validator: &dyn Validator, draft: &mut Draft, stack: &str, monitor: &mut Monitor) {
     let Some(stored) = draft.view().latest_release(stack).filter(|it| is_active(it) && monitor.is_for(it)).cloned()
     else {
@@ -161,8 +162,9 @@ impl Pass<'_> {
     pub(super) fn record_failure(&mut self, index: usize, failure: ReleaseFailure) {
         let ReleaseService { name: service, service_id, .. } = self.entry(index).clone();
         let is_rolling_back = self.release.state() == ReleaseState::RollingBack;
-        let first = if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure };
-        first.get_or_insert(ReleaseFailure { service, service_id, ..failure });
+        let first_failure =
+            if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure };
+        first_failure.get_or_insert(ReleaseFailure { service, service_id, ..failure });
     }
 
     pub(super) fn fail(&mut self, index: usize, failure: ReleaseFailure) {
@@ -184,7 +186,7 @@ impl Pass<'_> {
         verdict.check
     }
 
-    /// Fails a service that has not converged, if the check or the limit on time without progress says so.
+    /// Marks a service that has not converged as failed, if `check` reports a failure or the service has made no progress for `limit_ns`.
     pub(super) fn track_progress(&mut self, index: usize, check: ServiceCheck, limit_ns: i64) {
         if check.outcome() == ServiceOutcome::Failed || self.monitor.has_stalled_for(&check, limit_ns) {
             self.fail(index, check.detail.unwrap_or_default());
@@ -193,7 +195,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Fails the services in `stage` if the time is over, stalled ones first. Returns whether it is.
+    /// If the timeout has expired, marks the services in `stage` as failed, stalled ones first. Returns whether the timeout has expired.
     pub(super) fn enforce_timeout(&mut self, limit_ns: i64, stage: ReleaseStage) -> bool {
         if !self.monitor.has_run_for(limit_ns) {
             let checkpoint_ns = self.release.elapsed_ns.saturating_add((limit_ns / CHECKPOINTS).max(SECOND_NS));
@@ -202,11 +204,11 @@ impl Pass<'_> {
             }
             return false;
         }
-        let mut late = self.in_stage(stage);
-        late.sort_by_key(|index| {
+        let mut overdue_services = self.in_stage(stage);
+        overdue_services.sort_by_key(|index| {
             self.unfinished.get(index).map(ServiceCheck::outcome) != Some(ServiceOutcome::Stalled)
         });
-        for index in late {
+        for index in overdue_services {
             let detail = self.unfinished.remove(&index).and_then(|check| check.detail);
             let detail =
                 detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });

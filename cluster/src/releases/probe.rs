@@ -18,9 +18,10 @@ use crate::model::{LOOPBACK_ONLY, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Servic
 use crate::routes::serving_port;
 use crate::store::View;
 
-/// Nodes of an earlier schema level try only the loopback address, so their refusal proves nothing.
+/// The schema level from which a node's probe result is conclusive. Earlier nodes try only the loopback address, so a refused connection
+/// there proves nothing.
 const PROXY_ADDRESS_SINCE: u32 = 3;
-/// How a node's error ends for `ECONNREFUSED`.
+/// The suffix of a node's error message for `ECONNREFUSED`.
 const CONNECTION_REFUSED: &str = "(os error 111)";
 /// The time for one probe of all tasks at one port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -30,7 +31,7 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 /// How many tasks of a service, and how many services, are probed at once.
 const PARALLELISM: usize = 4;
 
-/// The result of connecting to one task, or to all. Among tasks, the lowest decides.
+/// The result of connecting to one task, or to all tasks. If the tasks' results differ, the earliest variant wins.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProbeOutcome {
     Accepted,
@@ -78,9 +79,9 @@ pub(crate) fn needs_probe(view: &View, service: &Service) -> bool {
         && view.tasks_of_service(&service.id).any(|task| task.is_running_as_desired())
 }
 
-/// Amends the check of a converged service. If all tasks refuse a route's connections, it is stalled until one has run for
-/// `grace_ns` (0: the default), and then it has failed. If a probe is not possible, it stays converged, with a warning as
-/// its cause.
+/// Probes the route ports of a converged service and updates its check. If all tasks refuse a route's connections, the service is stalled
+/// until a task has run for `grace_ns` (0 means the default), and has failed after that. If a probe is not possible, the service stays
+/// converged, with a warning as its cause.
 pub(crate) async fn probe_routes(
     broker: &LogBroker,
     clock: &dyn Clock,
@@ -90,21 +91,21 @@ pub(crate) async fn probe_routes(
     grace_ns: i64,
 ) -> ServiceCheck {
     let grace_ns = if grace_ns > 0 { grace_ns } else { PROGRESS_TIMEOUT_DEFAULT_NS };
-    let running = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
-    let tasks: Vec<&Task> = running.map(|task| &**task).sorted_by_key(|task| task.status.running_at_ns).collect();
-    let Some(&oldest) = tasks.first() else { return check };
-    let is_final = clock.now_ns().abs_diff(oldest.status.running_at_ns) >= grace_ns.unsigned_abs();
+    let running_tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
+    let tasks: Vec<&Task> = running_tasks.map(|task| &**task).sorted_by_key(|task| task.status.running_at_ns).collect();
+    let Some(&oldest_task) = tasks.first() else { return check };
+    let is_final = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
     let prober =
         Prober { broker, clock, view, service, tasks, confirmations: if is_final { CONFIRMATIONS } else { 0 } };
     let routes: Vec<&RoutePort> = service.route_ports().iter().unique_by(|route| route.port).collect();
     let probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
     let results = join_all(probes).await;
     let detail = check.detail.get_or_insert_default();
-    // `route ls` splits this, and finds each part's route by " port N ".
+    // `route ls` splits this text at "; ", and matches each part to a route by " port N ".
     detail.cause = results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
     if results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
         detail.set_kind(ReleaseFailureKind::RouteRefused);
-        detail.task_id = oldest.id.to_string();
+        detail.task_id = oldest_task.id.to_string();
         check.set_outcome(if is_final { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
     }
     check
@@ -161,14 +162,14 @@ impl Prober<'_> {
     async fn probe_tasks(&self, port: u32) -> ProbeOutcome {
         let connections: Vec<_> = self.tasks.iter().map(|task| self.connect(task, port)).collect();
         let probe = async {
-            let (mut results, mut best) =
+            let (mut results, mut best_outcome) =
                 (stream::iter(connections).buffer_unordered(PARALLELISM), ProbeOutcome::Refused);
-            while best != ProbeOutcome::Accepted
+            while best_outcome != ProbeOutcome::Accepted
                 && let Some(result) = results.next().await
             {
-                best = best.min(result);
+                best_outcome = best_outcome.min(result);
             }
-            best
+            best_outcome
         };
         let result = self.clock.timeout(PROBE_TIMEOUT, probe).await;
         result.unwrap_or_else(|_| ProbeOutcome::Unknown("its tasks did not answer in time".into()))
@@ -178,25 +179,25 @@ impl Prober<'_> {
         let Some(port) = serving_port(self.service, task, target).and_then(|port| u16::try_from(port).ok()) else {
             return ProbeOutcome::Refused;
         };
-        let (end, nothing) = (Some(TunnelEnd::Port(port)), stream::empty().boxed());
-        let first = match self.broker.open_tunnel(&task.node_id, task.id.clone(), end, nothing).await {
-            Ok(mut parts) => parts.next().await.and_then(|message| message.ok()?.part),
+        let (tunnel_end, empty_input) = (Some(TunnelEnd::Port(port)), stream::empty().boxed());
+        let first_reply = match self.broker.open_tunnel(&task.node_id, task.id.clone(), tunnel_end, empty_input).await {
+            Ok(mut replies) => replies.next().await.and_then(|message| message.ok()?.part),
             Err(error) => return ProbeOutcome::Unknown(error.to_string()),
         };
         let level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
-        interpret_reply(first, self.view.node_name(&task.node_id), level)
+        interpret_reply(first_reply, self.view.node_name(&task.node_id), level)
     }
 }
 
 /// Interprets the first message of a tunnel from a node with this schema level.
-fn interpret_reply(first: Option<Part>, node: &str, level: u32) -> ProbeOutcome {
-    match first {
+fn interpret_reply(first_reply: Option<Part>, node: &str, level: u32) -> ProbeOutcome {
+    match first_reply {
         Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
             ProbeOutcome::LoopbackOnly
         }
         Some(Part::Opened(_)) => ProbeOutcome::Accepted,
-        Some(Part::Failed(failed)) if !failed.message.ends_with(CONNECTION_REFUSED) => {
-            ProbeOutcome::Unknown(failed.message)
+        Some(Part::Failed(failure)) if !failure.message.ends_with(CONNECTION_REFUSED) => {
+            ProbeOutcome::Unknown(failure.message)
         }
         Some(Part::Failed(_)) if level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
         Some(Part::Failed(_)) => ProbeOutcome::Unknown(format!(

@@ -1,7 +1,7 @@
 //! Decides when a release removes the services that its file no longer has.
 //!
-//! Such a service may hold something that the swarm cannot see, such as a lock in a database. That is only ever a guess, so it removes
-//! neither a service that hands over a route nor one of an atomic release.
+//! A service that is to be pruned may hold something that the swarm cannot see, such as a lock in a database. The release can only guess
+//! this, so it never removes a service on that suspicion if the service hands over a route or the release is atomic.
 
 use skep_common::duration::SECOND_NS;
 
@@ -9,9 +9,9 @@ use super::pass::Pass;
 use crate::api::{ReleaseAction, ReleaseStage, ServiceCheck};
 use crate::model::{Resources, Service, ServiceSpec, TaskState, constraints};
 
-/// How long a changed service may keep crashing before the pruned ones make way.
+/// How long a changed service may keep crashing before the services to be pruned are removed early.
 const CRASH_LOOP_NS: i64 = 30 * SECOND_NS;
-/// How long a release without limits waits for a job or a stalled service while it keeps pruned ones.
+/// How long a release without timeouts waits for a job or a stalled service while services are still waiting to be pruned.
 const WAIT_MAX_NS: i64 = 600 * SECOND_NS;
 
 impl Pass<'_> {
@@ -48,7 +48,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Notes whether an unfinished service behaves as if a pruned one held its lock: it keeps crashing, or its job does not end.
+    /// Records whether an unfinished service behaves as if a service awaiting pruning held a lock that it needs. The signs are repeated
+    /// crashes, or a job that does not end.
     pub(super) fn note_possible_lock(&mut self, index: usize, service: &Service, check: &ServiceCheck) {
         if !self.has_pending_removals || self.entry(index).action() == ReleaseAction::Keep {
             return;
@@ -70,20 +71,21 @@ impl Pass<'_> {
         };
     }
 
-    /// Whether a service in `stage` has a task without a node, possibly because this service reserves or occupies it.
+    /// Whether a service in `stage` has an unscheduled task, possibly because the service at `index` reserves or occupies the node that the
+    /// task needs.
     pub(super) fn may_block_placement(&self, index: usize, stage: ReleaseStage) -> bool {
         let Some(holder) = self.service(index) else { return false };
-        let reserves = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
+        let has_reservations = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
         let has_affinity = |spec: &ServiceSpec| {
             let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
             rules.iter().any(constraints::Constraint::is_service_constraint)
         };
-        let refused = self.view().unassigned_tasks().filter(|task| {
+        let unschedulable_tasks = self.view().unassigned_tasks().filter(|task| {
             task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != holder.id
         });
-        refused.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
+        unschedulable_tasks.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
             self.positions.get(service.name()).is_some_and(|it| self.entry(*it).stage() == stage)
-                && (reserves(&holder.spec) && reserves(&service.spec)
+                && (has_reservations(&holder.spec) && has_reservations(&service.spec)
                     || has_affinity(&holder.spec)
                     || has_affinity(&service.spec))
         })

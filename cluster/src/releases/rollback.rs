@@ -18,7 +18,7 @@ use crate::model::{Service, UpdateState, UpdateStatus};
 
 /// A new service that has failed stays this long, so that a waiting client can read its log.
 const LOG_GRACE_NS: i64 = 3 * SECOND_NS;
-/// The release's limits may be too short for a rollback, or absent.
+/// The minimum progress timeout of a rollback, because the release's own timeouts may be too short or unset.
 const PROGRESS_TIMEOUT_MIN_NS: i64 = 60 * SECOND_NS;
 const TIMEOUT_MIN_NS: i64 = 600 * SECOND_NS;
 /// The spec version of a reverting service whose old spec has yet to be written.
@@ -35,23 +35,23 @@ impl Pass<'_> {
         self.release.set_state(ReleaseState::RollingBack);
         history::skip_waiting_steps(&mut self.release);
         let blobs = self.blobs_to_restore(&baseline);
-        for saved in &baseline.services {
-            let current = service_named(self.view(), &saved.name).cloned();
-            let entry = self.positions.get(&saved.name).map(|index| self.entry(*index));
+        for baseline_entry in &baseline.services {
+            let current = service_named(self.view(), &baseline_entry.name).cloned();
+            let entry = self.positions.get(&baseline_entry.name).map(|index| self.entry(*index));
             let was_written =
                 entry.is_some_and(|it| it.action() != ReleaseAction::Keep && it.stage() != ReleaseStage::Skipped);
             let was_spared = entry.is_some_and(|it| it.action() == ReleaseAction::Remove) && !was_written;
-            let obstacle = if saved.was_never_good {
+            let skip_reason = if baseline_entry.was_never_good {
                 Some("it has no earlier state that is known to work")
-            } else if was_changed_by_hand(saved, current.as_ref()) || was_spared && current.is_none() {
+            } else if was_changed_by_hand(baseline_entry, current.as_ref()) || was_spared && current.is_none() {
                 Some("it was changed or removed by another command, and stays as it is")
             } else {
                 None
             };
-            let goal = self.goal(saved, current.as_ref(), &blobs);
-            let differs = goal.as_ref().map(|it| &it.spec) != current.as_ref().map(|it| &it.spec);
-            if was_written || differs && obstacle.is_none() {
-                self.mark_reverting(&saved.name, current.as_ref(), obstacle);
+            let target_service = self.goal(baseline_entry, current.as_ref(), &blobs);
+            let spec_differs = target_service.as_ref().map(|it| &it.spec) != current.as_ref().map(|it| &it.spec);
+            if was_written || spec_differs && skip_reason.is_none() {
+                self.mark_reverting(&baseline_entry.name, current.as_ref(), skip_reason);
             }
         }
         for index in [ReleaseStage::Applied, ReleaseStage::Canary].map(|stage| self.in_stage(stage)).concat() {
@@ -62,7 +62,7 @@ impl Pass<'_> {
 
     fn mark_reverting(&mut self, name: &str, current: Option<&Service>, obstacle: Option<&str>) {
         let index = self.positions.get(name).copied().unwrap_or_else(|| {
-            // A failed predecessor has changed it, and this release's file does not have it.
+            // A failed earlier release changed this service, and this release's stack file does not list it.
             self.release.services.push(ReleaseService { name: name.to_owned(), ..ReleaseService::default() });
             self.release.services.len() - 1
         });
@@ -77,11 +77,11 @@ impl Pass<'_> {
 
     /// The secrets and configs that still have the version that releases gave them.
     fn blobs_to_restore(&self, baseline: &ReleaseBaseline) -> Vec<ReleaseBlob> {
-        let is_due = |saved: &&ReleaseBlob| {
+        let needs_restore = |saved: &&ReleaseBlob| {
             let current = self.view().blobs().get(saved.id.as_str()).map(|blob| specs::current_version(blob));
             current.is_some_and(|current| current != **saved && self.release.blobs.contains(&current))
         };
-        baseline.blobs.iter().filter(is_due).cloned().collect()
+        baseline.blobs.iter().filter(needs_restore).cloned().collect()
     }
 
     /// The saved service, with the versions that are current once `blobs` are restored.
@@ -91,18 +91,20 @@ impl Pass<'_> {
         current: Option<&Service>,
         blobs: &[ReleaseBlob],
     ) -> Option<Service> {
-        let mut goal = saved_service(saved, current)?;
-        for reference in specs::pinned_references(&mut goal.spec).filter(|reference| reference.version == 0) {
-            let restored = blobs.iter().find(|blob| blob.id == reference.blob_id).map(|blob| blob.version);
-            let stored = self.view().blobs().get(reference.blob_id.as_str()).map(|blob| blob.version);
-            reference.version = restored.or(stored).unwrap_or_default();
+        let mut target_service = saved_service(saved, current)?;
+        for reference in specs::pinned_references(&mut target_service.spec).filter(|reference| reference.version == 0) {
+            let restored_version = blobs.iter().find(|blob| blob.id == reference.blob_id).map(|blob| blob.version);
+            let stored_version = self.view().blobs().get(reference.blob_id.as_str()).map(|blob| blob.version);
+            reference.version = restored_version.or(stored_version).unwrap_or_default();
         }
-        // A forced restart or a new login is nothing to undo.
-        if let Some(current) = current.filter(|it| specs::fingerprint(&it.spec) == specs::fingerprint(&goal.spec)) {
-            goal.spec.task.force_update = current.spec.task.force_update;
-            goal.spec.task.container.registry_login.clone_from(&current.spec.task.container.registry_login);
+        // A forced restart or a new registry login does not need to be rolled back.
+        if let Some(current) =
+            current.filter(|it| specs::fingerprint(&it.spec) == specs::fingerprint(&target_service.spec))
+        {
+            target_service.spec.task.force_update = current.spec.task.force_update;
+            target_service.spec.task.container.registry_login.clone_from(&current.spec.task.container.registry_login);
         }
-        Some(goal)
+        Some(target_service)
     }
 
     pub(super) fn advance_rollback(&mut self) -> Result<(), Error> {
@@ -111,7 +113,7 @@ impl Pass<'_> {
             return Ok(());
         }
         let saved: BTreeMap<&str, _> = baseline.services.iter().map(|saved| (saved.name.as_str(), saved)).collect();
-        let (mut unwritten, mut added) = (Vec::new(), Vec::new());
+        let (mut to_restore, mut added_services) = (Vec::new(), Vec::new());
         for index in self.in_stage(ReleaseStage::Reverting) {
             if self.entry(index).spec_version != UNWRITTEN {
                 self.judge_reverting(index);
@@ -119,12 +121,12 @@ impl Pass<'_> {
             }
             let saved = saved.get(self.entry(index).name.as_str());
             match saved.and_then(|saved| self.goal(saved, self.service(index).as_deref(), &[])) {
-                Some(goal) => unwritten.push((index, goal)),
-                None => added.push(index),
+                Some(target_service) => to_restore.push((index, target_service)),
+                None => added_services.push(index),
             }
         }
-        self.restore_services(unwritten, &added);
-        self.remove_added_services(&added);
+        self.restore_services(to_restore, &added_services);
+        self.remove_added_services(&added_services);
         if self.options.timeout_ns > 0 {
             self.enforce_timeout(self.options.timeout_ns.max(TIMEOUT_MIN_NS), ReleaseStage::Reverting);
         }
@@ -136,12 +138,13 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Returns whether all have fitted into this commit.
+    /// Restores the baseline's secrets and configs. Returns whether all of them fitted into this commit.
     fn restore_blobs(&mut self, baseline: &ReleaseBaseline) -> bool {
-        let reverting = self.in_stage(ReleaseStage::Reverting);
-        let except: Vec<String> = reverting.iter().map(|index| self.entry(*index).service_id.clone()).collect();
+        let reverting_indexes = self.in_stage(ReleaseStage::Reverting);
+        let excluded_ids: Vec<String> =
+            reverting_indexes.iter().map(|index| self.entry(*index).service_id.clone()).collect();
         for blob in self.blobs_to_restore(baseline) {
-            match self.validator.restore_blob(self.view(), &blob, &except) {
+            match self.validator.restore_blob(self.view(), &blob, &excluded_ids) {
                 Ok(actions) if !self.draft.has_capacity_for(&actions) => return false,
                 Ok(actions) => self.draft.apply(actions),
                 Err(error) => {
@@ -153,13 +156,17 @@ impl Pass<'_> {
         true
     }
 
-    /// Repeats while any service succeeds, since one may need the port or the existence of another.
-    fn restore_services(&mut self, mut unwritten: Vec<(usize, Service)>, added: &[usize]) {
-        while !unwritten.is_empty() && !self.draft.is_full() {
-            let (count, mut errors) = (unwritten.len(), Vec::new());
-            unwritten.retain(|(index, goal)| {
+    /// Restores the services in repeated passes while any restore succeeds, because one service may need another to exist or to free a
+    /// port.
+    fn restore_services(&mut self, mut to_restore: Vec<(usize, Service)>, added_services: &[usize]) {
+        while !to_restore.is_empty() && !self.draft.is_full() {
+            let (count, mut errors) = (to_restore.len(), Vec::new());
+            to_restore.retain(|(index, target_service)| {
                 self.draft.is_full()
-                    || self.restore_service(*index, goal, added).map_err(|error| errors.push((*index, error))).is_err()
+                    || self
+                        .restore_service(*index, target_service, added_services)
+                        .map_err(|error| errors.push((*index, error)))
+                        .is_err()
             });
             if errors.len() == count {
                 return errors.into_iter().for_each(|(index, error)| self.refuse(index, error.to_string()));
@@ -167,21 +174,31 @@ impl Pass<'_> {
         }
     }
 
-    fn restore_service(&mut self, index: usize, goal: &Service, added: &[usize]) -> Result<(), Error> {
+    fn restore_service(
+        &mut self,
+        index: usize,
+        target_service: &Service,
+        added_services: &[usize],
+    ) -> Result<(), Error> {
         let current = self.service(index);
-        for &other in added {
-            if self.service(other).is_some_and(|it| must_go_first(&it, current.as_ref().map(|it| &it.spec), &goal.spec))
+        for &other in added_services {
+            if self
+                .service(other)
+                .is_some_and(|it| must_go_first(&it, current.as_ref().map(|it| &it.spec), &target_service.spec))
             {
                 self.remove_service(other, ReleaseStage::Reverted);
             }
         }
         let mut service = match current {
             // The service's update was rolled back already.
-            Some(current) if current.spec == goal.spec => Service::clone(&current),
-            Some(_) => self.with_rollback_status(self.validate(index, goal.spec.clone())?),
+            Some(current) if current.spec == target_service.spec => Service::clone(&current),
+            Some(_) => self.with_rollback_status(self.validate(index, target_service.spec.clone())?),
             None if self.entry(index).service_id.is_empty() => {
                 let id = self.validator.new_id();
-                with_volumes_of(goal, self.validator.with_spec(self.view(), &id, goal.spec.clone(), &self.service_ids)?)
+                with_volumes_of(
+                    target_service,
+                    self.validator.with_spec(self.view(), &id, target_service.spec.clone(), &self.service_ids)?,
+                )
             }
             None => return Err(Error::conflict(REMOVED_BY_HAND)),
         };
@@ -192,7 +209,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// A rollback has no canary, and its failure does not lead back to the failed spec.
+    /// Marks the service as rolling back. A rollback has no canary. The previous spec is cleared, so that a failed rollback does not return
+    /// to the failed spec.
     fn with_rollback_status(&self, service: Service) -> Service {
         let status = UpdateStatus {
             state: UpdateState::RollbackStarted,
@@ -216,15 +234,18 @@ impl Pass<'_> {
         }
     }
 
-    /// Running services go last, because the tasks that are being replaced may use them.
-    fn remove_added_services(&mut self, added: &[usize]) {
-        let are_others_back = self.in_stage(ReleaseStage::Reverting).iter().all(|it| added.binary_search(it).is_ok());
-        for &index in added {
-            let is_culprit =
+    /// Removes the services that the release added. Running services are removed last, because the tasks that are being replaced may use
+    /// them.
+    fn remove_added_services(&mut self, added_services: &[usize]) {
+        let are_others_restored =
+            self.in_stage(ReleaseStage::Reverting).iter().all(|it| added_services.binary_search(it).is_ok());
+        for &index in added_services {
+            let caused_failure =
                 self.release.failure.as_ref().is_some_and(|it| it.service_id == self.entry(index).service_id);
             let may_serve = self.is_admitted(index) && self.service(index).is_some_and(|it| !it.spec.mode.is_job());
-            let is_due = are_others_back || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
-            if is_due && !self.draft.is_full() && (!is_culprit || self.monitor.has_run_for(LOG_GRACE_NS)) {
+            let can_remove =
+                are_others_restored || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
+            if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {
                 self.remove_service(index, ReleaseStage::Reverted);
             }
         }

@@ -11,7 +11,7 @@ pub(super) fn hash(bytes: &[u8]) -> Vec<u8> {
     digest(&SHA256, bytes).as_ref()[..16].to_vec()
 }
 
-/// Identifies a spec, apart from what scaling, a forced restart, a login and `secret update` change.
+/// A fingerprint of a spec that ignores the changes made by scaling, a forced restart, a registry login and `secret update`.
 pub(super) fn fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     let mut spec = ServiceSpec { mode: Mode::default(), request_form: String::new(), ..spec.clone() };
     spec.task.force_update = 0;
@@ -23,9 +23,9 @@ pub(super) fn fingerprint(spec: &ServiceSpec) -> Vec<u8> {
 
 /// Like `fingerprint`, but covers only the container spec.
 pub(super) fn container_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
-    let mut bare = ServiceSpec::default();
-    bare.task.container.clone_from(&spec.task.container);
-    fingerprint(&bare)
+    let mut minimal_spec = ServiceSpec::default();
+    minimal_spec.task.container.clone_from(&spec.task.container);
+    fingerprint(&minimal_spec)
 }
 
 pub(super) fn replicas_fingerprint(spec: &ServiceSpec) -> Vec<u8> {

@@ -28,15 +28,15 @@ impl Pass<'_> {
             self.prune();
         }
         self.monitor.is_suspended = self.has_stage(ReleaseStage::Canary) && !self.has_stage(ReleaseStage::Applied);
-        let is_over = self.is_settled() || self.has_run_out_of_time();
-        if is_over {
+        let is_finished = self.is_settled() || self.has_run_out_of_time();
+        if is_finished {
             // A skipped step may have no failed service in this release to blame.
             self.blame_first(ReleaseStage::Skipped, ReleaseFailureKind::Refused);
         }
         if self.must_roll_back() {
             return self.begin_rollback();
         }
-        if is_over {
+        if is_finished {
             let state = if self.release.failure.is_some() { ReleaseState::Failed } else { ReleaseState::Succeeded };
             history::end_release(&mut self.release, state, self.draft.now_ns());
         }
@@ -56,10 +56,10 @@ impl Pass<'_> {
         let is_blocked = !self.has_stage(ReleaseStage::Applied) && !self.has_stage(ReleaseStage::Canary);
         let outcome = if is_blocked { ServiceOutcome::Stalled } else { ServiceOutcome::Working };
         let progress = self.in_stage(ReleaseStage::Done).len() as u64;
-        let overall = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
+        let overall_check = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
         let kind = if self.enforce_timeout(self.options.timeout_ns, ReleaseStage::Applied) {
             ReleaseFailureKind::Timeout
-        } else if self.monitor.has_stalled_for(&overall, self.options.progress_timeout_ns) {
+        } else if self.monitor.has_stalled_for(&overall_check, self.options.progress_timeout_ns) {
             ReleaseFailureKind::NoProgress
         } else {
             return false;
@@ -69,8 +69,9 @@ impl Pass<'_> {
     }
 
     fn blame_first(&mut self, stage: ReleaseStage, kind: ReleaseFailureKind) {
-        let first = self.in_stage(stage).into_iter().min_by_key(|it| self.entry(*it).action() == ReleaseAction::Remove);
-        if let Some(index) = first {
+        let first_index =
+            self.in_stage(stage).into_iter().min_by_key(|it| self.entry(*it).action() == ReleaseAction::Remove);
+        if let Some(index) = first_index {
             let cause = self.entry(index).message.clone();
             self.record_failure(index, ReleaseFailure { kind: kind.into(), cause, ..ReleaseFailure::default() });
         }
@@ -85,8 +86,10 @@ impl Pass<'_> {
         }
         let Some(service) = self.service(index) else { return self.refuse(index, REMOVED_BY_HAND.to_owned()) };
         if !self.was_rolled_back(index, &service) {
-            let differs = |planned| container_fingerprint(&planned) != container_fingerprint(&service.spec);
-            if service.spec_version != self.entry(index).spec_version && self.planned_spec(index).is_some_and(differs) {
+            let container_differs = |planned| container_fingerprint(&planned) != container_fingerprint(&service.spec);
+            if service.spec_version != self.entry(index).spec_version
+                && self.planned_spec(index).is_some_and(container_differs)
+            {
                 return self.refuse(index, CHANGED_BY_HAND.to_owned());
             }
             if stage != ReleaseStage::Done && self.is_cancelled_job(index, &service) {
@@ -97,7 +100,7 @@ impl Pass<'_> {
             }
         }
         let mut check = self.check_service(index, &service);
-        // The new tasks need not serve a route that the service is giving up. It is probed after the move.
+        // The new tasks need not serve a route that the service is handing over. The route is probed after it has moved.
         if check.outcome() == ServiceOutcome::Converged
             && probe::needs_probe(self.view(), &service)
             && self.retained_routes(index).next().is_none()
@@ -164,7 +167,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Creates a service whose tasks wait. One that needs another service's port is only created in its turn.
+    /// Creates a service whose tasks are held back. A service that needs another service's port is created only when its step is applied.
     fn create_held(&mut self, index: usize) {
         if let Some(service) = self.planned_spec(index).and_then(|spec| self.validate(index, spec).ok()) {
             self.start_standby(index);
@@ -182,15 +185,15 @@ impl Pass<'_> {
             self.set_stage(index, ReleaseStage::Waiting, reason);
             return Ok(());
         }
-        // A refused step must remove nothing.
-        let obstacles = self.obstacles(current.as_deref(), &spec);
-        let before = (!obstacles.is_empty()).then(|| (self.draft.clone(), self.release.clone()));
-        obstacles.into_iter().for_each(|other| self.remove_service(other, ReleaseStage::Done));
-        let written = self.write_step(index, current.as_deref(), spec);
-        if let (Err(_), Some(before)) = (&written, before) {
-            (*self.draft, self.release) = before;
+        // If the step is rejected, the removal of the services that block it must be undone.
+        let blocking_services = self.obstacles(current.as_deref(), &spec);
+        let checkpoint = (!blocking_services.is_empty()).then(|| (self.draft.clone(), self.release.clone()));
+        blocking_services.into_iter().for_each(|other| self.remove_service(other, ReleaseStage::Done));
+        let write_result = self.write_step(index, current.as_deref(), spec);
+        if let (Err(_), Some(checkpoint)) = (&write_result, checkpoint) {
+            (*self.draft, self.release) = checkpoint;
         }
-        written.map(|()| self.set_stage(index, ReleaseStage::Applied, String::new()))
+        write_result.map(|()| self.set_stage(index, ReleaseStage::Applied, String::new()))
     }
 
     fn write_step(&mut self, index: usize, current: Option<&Service>, spec: ServiceSpec) -> Result<(), Error> {
@@ -198,10 +201,10 @@ impl Pass<'_> {
             (_, None) => self.validate(index, spec)?,
             (ReleaseAction::Update, Some(current)) => self.updated_service(index, current, spec)?,
             (ReleaseAction::Keep, _) if self.is_admitted(index) => return Ok(()),
-            (_, Some(held)) if container_fingerprint(&held.spec) != container_fingerprint(&spec) => {
+            (_, Some(held_service)) if container_fingerprint(&held_service.spec) != container_fingerprint(&spec) => {
                 return Err(Error::conflict(CHANGED_BY_HAND));
             }
-            (_, Some(held)) => held.clone(),
+            (_, Some(held_service)) => held_service.clone(),
         };
         let admission = match self.skips_jobs() {
             true => self.view().skip_job_run(&mut service, self.draft.now_ns()),
@@ -223,8 +226,8 @@ impl Pass<'_> {
             spec.mode = current.spec.mode;
         }
         // A spec that cannot have the old routes loses them at once.
-        let interim = self.with_retained_routes(index, &current.spec, spec.clone());
-        let mut service = self.validate(index, interim).or_else(|_| self.validate(index, spec))?;
+        let interim_spec = self.with_retained_routes(index, &current.spec, spec.clone());
+        let mut service = self.validate(index, interim_spec).or_else(|_| self.validate(index, spec))?;
         if self.options.rollback_to != 0 && service.spec.update.is_some_and(|config| config.canary > 0) {
             service.update_status = Some(UpdateStatus {
                 state: UpdateState::Updating,
@@ -240,15 +243,15 @@ impl Pass<'_> {
 
     /// A service whose pending update frees a port or an address for `spec`.
     fn waiting_holder(&self, index: usize, spec: &ServiceSpec) -> Option<usize> {
-        let mut others = self.pending(ReleaseAction::Update).filter(|other| *other != index);
-        others.find(|other| self.service(*other).is_some_and(|holder| holds_endpoint(&holder, spec)))
+        let mut pending_updates = self.pending(ReleaseAction::Update).filter(|other| *other != index);
+        pending_updates.find(|other| self.service(*other).is_some_and(|holder| holds_endpoint(&holder, spec)))
     }
 
     /// The pending removals that cannot wait until after this step.
     fn obstacles(&self, current: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
-        let running =
+        let running_spec =
             current.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);
-        let is_obstacle = |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running, spec));
+        let is_obstacle = |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running_spec, spec));
         self.pending(ReleaseAction::Remove).filter(is_obstacle).collect()
     }
 

@@ -17,7 +17,7 @@ use crate::routes::regressions::check_no_route_breaks;
 use crate::store::releases::{is_active, release_key};
 use crate::store::{AdmissionState, View};
 
-/// What a release does to one service.
+/// The change that a release applies to one service.
 pub(crate) struct ServiceChange {
     pub id: String,
     pub action: ReleaseAction,
@@ -35,7 +35,7 @@ pub(crate) struct Start<'a> {
     pub request: &'a StartReleaseRequest,
     /// The state before the release changed any secret or config.
     pub before: &'a View,
-    /// In the order of the client's plan.
+    /// The service changes, in the order of the client's plan.
     pub changes: Vec<ServiceChange>,
 }
 
@@ -69,7 +69,7 @@ impl Start<'_> {
         Ok(number)
     }
 
-    /// The state after all changes.
+    /// Applies all changes to a trial draft, and returns the resulting state.
     fn try_changes(&self, mut trial: Draft, peers: &BTreeSet<String>) -> Result<Draft, Error> {
         if let Some(change) = self.changes.iter().duplicates_by(|change| &change.spec.annotations.name).next() {
             return Err(Error::bad_argument(format!(
@@ -124,33 +124,43 @@ impl Start<'_> {
 
     /// The other services that got a new version of one of the release's secrets or configs.
     fn external_services(&self, view: &View, blobs: &[ReleaseBlob]) -> impl Iterator<Item = ReleaseService> {
-        let listed: BTreeSet<&str> = self.changes.iter().map(|change| change.id.as_str()).collect();
-        let updated = view.services().values().filter(move |service| {
+        let changed_ids: BTreeSet<&str> = self.changes.iter().map(|change| change.id.as_str()).collect();
+        let updated_services = view.services().values().filter(move |service| {
             self.before.services().get(&service.id).is_some_and(|old| old.spec_version != service.spec_version)
-                && !listed.contains(service.id.as_str())
+                && !changed_ids.contains(service.id.as_str())
                 && !service.spec.mode.is_job()
                 && blobs.iter().any(|blob| service.uses_secret_or_config(&blob.id))
         });
         let action = ReleaseAction::Update.into();
-        updated.map(move |it| ReleaseService { action, is_external: true, ..new_entry(it, ReleaseStage::Applied) })
+        updated_services.map(move |it| ReleaseService {
+            action,
+            is_external: true,
+            ..new_entry(it, ReleaseStage::Applied)
+        })
     }
 
     fn new_release(&self, view: &View, options: Option<ReleaseOptions>, now_ns: i64) -> Release {
         let stack = &self.request.stack;
-        let is_part = |blob: &&Blob| blob.kind != BlobKind::Login && is_in_stack(&blob.annotations, stack);
+        let belongs_to_stack = |blob: &&Blob| blob.kind != BlobKind::Login && is_in_stack(&blob.annotations, stack);
         Release {
             id: self.validator.new_id(),
             stack: stack.clone(),
             number: view.latest_release(stack).map_or(0, |latest| latest.number) + 1,
             options: Some(options.unwrap_or_default()),
             started_at_ns: now_ns,
-            previous_good: view.restorable_releases(stack).first().map_or(0, |good| good.number),
-            blobs: view.blobs().values().map(AsRef::as_ref).filter(is_part).map(specs::current_version).collect(),
+            previous_good: view.restorable_releases(stack).first().map_or(0, |good_release| good_release.number),
+            blobs: view
+                .blobs()
+                .values()
+                .map(AsRef::as_ref)
+                .filter(belongs_to_stack)
+                .map(specs::current_version)
+                .collect(),
             ..Release::default()
         }
     }
 
-    /// Makes the state of a stack that was deployed without releases its first release.
+    /// Records the current state of a stack that was deployed without releases as the stack's first release.
     fn record_existing_stack(&self, draft: &mut Draft) -> Result<(), Error> {
         let StartReleaseRequest { stack, baseline_document, .. } = self.request;
         if baseline_document.is_empty() || draft.view().latest_release(stack).is_some() {
@@ -158,8 +168,8 @@ impl Start<'_> {
         }
         let options = ReleaseOptions { message: "State before the first release".to_owned(), ..Default::default() };
         let mut release = self.new_release(self.before, Some(options), draft.now_ns());
-        let live = self.before.services().values().filter(|service| !service.pending_delete);
-        let services = live.filter(|service| is_in_stack(&service.spec.annotations, stack));
+        let live_services = self.before.services().values().filter(|service| !service.pending_delete);
+        let services = live_services.filter(|service| is_in_stack(&service.spec.annotations, stack));
         let services = services.sorted_by_key(|it| it.name()).collect_vec();
         release.failure = services.iter().find_map(|service| unproven_spec(self.before, service, draft.now_ns()));
         let (state, stage) = match release.failure {
@@ -212,11 +222,11 @@ fn store_with_document(draft: &mut Draft, mut release: Release, document: &[u8])
     Ok(())
 }
 
-/// Lists what the compressed plan and baseline refer to, so that it is kept.
+/// Records the objects that the compressed plan and baseline refer to, so that those objects are not deleted.
 fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
     let saved = || baseline.services.iter().filter_map(|saved| Some(baseline::saved_service(saved, None)?.spec));
-    let pending = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
-    let blobs = saved().chain(pending).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
+    let pending_specs = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
+    let blobs = saved().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
     release.needed_blobs = blobs.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
     let images =
         |spec: ServiceSpec| specs::mounted_images(&spec).chain([spec.task.container.image.clone()]).collect_vec();

@@ -1,7 +1,7 @@
 //! Judges whether a service has converged, is working towards that, is stalled or has failed. Pure.
 //!
-//! Slow is not stalled: a pull, a running job or a health check's start period may take any time. A service is stalled
-//! when a task is blocked or keeps failing, and no other task is at work.
+//! A slow service is not stalled, because a pull, a running job or a health check's start period may take any time. A service is stalled
+//! when a task is blocked or keeps failing, and no other task is making progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::store::{AdmissionState, View};
 const CRASH_LOOP_FAILURES: usize = 2;
 /// The crash loop threshold for a job, which often retries until its database is up.
 const JOB_CRASH_LOOP_FAILURES: usize = 4;
-/// An attempt has left a crash loop when it has lasted twice as long as any failed one, and this much longer.
+/// A task has recovered from a crash loop once it has run for twice as long as any failed attempt, plus this margin.
 const RECOVERY_MARGIN_NS: i64 = 10 * SECOND_NS;
 /// Time for a node to report that it cannot change a running container.
 const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
@@ -28,7 +28,7 @@ const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
 #[derive(Debug, Clone)]
 pub(crate) struct Verdict {
     pub check: ServiceCheck,
-    /// When it may change without a change in the store, in nanoseconds since the epoch.
+    /// When the verdict may change without a change in the store, in nanoseconds since the epoch.
     pub recheck_at_ns: Option<i64>,
 }
 
@@ -122,13 +122,13 @@ struct Judge<'a> {
 
 impl<'a> Judge<'a> {
     fn new(view: &'a View, service: &'a Service, now_ns: i64) -> Self {
-        let all = || view.tasks_of_service(&service.id).map(|task| &**task);
-        let mut exited: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
-        for task in all().filter(|task| task.has_exited() && !task.was_ended_by_platform()) {
-            exited.entry(task.task_slot()).or_default().push(task);
+        let all_tasks = || view.tasks_of_service(&service.id).map(|task| &**task);
+        let mut exited_by_slot: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+        for task in all_tasks().filter(|task| task.has_exited() && !task.was_ended_by_platform()) {
+            exited_by_slot.entry(task.task_slot()).or_default().push(task);
         }
-        let tasks = ServiceTasks::new(service, all().map(|task| (task, view.node_of(task))));
-        Self { view, service, tasks, exited, now_ns, settled: 0, recheck_at_ns: None }
+        let tasks = ServiceTasks::new(service, all_tasks().map(|task| (task, view.node_of(task))));
+        Self { view, service, tasks, exited: exited_by_slot, now_ns, settled: 0, recheck_at_ns: None }
     }
 
     fn all_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
@@ -144,27 +144,28 @@ impl<'a> Judge<'a> {
         if service.spec.schedule.is_some() || self.view.is_job_run_skipped(service) {
             return Finding::converged();
         }
-        if let Some(held) = self.all_tasks().find(|it| it.is_desired_to_run() && self.has_failed_dependency(it)) {
-            return Finding::failed(ReleaseFailureKind::TasksFailed, &held.waits_for, None);
+        if let Some(blocked_task) = self.all_tasks().find(|it| it.is_desired_to_run() && self.has_failed_dependency(it))
+        {
+            return Finding::failed(ReleaseFailureKind::TasksFailed, &blocked_task.waits_for, None);
         }
         if service.spec.mode.is_job() {
             return self.judge_job();
         }
         let message = self.update_message();
         // The status has no field for the task that ended the update, but its message names it.
-        let culprit = self.all_tasks().find(|task| message.split([' ', ':', ';']).any(|word| task.id == *word));
-        let is_undone = service.update_start_spec_version() > applied_version;
+        let failed_task = self.all_tasks().find(|task| message.split([' ', ':', ';']).any(|word| task.id == *word));
+        let is_rolled_back = service.update_start_spec_version() > applied_version;
         match service.update_state() {
             UpdateState::Paused => {
-                Finding::failed(ReleaseFailureKind::Paused, format!("service update paused: {message}"), culprit)
+                Finding::failed(ReleaseFailureKind::Paused, format!("service update paused: {message}"), failed_task)
             }
             UpdateState::RollbackPaused => {
-                Finding::failed(ReleaseFailureKind::Paused, format!("service rollback paused: {message}"), culprit)
+                Finding::failed(ReleaseFailureKind::Paused, format!("service rollback paused: {message}"), failed_task)
             }
-            UpdateState::RollbackCompleted if is_undone => {
-                Finding::failed(ReleaseFailureKind::RolledBack, message, culprit)
+            UpdateState::RollbackCompleted if is_rolled_back => {
+                Finding::failed(ReleaseFailureKind::RolledBack, message, failed_task)
             }
-            UpdateState::RollbackStarted if is_undone => {
+            UpdateState::RollbackStarted if is_rolled_back => {
                 let finding = self.judge_replicas();
                 Finding { cause: format!("{message}; {}", finding.cause), ..finding }
             }
@@ -191,13 +192,13 @@ impl<'a> Judge<'a> {
     }
 
     fn judge_replicas(&mut self) -> Finding<'a> {
-        let newest = self.tasks.newest_per_slot();
-        let retried = self.failed_beside_old_tasks(&newest);
-        if let Some(finding) = self.judge_slots(newest.values().copied().chain(retried)) {
+        let newest_tasks = self.tasks.newest_per_slot();
+        let retried_tasks = self.failed_beside_old_tasks(&newest_tasks);
+        if let Some(finding) = self.judge_slots(newest_tasks.values().copied().chain(retried_tasks)) {
             return finding;
         }
-        let is_skipped = newest.is_empty() && self.tasks.are_all_outdated();
-        if self.service.phase().is_active() || !self.has_all_slots(&newest) && !is_skipped {
+        let is_skipped = newest_tasks.is_empty() && self.tasks.are_all_outdated();
+        if self.service.phase().is_active() || !self.has_all_slots(&newest_tasks) && !is_skipped {
             return self.judge_missing_tasks();
         }
         match self.tasks.final_failure() {
@@ -207,14 +208,14 @@ impl<'a> Judge<'a> {
     }
 
     /// The last failed attempt on each node where a start-first update of a global service has no current task.
-    fn failed_beside_old_tasks(&self, newest: &BTreeMap<TaskSlot, &Task>) -> Vec<&'a Task> {
+    fn failed_beside_old_tasks(&self, newest_tasks: &BTreeMap<TaskSlot, &Task>) -> Vec<&'a Task> {
         if self.service.spec.mode != Mode::Global {
             return Vec::new();
         }
-        let slots = self.eligible_node_slots().into_iter().filter(|slot| !newest.contains_key(slot));
-        let last =
+        let slots = self.eligible_node_slots().into_iter().filter(|slot| !newest_tasks.contains_key(slot));
+        let last_attempts =
             slots.filter_map(|slot| self.exited.get(&slot)?.iter().copied().max_by_key(|it| it.creation_order_key()));
-        last.filter(|task| !self.view.is_task_outdated(self.service, task)).collect()
+        last_attempts.filter(|task| !self.view.is_task_outdated(self.service, task)).collect()
     }
 
     fn judge_job(&mut self) -> Finding<'a> {
@@ -223,12 +224,13 @@ impl<'a> Judge<'a> {
             return finding;
         }
         let incomplete: Vec<&Task> = tasks.values().copied().filter(|task| !task.has_completed()).collect();
-        // A node whose task was only stopped gets another.
-        let failed = incomplete.iter().copied().find(|task| task.slot > 0 || task.has_exited());
-        match (self.has_all_slots(&tasks), failed) {
+        // In a global job, a task that was merely stopped has not failed, because its node gets a new task.
+        let failed_task = incomplete.iter().copied().find(|task| task.slot > 0 || task.has_exited());
+        match (self.has_all_slots(&tasks), failed_task) {
             (true, Some(task)) => {
-                let (left, all, reason) = (incomplete.len(), tasks.len(), task.end_reason());
-                let cause = format!("the job failed: {left} out of {all} tasks did not complete: {reason}");
+                let (incomplete_count, total_count, reason) = (incomplete.len(), tasks.len(), task.end_reason());
+                let cause =
+                    format!("the job failed: {incomplete_count} out of {total_count} tasks did not complete: {reason}");
                 Finding::failed(ReleaseFailureKind::JobFailed, cause, Some(task))
             }
             (true, None) if incomplete.is_empty() => Finding::converged(),
@@ -253,7 +255,7 @@ impl<'a> Judge<'a> {
         nodes.map(|node| TaskSlot::Node(node.id.clone())).collect()
     }
 
-    /// Judges a service whose up-to-date tasks are all settled, but not all that it needs.
+    /// Evaluates a service whose up-to-date tasks have all settled, but which has fewer such tasks than it needs.
     fn judge_missing_tasks(&self) -> Finding<'a> {
         let (service, message) = (self.service, self.update_message());
         let is_updating = service.phase().is_active();
@@ -279,14 +281,14 @@ impl<'a> Judge<'a> {
                 false => findings.push(self.judge_task(task)),
             }
         }
-        // A stopping task may hold what a new one needs.
+        // A stopping task counts as progress, because it may hold resources that a new task needs.
         let is_working = findings.iter().any(|finding| finding.outcome == ServiceOutcome::Working)
             || self.all_tasks().any(|task| !task.is_desired_to_run() && task_may_still_run(self.view, task));
-        let worst = findings.into_iter().min_by_key(|finding| {
+        let worst_finding = findings.into_iter().min_by_key(|finding| {
             let state = finding.task.filter(|task| !task.has_exited()).map(Task::state);
             (finding.outcome != ServiceOutcome::Stalled, state)
         })?;
-        Some(if is_working { Finding { outcome: ServiceOutcome::Working, ..worst } } else { worst })
+        Some(if is_working { Finding { outcome: ServiceOutcome::Working, ..worst_finding } } else { worst_finding })
     }
 
     /// Whether the task is stable, or has ended and gets no replacement.
@@ -305,9 +307,11 @@ impl<'a> Judge<'a> {
             matches!(service.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackCompleted);
         let monitor_ns = service.monitor_period_ns(is_rollback);
         // After a crash loop, only a run that outlasts the previous one shows a recovery.
-        let last = self.failed_attempts(task).pop().filter(|_| task.failures as usize >= CRASH_LOOP_FAILURES);
-        let last = last.filter(|last| last.status.running_at_ns != 0);
-        let last_run_ns = last.map_or(0, |last| last.applied_at_ns().saturating_sub(last.status.running_at_ns).max(0));
+        let last_failure = self.failed_attempts(task).pop().filter(|_| task.failures as usize >= CRASH_LOOP_FAILURES);
+        let last_failure = last_failure.filter(|last_failure| last_failure.status.running_at_ns != 0);
+        let last_run_ns = last_failure.map_or(0, |last_failure| {
+            last_failure.applied_at_ns().saturating_sub(last_failure.status.running_at_ns).max(0)
+        });
         let changed_at_ns = task.meta.updated_at_ns.min(service.meta.updated_at_ns);
         self.has_elapsed(task.status.running_at_ns, monitor_ns.saturating_add(last_run_ns))
             && self.has_elapsed(changed_at_ns, monitor_ns.min(IN_PLACE_REPORT_NS))
@@ -327,31 +331,33 @@ impl<'a> Judge<'a> {
                 None,
             );
         }
-        let failed = self.failed_attempts(task);
-        let reason = failed.last().map_or("see `skep service events`", |last| last.end_reason());
-        if self.is_crash_loop(task, &failed) {
+        let failed_tasks = self.failed_attempts(task);
+        let reason = failed_tasks.last().map_or("see `skep service events`", |last_failure| last_failure.end_reason());
+        if self.is_crash_loop(task, &failed_tasks) {
             return Finding::new(
                 ServiceOutcome::Stalled,
                 format!("its tasks keep failing: {reason}"),
-                failed.last().copied(),
+                failed_tasks.last().copied(),
             );
         }
-        match failed.last() {
-            Some(last) => Finding::new(ServiceOutcome::Working, format!("a task has failed: {reason}"), Some(last)),
+        match failed_tasks.last() {
+            Some(last_failure) => {
+                Finding::new(ServiceOutcome::Working, format!("a task has failed: {reason}"), Some(last_failure))
+            }
             None => Finding::new(ServiceOutcome::Working, describe_activity(task), Some(task)),
         }
     }
 
     /// The exited tasks of the slot that had this task's spec, oldest first.
     fn failed_attempts(&self, task: &Task) -> Vec<&'a Task> {
-        let mut failed = self.exited.get(&task.task_slot()).cloned().unwrap_or_default();
-        failed.retain(|other| other.job_iteration == task.job_iteration && other.spec == task.spec);
-        failed.sort_by_key(|other| other.creation_order_key());
-        failed
+        let mut failed_tasks = self.exited.get(&task.task_slot()).cloned().unwrap_or_default();
+        failed_tasks.retain(|other| other.job_iteration == task.job_iteration && other.spec == task.spec);
+        failed_tasks.sort_by_key(|other| other.creation_order_key());
+        failed_tasks
     }
 
     /// Whether the slot keeps failing, and the current attempt has not outlasted the failed ones.
-    fn is_crash_loop(&mut self, task: &Task, failed: &[&Task]) -> bool {
+    fn is_crash_loop(&mut self, task: &Task, failed_tasks: &[&Task]) -> bool {
         let (policy, is_job) = (task.spec.restart_policy(), self.service.spec.mode.is_job());
         if is_job && policy.max_attempts > 0 && policy.window_ns == 0 {
             return false;
@@ -359,15 +365,15 @@ impl<'a> Judge<'a> {
         let threshold = if is_job { JOB_CRASH_LOOP_FAILURES } else { CRASH_LOOP_FAILURES };
         // A long attempt or an exit with 0 resets `failures`, so the history counts too, as far as it is kept.
         let history_limit = self.view.cluster().map_or(HISTORY_DEFAULT, |cluster| cluster.history_limit());
-        let retained = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
-        let count = failed.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
-        if count < retained.clamp(1, threshold) {
+        let retained_count = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
+        let count = failed_tasks.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
+        if count < retained_count.clamp(1, threshold) {
             return false;
         }
         if task.desired_state != TaskState::Running || task.state() > TaskState::Running {
             return true;
         }
-        let longest_ns = failed.iter().map(|it| it.applied_at_ns().saturating_sub(it.waits_since_ns())).max();
+        let longest_ns = failed_tasks.iter().map(|it| it.applied_at_ns().saturating_sub(it.waits_since_ns())).max();
         let recovery_ns = longest_ns.unwrap_or(0).saturating_mul(2).saturating_add(RECOVERY_MARGIN_NS);
         !self.has_elapsed(task.waits_since_ns(), recovery_ns)
     }

@@ -12,20 +12,21 @@ use crate::store::{Table, View};
 pub(super) struct ContextCache {
     pub(super) context: Context,
     record: Option<Arc<Record>>,
-    /// `None` while no route can depend on them.
+    /// The stored route certificates; `None` while no route can depend on them.
     certificates: Option<Table<String, RouteCertificate>>,
 }
 
 impl ContextCache {
     /// Returns whether labels have to be parsed again.
     pub(super) fn update_traefik(&mut self, view: &View) -> bool {
-        let (record, is_read) = (view.traefik_record(), view.reads_traefik_labels());
-        if is_read == self.context.traefik.is_some() && record.map(Arc::as_ptr) == self.record.as_ref().map(Arc::as_ptr)
+        let (record, reads_labels) = (view.traefik_record(), view.reads_traefik_labels());
+        if reads_labels == self.context.traefik.is_some()
+            && record.map(Arc::as_ptr) == self.record.as_ref().map(Arc::as_ptr)
         {
             return false;
         }
         self.record = record.cloned();
-        self.context.traefik = is_read.then(|| view.record("").map(parse_traefik).unwrap_or_default());
+        self.context.traefik = reads_labels.then(|| view.record("").map(parse_traefik).unwrap_or_default());
         true
     }
 
@@ -44,7 +45,7 @@ impl ContextCache {
     }
 }
 
-/// Returns whether the value differs.
+/// Sets `field` to `value`, and returns whether it changed.
 fn replace<T: PartialEq>(field: &mut T, value: T) -> bool {
     std::mem::replace(field, value) != *field
 }

@@ -10,7 +10,7 @@ use crate::store::View;
 pub(crate) const NO_INGRESS_NETWORK: &str =
     "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";
 
-/// The errors in a route's options, and in the secrets with its users and its tasks' CA.
+/// The errors in a route's options, and in the secrets that hold its basic authentication users and the CA of its tasks.
 pub(crate) fn configuration_errors(view: &View, route: &Route) -> impl Iterator<Item = String> {
     let secret_errors = secret_uses(route).filter_map(|(name, usage)| match usage {
         SecretUse::Users => find_secret(view, name).and_then(|secret| users_from_secret(secret)).err(),

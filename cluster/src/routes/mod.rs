@@ -68,20 +68,20 @@ impl RouteResolver {
         let mut has_changed = !has_same_context || self.declarations.len() != count || self.standby != standby;
         self.standby = standby;
         for service in services.values().filter(|service| !service.pending_delete) {
-            let known = self.declarations.get(&service.id);
-            if has_same_setting && known.is_some_and(|(old, _)| Arc::ptr_eq(old, service)) {
+            let cached_entry = self.declarations.get(&service.id);
+            if has_same_setting && cached_entry.is_some_and(|(old, _)| Arc::ptr_eq(old, service)) {
                 continue;
             }
             let declaration = parse_declaration(&service.id, &service.spec, self.cache.context.traefik.as_deref());
             has_changed |=
-                known.is_none_or(|(old, parsed)| *parsed != declaration || age_order(old) != age_order(service));
+                cached_entry.is_none_or(|(old, parsed)| *parsed != declaration || age_order(old) != age_order(service));
             self.declarations.insert(service.id.clone(), (service.clone(), declaration));
         }
         self.services = services;
         if has_changed {
-            let mut all: Vec<_> = self.declarations.values().collect();
-            all.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
-            let oldest_first: Vec<_> = all.into_iter().map(|(_, declaration)| declaration).collect();
+            let mut sorted_entries: Vec<_> = self.declarations.values().collect();
+            sorted_entries.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
+            let oldest_first: Vec<_> = sorted_entries.into_iter().map(|(_, declaration)| declaration).collect();
             self.resolved = Arc::new(skep_routes::resolve_with(&oldest_first, &self.cache.context));
         }
         self.resolved.clone()
@@ -113,8 +113,8 @@ pub(crate) fn target_ports(resolved: &Resolved, service: &Service) -> Vec<RouteP
     ports.into_iter().flatten().cloned().map(RoutePort::from).collect()
 }
 
-/// Whether an existing service gets no route ports yet. Its first one replaces its tasks, which Traefik's labels must not cause
-/// while the proxy is off, or while all of its routers are refused.
+/// Whether an existing service gets no route ports yet. Adding the first route port replaces the service's tasks. Traefik's labels must not
+/// cause that while the proxy is off, or while all of the service's routers are rejected.
 fn are_ports_deferred(view: &View, resolved: &Resolved, service: &Service) -> bool {
     let endpoint = view.services().get(&service.id).and_then(|stored| stored.endpoint.as_ref());
     view.reads_traefik_labels()
@@ -128,12 +128,12 @@ pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service)
     if are_ports_deferred(view, resolved, service) { Vec::new() } else { target_ports(resolved, service) }
 }
 
-/// The container port at which a task takes the requests for one of its service's target ports. An outdated task takes them
-/// where its own spec sent the same routes. The routes of a target share their backends, so it takes none unless one port is
-/// right for them all: a route must never reach a port that another route protected.
+/// The container port on which a task receives the requests for one of its service's target ports. An outdated task receives them on the
+/// port to which its own spec sent the same routes. All routes of a target share their backends, so the result is `None` unless one port is
+/// right for all of those routes. A route must never reach a port that another route protected.
 pub(crate) fn serving_port(service: &Service, task: &Task, target: u32) -> Option<u32> {
     let task_ports = task.endpoint.route_ports.as_slice();
-    // Without the node, because the endpoint table is not rebuilt when a node's labels change.
+    // The node is not passed to `is_dirty`, because the endpoint table is not rebuilt when a node's labels change.
     if task_ports.iter().any(|old| old.port == target)
         && (task_ports == service.route_ports() || !is_dirty(service, task, None))
     {
@@ -143,12 +143,12 @@ pub(crate) fn serving_port(service: &Service, task: &Task, target: u32) -> Optio
     for desired in service.route_ports().iter().filter(|desired| desired.port == target) {
         // Traefik's routers can share a name and differ in their ports.
         let is_unchanged = task_ports.contains(desired);
-        let mut same = task_ports
+        let mut same_route_ports = task_ports
             .iter()
             .filter(|old| old.route == desired.route && (!is_unchanged || old.port == target))
             .peekable();
-        has_new_route |= same.peek().is_none();
-        ports.extend(same.map(|old| old.port));
+        has_new_route |= same_route_ports.peek().is_none();
+        ports.extend(same_route_ports.map(|old| old.port));
     }
     let was_public = |port: u32| task_ports.iter().any(|old| old.port == port && old.is_public);
     match ports.into_iter().at_most_one().ok()? {

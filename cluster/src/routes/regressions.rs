@@ -22,32 +22,33 @@ pub(crate) fn check_no_route_breaks(view: &View, resolve: impl FnOnce() -> [Arc<
     before.breakage_in(&after).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
 }
 
-/// What would happen to each such route.
+/// Finds the routes that the `new` configuration would expose or stop serving, and describes the effect on each.
 pub(crate) fn find_regressions(view: &View, new: &TraefikConfig) -> BTreeMap<String, String> {
     let stored = view.record::<TraefikConfig>("");
     let is_live = view.reads_traefik_labels() && view.enabled_proxy().is_some();
-    let mut found = BTreeMap::new();
+    let mut regressions = BTreeMap::new();
     if stored.is_none() && !is_live {
-        return found;
+        return regressions;
     }
     let old = stored.cloned().unwrap_or_default();
     let (before, after) = (resolve(view, &old), resolve(view, new));
     let (before, after) = (served_routes(&before), served_routes(&after));
-    let mut add = |(service, matcher, _): &Key<'_>, effect: &str| {
+    let mut add_regression = |(service, matcher, _): &Key<'_>, effect: &str| {
         // Pick the same effect for a route regardless of the order in which the tables are read.
-        let known = found.entry(format!("route {matcher} of {service}")).or_insert_with(String::new);
-        *known = effect.max(known.as_str()).to_owned();
+        let recorded_effect = regressions.entry(format!("route {matcher} of {service}")).or_insert_with(String::new);
+        *recorded_effect = effect.max(recorded_effect.as_str()).to_owned();
     };
     for (key, route) in &before {
         match after.get(key) {
-            Some(next) if !next.protection().covers(&route.protection()) => {
-                add(key, "its authentication or allow list would be removed or changed");
+            Some(new_route) if !new_route.protection().covers(&route.protection()) => {
+                add_regression(key, "its authentication or allow list would be removed or changed");
             }
-            // Another route may take its requests. Those over HTTP are merely redirected if HTTPS is still served.
+            // Another route may take over the requests of a route that disappears. HTTP requests are merely redirected if HTTPS is still
+            // served.
             None if (is_live || !route.protection().is_empty())
                 && !after.contains_key(&(key.0, key.1.clone(), Schemes::Https)) =>
             {
-                add(key, "it would no longer be served");
+                add_regression(key, "it would no longer be served");
             }
             _ => {}
         }
@@ -56,12 +57,12 @@ pub(crate) fn find_regressions(view: &View, new: &TraefikConfig) -> BTreeMap<Str
         || old.dynamic_options.keys().any(|key| !new.dynamic_options.contains_key(key));
     for key in after.keys().filter(|key| !before.contains_key(key)) {
         if key.2 == Schemes::Http && before.contains_key(&(key.0, key.1.clone(), Schemes::Https)) {
-            add(key, "it would also be served over plain HTTP");
+            add_regression(key, "it would also be served over plain HTTP");
         } else if had_restrictions {
-            add(key, "it is hidden, redirected or refused now, and would be served");
+            add_regression(key, "it is hidden, redirected or refused now, and would be served");
         }
     }
-    found
+    regressions
 }
 
 /// The routes that the swarm would have if it read Traefik's labels with this configuration.

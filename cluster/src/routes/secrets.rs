@@ -8,7 +8,7 @@ use skep_routes::{Middleware, Redacted, Route, Tls};
 use crate::model::{Blob, BlobKind};
 use crate::store::View;
 
-/// Each route that names a secret carries a copy of it to every proxy.
+/// The size limit of a route's secret, because each route that names a secret carries a copy of it to every proxy.
 const SECRET_BYTES_MAX: usize = 128 << 10;
 
 /// What a route needs a secret for.
@@ -43,8 +43,8 @@ pub(crate) fn find_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob
 
 /// The secret of this name, even if it is for managers only.
 pub(crate) fn find_any_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob>, String> {
-    let found = view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret);
-    found.ok_or_else(|| format!("secret not found: {name}: create it with `skep secret create`"))
+    let secret = view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret);
+    secret.ok_or_else(|| format!("secret not found: {name}: create it with `skep secret create`"))
 }
 
 /// The secret's current content, if a route can use it.

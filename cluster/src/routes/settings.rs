@@ -5,10 +5,10 @@ use rustls_pki_types::pem::PemObject;
 
 use crate::model::{AcmeChallenge, NODE_PORT, ProxySpec, constraints};
 
-/// Checks what does not depend on the swarm's state.
+/// Validates the proxy settings that do not depend on the swarm's state.
 ///
 /// # Errors
-/// The invalid setting, and the remedy.
+/// A setting is invalid. The message names the setting and the remedy.
 pub(crate) fn check_proxy_spec(spec: &ProxySpec) -> Result<(), String> {
     let settings = spec.settings()?;
     if settings.http_port == settings.https_port {
@@ -42,8 +42,9 @@ pub(crate) fn check_proxy_spec(spec: &ProxySpec) -> Result<(), String> {
 
 /// RFC 8555, section 7.3, allows one address without header fields in a `mailto:` URL.
 fn is_email_address(text: &str) -> bool {
-    let is_part = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_graphic() && !"@,:?<>".contains(c));
-    text.split_once('@').is_some_and(|(user, domain)| is_part(user) && is_part(domain))
+    let is_valid_part =
+        |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_graphic() && !"@,:?<>".contains(c));
+    text.split_once('@').is_some_and(|(user, domain)| is_valid_part(user) && is_valid_part(domain))
 }
 
 fn is_https_url(text: &str) -> bool {
@@ -51,7 +52,7 @@ fn is_https_url(text: &str) -> bool {
     url.is_ok_and(|url| url.scheme_str() == Some("https") && url.host().is_some_and(|host| !host.is_empty()))
 }
 
-/// A key is refused because the swarm's settings are not secret.
+/// Whether the PEM contains only root certificates. A private key is rejected, because the swarm's settings are not secret.
 fn has_only_root_certificates(pem: &str) -> bool {
     let mut roots = rustls::RootCertStore::empty();
     let is_valid =

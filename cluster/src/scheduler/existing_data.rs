@@ -22,26 +22,28 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
         if task.is_on_its_node() {
             nodes.insert(task.slot, task.node_id.as_str());
         } else if !nodes.contains_key(&task.slot) {
-            let admits = task.spec.constraint_filter();
-            let is_admitted = |copy: &&VolumeCopy| view.node(&copy.node_id).is_some_and(&admits);
+            let satisfies_constraints = task.spec.constraint_filter();
+            let is_admitted = |copy: &&VolumeCopy| view.node(&copy.node_id).is_some_and(&satisfies_constraints);
             let used_before = view.copies_of_slot(task, None).into_iter().find(is_admitted);
             let copies = inheritable_copies(view, service, task);
-            // A copy that had other slots too is probably the one that another replica looks for.
-            let same_number = || {
+            // Prefer a volume copy that only this slot number has used, because another replica probably needs a copy that other slots have
+            // used too.
+            let find_same_slot_copy = || {
                 let matching = copies.iter().copied().filter(|it| it.parsed_slots().any(|(_, slot)| slot == task.slot));
                 matching.min_by_key(|copy| copy.parsed_slots().any(|(_, slot)| slot != task.slot))
             };
-            nodes.extend(used_before.or_else(same_number).map(|copy| (task.slot, copy.node_id.as_str())));
+            nodes.extend(used_before.or_else(find_same_slot_copy).map(|copy| (task.slot, copy.node_id.as_str())));
             candidates.insert(task.slot, (task, copies));
         }
     }
-    let mut taken: BTreeSet<&str> = nodes.values().copied().collect();
+    let mut assigned_nodes: BTreeSet<&str> = nodes.values().copied().collect();
     for (slot, (task, copies)) in candidates {
-        let is_free =
-            |copy: &&VolumeCopy| !taken.contains(copy.node_id.as_str()) || !is_same_for_all_slots(task, &copy.name);
+        let is_free = |copy: &&VolumeCopy| {
+            !assigned_nodes.contains(copy.node_id.as_str()) || !is_same_for_all_slots(task, &copy.name)
+        };
         if let Some(copy) = copies.into_iter().find(is_free).filter(|_| !nodes.contains_key(&slot)) {
             nodes.insert(slot, &copy.node_id);
-            taken.insert(&copy.node_id);
+            assigned_nodes.insert(&copy.node_id);
         }
     }
     nodes
@@ -51,14 +53,14 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
 fn inheritable_copies<'a>(view: &'a View, service: &Service, task: &Task) -> Vec<&'a VolumeCopy> {
     let (mut names, writable) = (task.volume_names(None), task.writable_volume_names(None));
     names.sort_by_key(|name| !writable.contains(name));
-    let (mut free, mut shared) = (Vec::new(), Vec::new());
+    let (mut free_copies, mut shared_copies) = (Vec::new(), Vec::new());
     for name in names {
         let copies = current_copies(view, task, &name);
         let is_for_one_slot = service.replica_count() == 1 || !is_same_for_all_slots(task, &name);
-        shared.extend(copies.first().copied().filter(|_| copies.len() == 1 && is_for_one_slot));
-        free.extend(copies.into_iter().filter(|copy| is_free_for(view, copy, service)));
+        shared_copies.extend(copies.first().copied().filter(|_| copies.len() == 1 && is_for_one_slot));
+        free_copies.extend(copies.into_iter().filter(|copy| is_free_for(view, copy, service)));
     }
-    if free.is_empty() { shared } else { free }
+    if free_copies.is_empty() { shared_copies } else { free_copies }
 }
 
 /// Whether no other service uses a copy. Its slots may be those of an earlier service of the same name.
@@ -68,12 +70,12 @@ fn is_free_for(view: &View, copy: &VolumeCopy, service: &Service) -> bool {
 
 /// The copies on nodes that the task's constraints allow, except those that slots have left. The most recently taken is first.
 fn current_copies<'a>(view: &'a View, task: &Task, name: &str) -> Vec<&'a VolumeCopy> {
-    let admits = task.spec.constraint_filter();
+    let satisfies_constraints = task.spec.constraint_filter();
     let mut copies = Vec::from_iter(view.copies_of_volume(name).filter(|copy| !view.is_superseded(copy)));
     if copies.iter().any(|copy| !copy.slots.is_empty()) {
         copies.retain(|copy| !copy.slots.is_empty());
     }
-    copies.retain(|copy| view.node(&copy.node_id).is_some_and(&admits));
+    copies.retain(|copy| view.node(&copy.node_id).is_some_and(&satisfies_constraints));
     copies.sort_by_key(|copy| Reverse(copy.meta.unwrap_or_default().version));
     copies
 }

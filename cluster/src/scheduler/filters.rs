@@ -74,7 +74,7 @@ impl Filter {
 
     /// The first reason to reject the node `info`, if any.
     pub(super) fn reject_reason(&self, info: &NodeInfo) -> Option<RejectReason> {
-        let refused = |refusal: &RejectReason| match refusal {
+        let reason_applies = |reason: &RejectReason| match reason {
             RejectReason::NotReady => !info.is_ready(),
             RejectReason::Resources => info.available.find_resource_shortages(&self.reserved).next().is_some(),
             RejectReason::Constraint => self.unmet_constraints(info).next().is_some(),
@@ -86,23 +86,23 @@ impl Filter {
                 self.max_replicas > 0 && info.tasks_including_leaving(&self.service) >= self.max_replicas
             }
         };
-        REJECT_REASONS.into_iter().find(refused)
+        REJECT_REASONS.into_iter().find(reason_applies)
     }
 
     /// The constraints that the node does not meet, as they were written.
     pub(super) fn unmet_constraints<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
-        let of_node = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
-        let differs = |n: &&AffinityConstraint| match n.is_affinity {
+        let unmet_node_constraints = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
+        let is_violated = |n: &&AffinityConstraint| match n.is_affinity {
             true => !info.runs_any_service_of(&n.services),
             false => n.services.iter().any(|service| info.tasks_including_leaving(service) > 0),
         };
-        of_node.chain(self.neighbours.iter().filter(differs).map(|n| n.text.as_str()))
+        unmet_node_constraints.chain(self.neighbours.iter().filter(is_violated).map(|n| n.text.as_str()))
     }
 
     /// Whether services that the task must share a node with have left it, or services that it must avoid have arrived.
     pub(super) fn violates_affinity(&self, info: &NodeInfo) -> bool {
-        let mut of_others = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
-        of_others.any(|n| info.runs_any_service_of(&n.services) != n.is_affinity)
+        let mut other_service_rules = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
+        other_service_rules.any(|n| info.runs_any_service_of(&n.services) != n.is_affinity)
     }
 
     /// The devices that the node does not have.

@@ -71,7 +71,7 @@ impl Reconciler for Scheduler {
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         self.survey.mark_changed_nodes_stale(self.reader.read_changes(view, now_ns));
-        // Also when nothing is pending, so that the next task does not pay for all the accumulated changes.
+        // Refresh the nodes even when no task is pending, so that the next task is not delayed by all the accumulated changes.
         let nodes = self.survey.refresh_stale_nodes(view, now_ns);
         let groups = pending_task_groups(view);
         if groups.is_empty() {
@@ -81,33 +81,37 @@ impl Reconciler for Scheduler {
         let (hint_source, used_nodes) = (self.hint_source.as_ref(), BTreeSet::new());
         let mut pass =
             SchedulingPass { affinity_rules, nodes, hint_source, now_ns, used_nodes, decision: Decision::default() };
-        let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
-        let mut reserving = if is_short { find_tasks_awaiting_successors(view) } else { Vec::new() };
-        for ((claim, ..), tasks) in groups {
-            if claim >= SchedulingPriority::Displaced {
-                pass.reserve_capacity_of(std::mem::take(&mut reserving));
+        let has_unschedulable_tasks = groups.values().flatten().any(|task| !task.status.err.is_empty());
+        let mut awaiting_successors =
+            if has_unschedulable_tasks { find_tasks_awaiting_successors(view) } else { Vec::new() };
+        for ((priority, ..), tasks) in groups {
+            if priority >= SchedulingPriority::Displaced {
+                pass.reserve_capacity_of(std::mem::take(&mut awaiting_successors));
             }
-            let Some(first) = tasks.first() else { continue };
-            let filter = Filter::new(first, &pass.affinity_rules);
-            let service = view.services().get(&first.service_id).map(AsRef::as_ref);
-            let existing = service.map(|service| nodes_with_existing_data(view, service)).unwrap_or_default();
-            let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
-                tasks.into_iter().partition(|task| required_node(view, service, task, &existing).is_some());
-            let moving = OnceCell::new();
-            for task in bound {
-                let other = pass
-                    .find_fallback_node(service, task, &filter, &moving)
-                    .filter(|_| !existing.contains_key(&task.slot));
-                let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task, &existing));
+            let Some(first_task) = tasks.first() else { continue };
+            let filter = Filter::new(first_task, &pass.affinity_rules);
+            let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
+            let data_nodes = service.map(|service| nodes_with_existing_data(view, service)).unwrap_or_default();
+            let (bound_tasks, mut unbound_tasks): (Vec<&Task>, Vec<&Task>) =
+                tasks.into_iter().partition(|task| required_node(view, service, task, &data_nodes).is_some());
+            let moving_slots = OnceCell::new();
+            for task in bound_tasks {
+                let fallback_node = pass
+                    .find_fallback_node(service, task, &filter, &moving_slots)
+                    .filter(|_| !data_nodes.contains_key(&task.slot));
+                let node = fallback_node
+                    .as_ref()
+                    .map(NodeId::as_str)
+                    .or_else(|| required_node(view, service, task, &data_nodes));
                 pass.assign_to_bound_node(task, node, &filter);
             }
-            if claim == SchedulingPriority::Succeeds {
-                reserving.extend(pass.defer_until_predecessor_stops(&mut free, &filter));
+            if priority == SchedulingPriority::Succeeds {
+                awaiting_successors.extend(pass.defer_until_predecessor_stops(&mut unbound_tasks, &filter));
             }
             let followers = service
-                .filter(|_| matches!(claim, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
+                .filter(|_| matches!(priority, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
                 .map(|it| pass.affinity_rules.services_with_affinity_to(it));
-            pass.place_tasks(free, &filter, followers.unwrap_or_default());
+            pass.place_tasks(unbound_tasks, &filter, followers.unwrap_or_default());
         }
         let SchedulingPass { used_nodes, decision, .. } = pass;
         self.survey.mark_nodes_stale(used_nodes);
@@ -130,53 +134,53 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
     let (mut groups, mut predecessors) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
         let predecessors: &BTreeMap<TaskSlot, &Task> = predecessors.entry(&task.service_id).or_insert_with(|| {
-            let previous = view
+            let previous_tasks = view
                 .tasks_of_service(&task.service_id)
                 .filter(|it| !it.is_desired_to_run() && it.keeps_reservation_for_successor());
-            let mut previous: Vec<&Task> = previous.map(AsRef::as_ref).collect();
-            previous.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-            previous.into_iter().map(|it| (it.task_slot(), it)).collect()
+            let mut previous_tasks: Vec<&Task> = previous_tasks.map(AsRef::as_ref).collect();
+            previous_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+            previous_tasks.into_iter().map(|it| (it.task_slot(), it)).collect()
         });
-        let claim = match view
+        let priority = match view
             .services()
             .get(&task.service_id)
             .and_then(|service| service.node_holding_slot_volumes(task.slot))
         {
             Some(_) => SchedulingPriority::HasVolumes,
             None => match predecessors.get(&task.task_slot()) {
-                Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => {
+                Some(predecessor) if view.node_of(predecessor).is_some_and(|node| node.may_take_tasks()) => {
                     SchedulingPriority::Succeeds
                 }
                 Some(_) => SchedulingPriority::Displaced,
                 None => SchedulingPriority::None,
             },
         };
-        groups.entry((claim, &task.service_id, task.spec_version)).or_default().push(task);
+        groups.entry((priority, &task.service_id, task.spec_version)).or_default().push(task);
     }
     groups
 }
 
 /// The tasks whose replacements have been created and await address allocation.
 fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
-    let mut upcoming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
+    let mut replaced_slots: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
     for task in view.unassigned_tasks().filter(|it| it.state() == TaskState::New && it.is_desired_to_run()) {
         if task.status.err.is_empty() {
-            upcoming.entry(&task.service_id).or_default().insert(task.task_slot());
+            replaced_slots.entry(&task.service_id).or_default().insert(task.task_slot());
         }
     }
-    let mut last: BTreeMap<(&ServiceId, TaskSlot), &Task> = BTreeMap::new();
-    for (service, slots) in upcoming {
+    let mut last_task_by_slot: BTreeMap<(&ServiceId, TaskSlot), &Task> = BTreeMap::new();
+    for (service, slots) in replaced_slots {
         for task in view
             .tasks_of_service(service)
             .filter(|it| it.keeps_reservation_for_successor() && slots.contains(&it.task_slot()))
         {
             let key = (service, task.task_slot());
-            if last.get(&key).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
-                last.insert(key, task);
+            if last_task_by_slot.get(&key).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
+                last_task_by_slot.insert(key, task);
             }
         }
     }
-    last.into_values().filter(|task| !task.is_desired_to_run()).collect()
+    last_task_by_slot.into_values().filter(|task| !task.is_desired_to_run()).collect()
 }
 
 /// The inputs and decisions of one scheduling pass.
@@ -200,56 +204,63 @@ impl<'a> SchedulingPass<'a> {
         }
     }
 
-    /// With spread preferences, defers tasks whose stopping predecessor still fills its node, since they might
-    /// otherwise leave its branch for good. Returns those predecessors.
+    /// With spread preferences, defers tasks whose stopping predecessor still fills its node. Such tasks might otherwise move permanently
+    /// to another spread group. Returns those predecessors.
     fn defer_until_predecessor_stops(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
-        let waits = |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
-        let slots: BTreeSet<u64> = tasks.iter().filter(|it| waits(it)).map(|it| it.slot).collect();
+        let may_be_deferred =
+            |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
+        let slots: BTreeSet<u64> = tasks.iter().filter(|it| may_be_deferred(it)).map(|it| it.slot).collect();
         if slots.is_empty() {
             return Vec::new();
         }
         let is_full = |info: &NodeInfo| {
             matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
         };
-        let all = self.affinity_rules.view.tasks_of_service(&filter.service).map(|it| &**it);
-        let stopping = all.filter(|it| !it.is_desired_to_run() && it.is_on_its_node() && slots.contains(&it.slot));
-        let filling: Vec<&Task> = stopping.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
-        let filled: BTreeSet<u64> = filling.iter().map(|it| it.slot).collect();
-        tasks.retain(|task| !waits(task) || !filled.contains(&task.slot));
-        filling
+        let service_tasks = self.affinity_rules.view.tasks_of_service(&filter.service).map(|it| &**it);
+        let stopping_tasks =
+            service_tasks.filter(|it| !it.is_desired_to_run() && it.is_on_its_node() && slots.contains(&it.slot));
+        let blocking_tasks: Vec<&Task> =
+            stopping_tasks.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
+        let blocked_slots: BTreeSet<u64> = blocking_tasks.iter().map(|it| it.slot).collect();
+        tasks.retain(|task| !may_be_deferred(task) || !blocked_slots.contains(&task.slot));
+        blocking_tasks
     }
 
-    /// Another node for a task that is pinned because addresses are short, if it does not fit its node or keeps failing
-    /// there. A node already on its networks needs no new address either. `moving` caches the service's moving slots.
+    /// Finds another node for a task that is pinned because network addresses are scarce, if the task does not fit its node or keeps
+    /// failing there. Only nodes that are already on the task's networks qualify, because they need no new address. `moving_slots` caches
+    /// the service's moving slots.
     fn find_fallback_node(
         &self,
         service: Option<&Service>,
         task: &Task,
         filter: &Filter,
-        moving: &OnceCell<BTreeSet<u64>>,
+        moving_slots: &OnceCell<BTreeSet<u64>>,
     ) -> Option<NodeId> {
-        let home = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
+        let pinned_node = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
         let is_faulty = |info: &NodeInfo| info.has_repeated_service_failures(&task.service_id, task.spec_version);
         if service?.node_holding_slot_volumes(task.slot).is_some()
-            || filter.reject_reason(home).is_none() && !is_faulty(home)
+            || filter.reject_reason(pinned_node).is_none() && !is_faulty(pinned_node)
         {
             return None;
         }
-        let moving = moving.get_or_init(|| {
-            let all = self.affinity_rules.view.tasks_of_service(&task.service_id);
-            all.filter(|it| it.is_desired_to_run() && it.is_moving_to_other_node()).map(|it| it.slot).collect()
+        let moving_slots = moving_slots.get_or_init(|| {
+            let service_tasks = self.affinity_rules.view.tasks_of_service(&task.service_id);
+            service_tasks
+                .filter(|it| it.is_desired_to_run() && it.is_moving_to_other_node())
+                .map(|it| it.slot)
+                .collect()
         });
-        if moving.contains(&task.slot) {
+        if moving_slots.contains(&task.slot) {
             // A task that is being moved goes to its target node or nowhere.
             return None;
         }
-        let fitting = self
+        let eligible_nodes = self
             .nodes
             .values()
             .filter(|info| task.has_load_balancers_on(&info.node) && filter.reject_reason(info).is_none());
-        let best =
-            fitting.min_by_key(|info| (is_faulty(info), info.service_task_count(&task.service_id), info.tasks))?;
-        Some(best.node.id.clone())
+        let best_node = eligible_nodes
+            .min_by_key(|info| (is_faulty(info), info.service_task_count(&task.service_id), info.tasks))?;
+        Some(best_node.node.id.clone())
     }
 
     /// Assigns a task whose node is predetermined (global, moving or with volumes), if it fits there.
@@ -283,15 +294,16 @@ impl<'a> SchedulingPass<'a> {
         }
     }
 
-    /// `followers` were co-located with the tasks being replaced, so they are no reason to prefer an emptier node.
+    /// Assigns the tasks to nodes. `followers` are the services that were co-located with the tasks being replaced, so their tasks are no
+    /// reason to prefer an emptier node.
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
-        let Some(first) = tasks.first() else { return };
-        let hints = self.hint_source.map(|hints_for| hints_for(&first.spec.container.image)).unwrap_or_default();
-        let mut preferences = build_ranking_preferences(&self.affinity_rules, first, hints);
+        let Some(first_task) = tasks.first() else { return };
+        let hints = self.hint_source.map(|hints_for| hints_for(&first_task.spec.container.image)).unwrap_or_default();
+        let mut preferences = build_ranking_preferences(&self.affinity_rules, first_task, hints);
         preferences
             .pulls
             .extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
-        let mut queue = rank::NodeQueue::new(first, self.nodes, filter, preferences, tasks.len());
+        let mut queue = rank::NodeQueue::new(first_task, self.nodes, filter, preferences, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {
@@ -319,14 +331,14 @@ fn required_node<'a>(
     view: &'a View,
     service: Option<&'a Service>,
     task: &'a Task,
-    existing: &SlotNodes<'a>,
+    data_nodes: &SlotNodes<'a>,
 ) -> Option<&'a str> {
     let non_empty = |node: &'a NodeId| Some(node.as_str()).filter(|node| !node.is_empty());
-    let of_slot = || service?.node_holding_slot_volumes(task.slot).or(existing.get(&task.slot).copied());
+    let slot_data_node = || service?.node_holding_slot_volumes(task.slot).or(data_nodes.get(&task.slot).copied());
     // The allocator may prefer the node of the previous task, from which the volumes have since moved.
     non_empty(&task.node_id)
         .or_else(|| view.node_with_earlier_volumes(service?, task))
-        .or_else(|| of_slot().filter(|node| view.nodes().contains_key(*node)))
+        .or_else(|| slot_data_node().filter(|node| view.nodes().contains_key(*node)))
         .or_else(|| non_empty(&task.preferred_node))
 }
 
@@ -337,9 +349,9 @@ fn build_ranking_preferences(
 ) -> RankingPreferences {
     let packed_by =
         affinity_rules.view.uses_binpack_placement(&task.spec).then(|| task.spec.resources.reservations.clone());
-    let avoided =
+    let avoided_nodes =
         volumes::nodes_with_superseded_copies(affinity_rules.view, task).into_iter().map(NodeId::from).collect();
-    RankingPreferences { pulls: affinity_rules.preferences_for(task), packed_by, hints, avoided }
+    RankingPreferences { pulls: affinity_rules.preferences_for(task), packed_by, hints, avoided: avoided_nodes }
 }
 
 fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
@@ -362,9 +374,10 @@ fn set_pending_reason(task: &Task, reason: TaskReason, text: &str, now_ns: i64, 
     if is_same_reason && task.status.err == text {
         return;
     }
-    let due = task.meta.updated_at_ns.saturating_add(REASON_REFRESH_INTERVAL_NS);
-    if is_same_reason && now_ns < due && strip_reason_details(&task.status.err) == strip_reason_details(text) {
-        decision.schedule_wakeup(due);
+    let refresh_at_ns = task.meta.updated_at_ns.saturating_add(REASON_REFRESH_INTERVAL_NS);
+    if is_same_reason && now_ns < refresh_at_ns && strip_reason_details(&task.status.err) == strip_reason_details(text)
+    {
+        decision.schedule_wakeup(refresh_at_ns);
         return;
     }
     decision.push_action(update(task.clone().with_error(reason, text)));

@@ -34,18 +34,18 @@ pub(super) struct AffinityPreference {
 impl<'a> AffinityRules<'a> {
     /// Collects the affinity constraints of all services.
     pub(super) fn new(view: &'a View) -> Self {
-        let of_service = |service: &'a Service| {
+        let service_rules = |service: &'a Service| {
             let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
             rules.into_iter().filter(Constraint::is_service_constraint).map(move |rule| (service, rule))
         };
-        let demanding = view.services_in_group(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
-        let all = demanding.flat_map(|s| of_service(s)).collect();
-        Self { view, all }
+        let services_with_affinity = view.services_in_group(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
+        let all_rules = services_with_affinity.flat_map(|s| service_rules(s)).collect();
+        Self { view, all: all_rules }
     }
 
     /// A task's own affinity constraints, plus other services' anti-affinity to it: anti-affinity is symmetric.
     pub(super) fn constraints_for(&self, task: &Task, task_constraints: &[Constraint]) -> Vec<AffinityConstraint> {
-        let mut found = Vec::new();
+        let mut affinity_constraints = Vec::new();
         for rule in task_constraints.iter().filter(|rule| rule.is_service_constraint()) {
             let mut is_affinity = false;
             let mut services = Vec::new();
@@ -55,32 +55,38 @@ impl<'a> AffinityRules<'a> {
                     services.extend(is_match.then(|| service.id.clone()));
                 }
             }
-            found.push(AffinityConstraint { text: rule.text().to_owned(), services, is_affinity });
+            affinity_constraints.push(AffinityConstraint { text: rule.text().to_owned(), services, is_affinity });
         }
-        let Some(service) = self.view.services().get(&task.service_id) else { return found };
+        let Some(service) = self.view.services().get(&task.service_id) else { return affinity_constraints };
         for (other, rule) in self.all.iter().filter(|(other, _)| other.id != service.id) {
             if rule.service_affinity(service) == Some((true, false)) {
                 let text = format!("{} of service {}", rule.text(), other.name());
-                found.push(AffinityConstraint { text, services: vec![other.id.clone()], is_affinity: false });
+                affinity_constraints.push(AffinityConstraint {
+                    text,
+                    services: vec![other.id.clone()],
+                    is_affinity: false,
+                });
             }
         }
-        found
+        affinity_constraints
     }
 
     /// The other services with a required or preferred affinity to this one.
     pub(super) fn services_with_affinity_to(&self, service: &Service) -> Vec<ServiceId> {
-        let demanding = self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
+        let required_affinities =
+            self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
         let has_preference = |other: &&Service| {
             let mut affinities = other.spec.task.placement.affinities.iter();
             affinities.any(|affinity| affinity.weight > 0 && constraints::matches_service(service, &affinity.service))
         };
-        let all = demanding.map(|(other, _)| *other).chain(self.live_services().filter(has_preference));
-        all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
+        let related_services =
+            required_affinities.map(|(other, _)| *other).chain(self.live_services().filter(has_preference));
+        related_services.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
     }
 
     /// A task's weighted affinity preferences.
     pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
-        let pull = |affinity: &crate::model::Affinity| {
+        let to_preference = |affinity: &crate::model::Affinity| {
             let matching =
                 self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
             AffinityPreference {
@@ -88,7 +94,7 @@ impl<'a> AffinityRules<'a> {
                 weight: affinity.weight,
             }
         };
-        task.spec.placement.affinities.iter().map(pull).collect()
+        task.spec.placement.affinities.iter().map(to_preference).collect()
     }
 
     fn live_services(&self) -> impl Iterator<Item = &'a Service> {

@@ -12,7 +12,7 @@ use crate::store::{View, ViewChanges};
 /// This many failures of a service version within [`FAILURE_WINDOW_NS`] make a node the last choice. A slot's history
 /// holds four dead tasks besides the live one.
 pub(crate) const FAILURES_MAX: usize = 4;
-/// How long a failure is held against a node.
+/// How long a task failure counts against a node.
 pub(crate) const FAILURE_WINDOW_NS: i64 = 300 * SECOND_NS;
 
 /// The scheduler's state for one node.
@@ -111,7 +111,7 @@ impl NodeInfoCache {
         });
     }
 
-    /// Marks these nodes as stale, because what was counted on them may not get committed.
+    /// Marks these nodes as stale, because the assignments that were counted on them may not get committed.
     pub(super) fn mark_nodes_stale(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(stale) = &mut self.stale {
             stale.extend(nodes);
@@ -124,8 +124,8 @@ impl NodeInfoCache {
             None => self.nodes = collect_node_infos(view, now_ns),
             Some(mut stale) => {
                 // Failures expire over time, so nodes with failures are always refreshed.
-                let failing = self.nodes.values().filter(|info| !info.failures.is_empty());
-                stale.extend(failing.map(|info| info.node.id.clone()));
+                let nodes_with_failures = self.nodes.values().filter(|info| !info.failures.is_empty());
+                stale.extend(nodes_with_failures.map(|info| info.node.id.clone()));
                 for id in stale {
                     match view.nodes().get(&id) {
                         Some(node) => self.nodes.insert(id, compute_node_info(view, node, now_ns)),
@@ -164,7 +164,8 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
             info.reserve_for_successor(task);
         }
         let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-        // A failure that a wrong clock has dated in the future must not count until then.
+        // Use the absolute difference, so that a failure which a wrong clock dated far in the future does not keep counting until that
+        // date.
         if failed && task.applied_at_ns().abs_diff(now_ns) < FAILURE_WINDOW_NS.unsigned_abs() {
             *info.failures.entry((task.service_id.clone(), task.spec_version)).or_default() += 1;
         }

@@ -19,7 +19,7 @@ type Score = (bool, i64, Reverse<i64>, usize, usize);
 /// Breaks ties between equal scores; lower is better: whether the image is missing, then node load. **Never causes a
 /// task to move.**
 type TieBreaker = (bool, u32);
-/// Ties are broken by the id.
+/// A queued node, ordered by score, then by tie breaker, then by node ID.
 type Candidate = (Score, TieBreaker, NodeId);
 /// How badly a task is placed: the number of its service's tasks in each of its branches, and its node's score.
 pub(super) type Imbalance = (Vec<usize>, Score);
@@ -59,15 +59,15 @@ struct SpreadBranch {
 impl SpreadBranch {
     /// Whether a node with this score may be among the `limit` best at the end of `path`.
     fn may_rank_among_best(&self, path: &[String], score: &Score, limit: usize) -> bool {
-        let end = path.iter().try_fold(self, |branch, value| branch.children.get(value));
-        let worst = end.filter(|end| end.nodes.len() >= limit).and_then(|end| end.nodes.last());
+        let leaf = path.iter().try_fold(self, |branch, value| branch.children.get(value));
+        let worst = leaf.filter(|leaf| leaf.nodes.len() >= limit).and_then(|leaf| leaf.nodes.last());
         worst.is_none_or(|(worst, ..)| score <= worst)
     }
 
     /// Counts a node's tasks, and queues it if it is among the `limit` best at the end of `path`.
     fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, limit: usize) {
         self.tasks += tasks;
-        let Some((value, rest)) = path.split_first() else {
+        let Some((value, remaining_path)) = path.split_first() else {
             self.nodes.extend(node);
             if self.nodes.len() > limit {
                 self.nodes.pop_last();
@@ -76,7 +76,7 @@ impl SpreadBranch {
         };
         let child = self.children.entry(value.clone()).or_default();
         self.order.remove(&(child.tasks, value.clone()));
-        child.add_node(rest, tasks, node, limit);
+        child.add_node(remaining_path, tasks, node, limit);
         if !child.is_empty() {
             self.order.insert((child.tasks, value.clone()));
         }
@@ -108,24 +108,24 @@ impl SpreadBranch {
     /// The best node that beats a task's current node. `path` leads to the current node, and `current` is its score without
     /// that task.
     fn find_better_node(&self, path: &[String], current: &Candidate) -> Option<&Candidate> {
-        let Some((value, rest)) = path.split_first() else {
+        let Some((value, remaining_path)) = path.split_first() else {
             return self.nodes.iter().find(|(.., id)| *id != current.2).filter(|(score, ..)| *score < current.0);
         };
         let child = self.children.get(value)?;
         match self.order.iter().find(|(_, other)| other != value) {
             Some((tasks, other)) if tasks + 1 < child.tasks => self.children.get(other)?.best_node(),
-            _ => child.find_better_node(rest, current),
+            _ => child.find_better_node(remaining_path, current),
         }
     }
 
     /// The service's task count in each branch along the path.
     fn task_counts_along_path(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
-        let mut step = |value: &String| {
+        let mut descend = |value: &String| {
             branch = branch?.children.get(value);
             branch.map(|branch| branch.tasks)
         };
-        path.iter().map_while(&mut step).collect()
+        path.iter().map_while(&mut descend).collect()
     }
 }
 
@@ -136,16 +136,17 @@ impl<'a> NodeQueue<'a> {
         task: &'a Task,
         nodes: &BTreeMap<NodeId, NodeInfo>,
         filter: &Filter,
-        taste: RankingPreferences,
+        preferences: RankingPreferences,
         tasks: usize,
     ) -> Self {
-        let mut queue = Self { task, taste, root: SpreadBranch::default() };
+        let mut queue = Self { task, taste: preferences, root: SpreadBranch::default() };
         for info in nodes.values() {
             let (path, service_tasks) =
                 (queue.spread_preference_values(info), info.service_task_count(&task.service_id));
             let score = queue.score_node(info, service_tasks, 0);
-            let is_fit = queue.root.may_rank_among_best(&path, &score, tasks) && filter.reject_reason(info).is_none();
-            let candidate = is_fit.then(|| queue.candidate_with_score(info, score));
+            let is_eligible =
+                queue.root.may_rank_among_best(&path, &score, tasks) && filter.reject_reason(info).is_none();
+            let candidate = is_eligible.then(|| queue.candidate_with_score(info, score));
             queue.root.add_node(&path, service_tasks, candidate, tasks);
         }
         queue
@@ -163,36 +164,38 @@ impl<'a> NodeQueue<'a> {
         self.candidate_with_score(info, self.score_node(info, tasks, fewer))
     }
 
-    /// Scores the node as if it ran `tasks` tasks of the group, which is `fewer` less than it does.
-    fn score_node(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
+    /// Scores the node as if it ran `tasks` tasks of the group, which is its actual count minus `removed_count`.
+    fn score_node(&self, info: &NodeInfo, tasks: usize, removed_count: usize) -> Score {
         let this_service = &self.task.service_id;
-        // Not a filter: a service can become a route's target without a change of its spec, and must keep running.
-        let is_unrouted = !self.task.endpoint.route_ports.is_empty() && !info.node.supports_routes();
-        let faulty = is_unrouted || info.has_repeated_service_failures(this_service, self.task.spec_version);
+        // Missing route support lowers the node's rank instead of excluding it, because a service can become a route's target without a
+        // change of its spec, and must keep running.
+        let lacks_route_support = !self.task.endpoint.route_ports.is_empty() && !info.node.supports_routes();
+        let is_penalized =
+            lacks_route_support || info.has_repeated_service_failures(this_service, self.task.spec_version);
         let runs_on_node = |service: &ServiceId| {
             if service == this_service { tasks > 0 } else { info.service_task_count(service) > 0 }
         };
-        let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(runs_on_node));
-        let pull: i64 = pulls.map(|pull| pull.weight).sum();
+        let matching_affinities = self.taste.pulls.iter().filter(|affinity| affinity.services.iter().any(runs_on_node));
+        let affinity: i64 = matching_affinities.map(|affinity| affinity.weight).sum();
         match &self.taste.packed_by {
             Some(reserved) => {
                 let total = info.node.resources().map(FreeResources::from_total).unwrap_or_default();
                 (
-                    faulty,
-                    pull.saturating_neg(),
-                    Reverse(info.available.utilization_permille(&total, reserved, fewer)),
+                    is_penalized,
+                    affinity.saturating_neg(),
+                    Reverse(info.available.utilization_permille(&total, reserved, removed_count)),
                     0,
                     0,
                 )
             }
             None => {
-                let worth = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(pull);
+                let adjusted_count = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(affinity);
                 (
-                    faulty,
-                    worth,
+                    is_penalized,
+                    adjusted_count,
                     Reverse(-i64::from(self.taste.avoided.contains(&info.node.id))),
                     tasks,
-                    info.tasks.saturating_sub(fewer),
+                    info.tasks.saturating_sub(removed_count),
                 )
             }
         }
@@ -234,7 +237,7 @@ impl<'a> NodeQueue<'a> {
     pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
         let path = self.spread_preference_values(info);
         let current = self.build_candidate(info, 1);
-        let (.., to) = self.root.find_better_node(&path, &current)?;
-        Some(((self.root.task_counts_along_path(&path), current.0), to.clone()))
+        let (.., destination) = self.root.find_better_node(&path, &current)?;
+        Some(((self.root.task_counts_along_path(&path), current.0), destination.clone()))
     }
 }

@@ -15,16 +15,16 @@ const LISTED_MAX: usize = 3;
 
 /// "no suitable node (…)": the most frequent reason first.
 pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterator<Item = &'n NodeInfo>) -> String {
-    let mut refused: BTreeMap<RejectReason, Vec<&NodeInfo>> = BTreeMap::new();
+    let mut rejected_nodes: BTreeMap<RejectReason, Vec<&NodeInfo>> = BTreeMap::new();
     for info in nodes {
-        if let Some(refusal) = filter.reject_reason(info) {
-            refused.entry(refusal).or_default().push(info);
+        if let Some(rejection) = filter.reject_reason(info) {
+            rejected_nodes.entry(rejection).or_default().push(info);
         }
     }
-    let mut refused: Vec<_> = refused.into_iter().collect();
-    refused.sort_by_key(|(refusal, nodes)| (Reverse(nodes.len()), *refusal));
+    let mut rejected_nodes: Vec<_> = rejected_nodes.into_iter().collect();
+    rejected_nodes.sort_by_key(|(rejection, nodes)| (Reverse(nodes.len()), *rejection));
     let reasons: Vec<String> =
-        refused.iter().map(|(refusal, nodes)| describe_reason(filter, *refusal, nodes)).collect();
+        rejected_nodes.iter().map(|(rejection, nodes)| describe_reason(filter, *rejection, nodes)).collect();
     if reasons.is_empty() {
         "no suitable node".to_owned()
     } else {
@@ -36,16 +36,16 @@ pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterato
 pub(super) fn strip_reason_details(reason: &str) -> String {
     let mut depth = 0_i32;
     let is_outside = |c: &char| {
-        let before = depth;
+        let previous_depth = depth;
         depth += i32::from(*c == '(') - i32::from(*c == ')');
-        before.max(depth) < 2
+        previous_depth.max(depth) < 2
     };
     reason.chars().filter(is_outside).collect()
 }
 
-fn describe_reason(filter: &Filter, refusal: RejectReason, nodes: &[&NodeInfo]) -> String {
+fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]) -> String {
     let node_count = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
-    match refusal {
+    match rejection {
         RejectReason::NotReady => {
             let states = count_by_frequency(nodes.iter().map(|info| unavailability_label(&info.node)));
             let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
@@ -61,18 +61,21 @@ fn describe_reason(filter: &Filter, refusal: RejectReason, nodes: &[&NodeInfo]) 
         }
         RejectReason::Device => {
             let missing = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
-            let missing = missing.into_iter().take(LISTED_MAX).map(|(name, count)| format!("{name} on {count}"));
+            let missing = missing
+                .into_iter()
+                .take(LISTED_MAX)
+                .map(|(format_platform, count)| format!("{format_platform} on {count}"));
             format!("devices missing on {node_count} ({})", missing.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {
-            let name = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
-            let platforms: Vec<String> = filter.platforms.iter().map(name).collect();
+            let format_platform = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
+            let platforms: Vec<String> = filter.platforms.iter().map(format_platform).collect();
             format!("unsupported platform on {node_count} (the image is for {})", platforms.join(", "))
         }
         RejectReason::Release => {
-            let unknown = count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
-            let unknown: Vec<&str> = unknown.into_iter().map(|(part, _)| part).collect();
-            format!("outdated release of skep on {node_count} (without {})", unknown.join(", "))
+            let unsupported = count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
+            let unsupported: Vec<&str> = unsupported.into_iter().map(|(feature, _)| feature).collect();
+            format!("outdated release of skep on {node_count} (without {})", unsupported.join(", "))
         }
         RejectReason::HostPort => {
             let is_taken = |port| nodes.iter().any(|info| info.host_ports.contains(port));

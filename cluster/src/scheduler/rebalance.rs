@@ -34,8 +34,10 @@ impl Reconciler for Rebalancer {
         let mut decision = Decision::default();
         let mut nodes = None;
         for service in view.services_in_group(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
-            if let Some(last) = service.rebalance.and_then(|last| clamp_request_timestamps(last, now_ns)) {
-                decision.push_action(update(Service { rebalance: Some(last), ..Service::clone(service) }));
+            if let Some(last_request) =
+                service.rebalance.and_then(|last_request| clamp_request_timestamps(last_request, now_ns))
+            {
+                decision.push_action(update(Service { rebalance: Some(last_request), ..Service::clone(service) }));
                 continue;
             }
             let Some(request) = current_request(service, now_ns, &mut decision) else { continue };
@@ -67,16 +69,16 @@ fn clamp_request_timestamps(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
 
 /// The service's current rebalance request, if any.
 fn current_request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Rebalance> {
-    let last = service.rebalance.unwrap_or_default();
-    if last.requested_at_ns > last.completed_at_ns {
-        return Some(last);
+    let last_request = service.rebalance.unwrap_or_default();
+    if last_request.requested_at_ns > last_request.completed_at_ns {
+        return Some(last_request);
     }
     if !service.spec.rebalance || !may_move_tasks(service) {
         return None;
     }
-    let due = last.completed_at_ns.saturating_add(REBALANCE_INTERVAL_NS);
-    if now_ns < due {
-        decision.schedule_wakeup(due);
+    let due_ns = last_request.completed_at_ns.saturating_add(REBALANCE_INTERVAL_NS);
+    if now_ns < due_ns {
+        decision.schedule_wakeup(due_ns);
         return None;
     }
     let parallelism = service.spec.rebalance_parallelism.max(1);
@@ -91,11 +93,11 @@ fn may_move_tasks(service: &Service) -> bool {
 
 /// When monitoring ends for tasks that have just moved or restarted after a failure, in nanoseconds since the epoch.
 fn task_monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
-    let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+    let monitor_period_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
     let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
     let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && is_new(task));
-    let times = tasks.map(|task| task.status.running_at_ns).filter(|since| *since <= now_ns);
-    times.map(|since| since.saturating_add(monitor)).filter(|until| *until > now_ns).collect()
+    let start_times = tasks.map(|task| task.status.running_at_ns).filter(|since| *since <= now_ns);
+    start_times.map(|since| since.saturating_add(monitor_period_ns)).filter(|until| *until > now_ns).collect()
 }
 
 /// Starts as many moves as the parallelism allows, or marks the request as complete.
@@ -111,43 +113,43 @@ fn advance_rebalance(
     for task in moving.iter().filter(|(_, has_arrived)| !has_arrived) {
         count_task_at_destination(nodes, task.0);
     }
-    let mut watched = task_monitor_deadlines(view, service, &request, now_ns);
+    let mut monitor_deadlines = task_monitor_deadlines(view, service, &request, now_ns);
     let tasks = view.tasks_of_service(&service.id).map(AsRef::as_ref);
     if !may_move_tasks(service) || Task::should_stop_rebalance(tasks, request.requested_at_ns) {
         staying.clear();
-        watched.clear();
+        monitor_deadlines.clear();
     }
-    watched.iter().for_each(|until| decision.schedule_wakeup(*until));
-    let mut marked = Vec::new();
+    monitor_deadlines.iter().for_each(|until| decision.schedule_wakeup(*until));
+    let mut marked_tasks = Vec::new();
     let limit = usize::try_from(request.parallelism).unwrap_or(usize::MAX).clamp(1, TRANSACTION_ACTIONS_MAX - 1);
-    while moving.len() + watched.len() + marked.len() < limit {
-        let Some((task, to)) = take_worst_placed_task(view, service, &mut staying, nodes) else { break };
-        let marked_task = Task { preferred_node: to, ..task.clone() };
+    while moving.len() + monitor_deadlines.len() + marked_tasks.len() < limit {
+        let Some((task, destination)) = take_worst_placed_task(view, service, &mut staying, nodes) else { break };
+        let marked_task = Task { preferred_node: destination, ..task.clone() };
         if let Some(info) = nodes.get_mut(&task.node_id) {
             info.mark_task_leaving(task);
         }
         count_task_at_destination(nodes, &marked_task);
-        marked.push(marked_task);
+        marked_tasks.push(marked_task);
     }
-    let is_over = moving.is_empty() && watched.is_empty() && marked.is_empty();
+    let is_complete = moving.is_empty() && monitor_deadlines.is_empty() && marked_tasks.is_empty();
     let has_stayed = |task: &&Arc<Task>| {
         task.is_running_as_desired()
             && task.preferred_node == task.node_id
             && task.meta.updated_at_ns >= request.requested_at_ns
     };
-    let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
+    let unmoved_count = if is_complete { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
     let progress = Rebalance {
-        moved: (request.moved + marked.len() as u64).saturating_sub(stayed as u64),
-        completed_at_ns: if is_over { now_ns } else { request.completed_at_ns },
+        moved: (request.moved + marked_tasks.len() as u64).saturating_sub(unmoved_count as u64),
+        completed_at_ns: if is_complete { now_ns } else { request.completed_at_ns },
         ..request
     };
     if service.rebalance == Some(progress) {
         return;
     }
     // Commit both in one transaction, or the count of moved tasks could stay wrong.
-    let mut unit = vec![update(Service { rebalance: Some(progress), ..service.clone() })];
-    unit.extend(marked.into_iter().map(update));
-    decision.changes.push(unit);
+    let mut actions = vec![update(Service { rebalance: Some(progress), ..service.clone() })];
+    actions.extend(marked_tasks.into_iter().map(update));
+    decision.changes.push(actions);
 }
 
 /// Tasks by node.
@@ -196,29 +198,33 @@ fn take_worst_placed_task<'a>(
     staying: &mut ByNode<'a>,
     nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Option<(&'a Task, NodeId)> {
-    let first = *staying.values().flatten().next()?;
+    let first_task = *staying.values().flatten().next()?;
     // Rank the nodes as for a new task of the current spec.
-    let model = Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first.clone() };
+    let template_task =
+        Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first_task.clone() };
     let affinity = AffinityRules::new(view);
-    let filter = Filter::new(&model, &affinity);
+    let filter = Filter::new(&template_task, &affinity);
     let queue = NodeQueue::new(
-        &model,
+        &template_task,
         nodes,
         &filter,
-        build_ranking_preferences(&affinity, &model, PlacementHints::default()),
+        build_ranking_preferences(&affinity, &template_task, PlacementHints::default()),
         nodes.len(),
     );
-    let followers = affinity.services_with_affinity_to(service);
-    let unhappy = staying.keys().filter_map(|from| {
+    let dependent_services = affinity.services_with_affinity_to(service);
+    let improvable = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;
-        // Moving it would strand the services with affinity to it, and it would move away again once they had followed.
-        let is_held = info.service_task_count(&service.id) == 1 && info.runs_any_service_of(&followers);
-        let (plight, to) = queue.find_better_node(info).filter(|_| !is_held)?;
-        Some((plight, *from, to))
+        // Do not move the service's only task on a node that also runs services with affinity to it. That would strand them, and the task
+        // would move away again once they had followed.
+        let is_affinity_anchor =
+            info.service_task_count(&service.id) == 1 && info.runs_any_service_of(&dependent_services);
+        let (imbalance, to) = queue.find_better_node(info).filter(|_| !is_affinity_anchor)?;
+        Some((imbalance, *from, to))
     });
-    let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.violates_affinity(info)));
+    let violating_node =
+        staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.violates_affinity(info)));
     let (from, to) =
-        estranged.copied().zip(queue.best_node()).or_else(|| unhappy.max().map(|(_, from, to)| (from, to)))?;
+        violating_node.copied().zip(queue.best_node()).or_else(|| improvable.max().map(|(_, from, to)| (from, to)))?;
     let tasks = staying.get_mut(from)?;
     let task = tasks.pop()?;
     if tasks.is_empty() {

@@ -14,13 +14,13 @@ use crate::store::{ServiceSlot, View};
 pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(TaskReason, String)> {
     let names = Some(task.volume_names(Some(node))).filter(|names| !names.is_empty())?;
     let id = node.id.as_str();
-    let blocks = |operation: &&VolumeOperation| {
+    let blocks_task = |operation: &&VolumeOperation| {
         let may_be_locked = operation.has_switched && operation.source == id || operation.failed_while_finalizing;
         (may_be_locked && operation.cleanup_nodes.iter().any(|other| other == id)
             || operation.holds_tasks() && operation.nodes().any(|other| other == id))
             && operation.has_any_volume(&names)
     };
-    if let Some(operation) = view.operations().find(blocks) {
+    if let Some(operation) = view.operations().find(blocks_task) {
         let (kind, volumes) = (operation.kind_name(), operation.volumes.join(", "));
         let text = format!("waits for the {kind} of volume {volumes}: see `skep volume ps`");
         return Some((TaskReason::VolumeOperation, text));
@@ -31,11 +31,11 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
     let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
     let is_pinned = service.node_holding_slot_volumes(task.slot).is_some();
     let mut copies = view.copies_of_slot(task, Some(node));
-    // A renamed service has no slot on the copy that it takes over.
+    // Also look up the volume copies by name, because a renamed service has no slot recorded on the copy that it takes over.
     copies.extend(names.iter().filter_map(|name| view.volume_copy(name, id)).filter(|copy| !copy.slots.is_empty()));
     let unavailable = copies.into_iter().find_map(|copy| {
         let VolumeCopy { name, node_id, hostname, .. } = copy;
-        let has_rejoined = || view.find_rejoined_node(node_id).is_some_and(|new| new.id == node.id);
+        let has_rejoined = || view.find_rejoined_node(node_id).is_some_and(|rejoined| rejoined.id == node.id);
         if copy.is_unconfirmed && node_id == id || has_rejoined() {
             data_guard::describe(DataProblem::Missing, name, hostname)
         } else if task.slot != 0 && view.node(node_id).is_none() {
@@ -43,10 +43,10 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
             view.data_problem(copy).filter(|_| !view.volume_data(copy).is_some_and(|data| data.is_released))
         } else {
             (is_pinned && view.volume_copy(name, id).is_none()).then(|| {
-                let (to, accept) = (node.hostname(), data_guard::accept_command(name, hostname));
+                let (target_host, accept_hint) = (node.hostname(), data_guard::accept_command(name, hostname));
                 format!(
-                    "volume {name} is on {hostname}, and the task's other volumes are on {to}: run `skep volume move {name} \
-                     --from {hostname} --to {to}`, or {accept} to start empty"
+                    "volume {name} is on {hostname}, and the task's other volumes are on {target_host}: run `skep volume move {name} \
+                     --from {hostname} --to {target_host}`, or {accept_hint} to start empty"
                 )
             })
         }
@@ -67,9 +67,9 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
                 && !other.is_desired_to_run()
         }
     };
-    let mut others =
+    let mut node_tasks =
         view.tasks_of_node(&node.id).map(AsRef::as_ref).filter(|it: &&Task| it.is_on_its_node() && !node.is_down());
-    others.find(|other| precedes(other) && task.shares_writable_volume(other, Some(node)))
+    node_tasks.find(|other| precedes(other) && task.shares_writable_volume(other, Some(node)))
 }
 
 /// The nodes with a copy of the task's volumes that a restore or a move has replaced.
@@ -97,55 +97,55 @@ pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String 
 fn left_behind_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let service = view.services().get(&task.service_id).filter(|_| task.slot != 0)?;
     let (slot, local) = (task.slot_name(), view.volume_copy(name, &node.id));
-    let elsewhere =
+    let remote_copies =
         || view.copies_of_volume(name).filter(|copy| node.id != copy.node_id.as_str() && !view.is_superseded(copy));
-    let unused = || elsewhere().filter(|copy| view.recorded_users(copy).is_empty());
-    let other = || match local {
-        None => unused().max_by_key(|copy| !copy.slots.is_empty()),
+    let unused_copies = || remote_copies().filter(|copy| view.recorded_users(copy).is_empty());
+    let fallback_copy = || match local {
+        None => unused_copies().max_by_key(|copy| !copy.slots.is_empty()),
         Some(local) if local.slots.contains(&slot) => None,
         Some(local) => {
-            let current = unused().find(|copy| local.slots.is_empty() && !copy.slots.is_empty());
+            let current = unused_copies().find(|copy| local.slots.is_empty() && !copy.slots.is_empty());
             current.or_else(|| rival_copy(view, service, task, local).filter(|_| !service.spec.mode.is_job()))
         }
     };
-    let old = elsewhere().find(|copy| copy.slots.contains(&slot)).or_else(other)?;
-    let (from, to) = (&old.hostname, node.hostname());
-    let remedy = match view.node(&old.node_id) {
-        Some(_) if view.is_known_loss(old) => {
+    let previous_copy = remote_copies().find(|copy| copy.slots.contains(&slot)).or_else(fallback_copy)?;
+    let (from, to) = (&previous_copy.hostname, node.hostname());
+    let remedy = match view.node(&previous_copy.node_id) {
+        Some(_) if view.is_known_loss(previous_copy) => {
             "it is missing there; use `skep volume restore` if there is a backup".to_owned()
         }
         Some(_) => format!("`skep volume move {name} --from {from} --to {to} --replace` brings it here"),
         None => "that node was removed; use `skep volume restore` if there is a backup".to_owned(),
     };
-    let which = if local.is_none() { "a new" } else { "a different" };
-    Some(format!("data left behind on {from}: started on {which} volume {name}; {remedy}"))
+    let qualifier = if local.is_none() { "a new" } else { "a different" };
+    Some(format!("data left behind on {from}: started on {qualifier} volume {name}; {remedy}"))
 }
 
-/// For a slot's first task on a volume, if the slot with its number in a removed service had another copy. The service may be that
-/// one under a new name.
+/// The warning for a slot's first task on a volume if the same-numbered slot of a removed service used another copy. The task's service may
+/// be the removed service under a new name.
 fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let local = view.volume_copy(name, &node.id);
     if task.slot == 0 || task.job_iteration.is_some() || local.is_some_and(|it| it.slots.contains(&task.slot_name())) {
         return None;
     }
-    let predecessor = |copy: &VolumeCopy| {
+    let predecessor_slot = |copy: &VolumeCopy| {
         let is_predecessor = |(user, slot): &(&str, u64)| *slot == task.slot && view.existing_service(user).is_none();
         copy.parsed_slots().find(is_predecessor).map(|(user, slot)| format!("{user}.{slot}"))
     };
     // Constraints distinguish services that are renamed at the same time.
-    let (admits, takes_over) = (task.spec.constraint_filter(), local.and_then(predecessor).is_some());
+    let (meets_constraints, takes_over) = (task.spec.constraint_filter(), local.and_then(predecessor_slot).is_some());
     let is_candidate = |copy: &&VolumeCopy| {
-        node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&admits))
+        node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&meets_constraints))
     };
     view.copies_of_volume(name).filter(is_candidate).find_map(|copy| {
-        let (slot, host) = (predecessor(copy)?, &copy.hostname);
+        let (slot, host) = (predecessor_slot(copy)?, &copy.hostname);
         Some(format!(
             "started on another volume {name} than the removed {slot} had on {host}; see `skep volume ls --all-nodes`"
         ))
     })
 }
 
-/// For a task without affinity, such as a job that makes a dump, on a node that lacks another service's volume.
+/// The warning for a task without volume affinity, such as a job that creates a dump, on a node that lacks another service's volume.
 fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     view.services().get(&task.service_id).filter(|service| !service.guards_data())?;
     let owner =
@@ -161,35 +161,37 @@ fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> O
     })
 }
 
-/// For a slot's first task on the copy of another slot, if another copy could be meant. A copy forgets the
-/// slots of a removed service when another service takes it over.
+/// The warning for a slot's first task on another slot's volume copy, if the user may have intended a different copy. A copy's record drops
+/// the slots of a removed service when another service takes it over.
 fn ambiguous_copy_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let is_replica = task.slot != 0 && task.job_iteration.is_none();
-    let local = view.volume_copy(name, &node.id).filter(|it| is_replica && !it.slots.contains(&task.slot_name()))?;
-    let is_shared = view.recorded_users(local).iter().any(|(user, _)| user.id != task.service_id);
-    let mut others = view.copies_of_volume(name).filter(|copy| copy.id != local.id && !view.is_superseded(copy));
-    let host = &others.find(|copy| is_shared || copy.slots.is_empty())?.hostname;
-    let user = local.slots.first()?;
+    let local_copy =
+        view.volume_copy(name, &node.id).filter(|it| is_replica && !it.slots.contains(&task.slot_name()))?;
+    let is_shared = view.recorded_users(local_copy).iter().any(|(user, _)| user.id != task.service_id);
+    let mut other_copies =
+        view.copies_of_volume(name).filter(|copy| copy.id != local_copy.id && !view.is_superseded(copy));
+    let host = &other_copies.find(|copy| is_shared || copy.slots.is_empty())?.hostname;
+    let user = local_copy.slots.first()?;
     Some(format!("started on the volume {name} of {user}, and {host} has another; see `skep volume ls --all-nodes`"))
 }
 
-/// For a job whose slot last wrote to a volume of this name on another node.
+/// The warning for a job whose slot last wrote to a volume of this name on another node.
 fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> Option<String> {
     // A service's volume may have moved here.
     if task.job_iteration.is_none() || task.slot == 0 || view.volume_copy(name, &node.id).is_some() {
         return None;
     }
-    let runs = view.tasks_of_service(&task.service_id).filter(|it| it.slot == task.slot && it.has_started());
-    let last = runs.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))?;
-    (last.node_id != node.id && last.writable_volume_names(view.node_of(last)).contains(name)).then(|| {
-        let host = view.node_name(&last.node_id);
+    let runs = view.tasks_of_service(&task.service_id).filter(|run| run.slot == task.slot && run.has_started());
+    let last_run = runs.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))?;
+    (last_run.node_id != node.id && last_run.writable_volume_names(view.node_of(last_run)).contains(name)).then(|| {
+        let host = view.node_name(&last_run.node_id);
         format!(
             "started on another volume {name} than the last run had on {host}; a constraint keeps a job on one node"
         )
     })
 }
 
-/// For the first task of a slot with affinity that writes to the copy of another replica.
+/// The warning for the first task of a slot with volume affinity that writes to another replica's volume copy.
 fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> Option<String> {
     let service = view.services().get(&task.service_id).filter(|service| service.has_volume_affinity())?;
     let has_other_slot = info.service_task_count(&service.id) > 0
@@ -210,7 +212,7 @@ fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> 
 /// The candidates that can run the tasks of all these slots together, those with the fewest tasks first.
 ///
 /// # Errors
-/// The scheduler's reason, if there is none.
+/// The scheduler's explanation if no candidate is suitable.
 pub(crate) fn nodes_for_slots(
     view: &View,
     slots: &[ServiceSlot<'_>],

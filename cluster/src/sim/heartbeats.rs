@@ -241,7 +241,7 @@ async fn thousand_nodes_registering_at_once_need_few_commits_and_messages() {
         let all = join_all((0..NODES).map(|number| run_session(&dispatcher, &clock, number)));
         let received = tokio::select! {
             () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
-            told = all => told,
+            result = all => result,
         };
         let entries = store.view().version() - before;
         assert!(entries <= 20, "{entries} entries");

@@ -12,7 +12,7 @@ use super::{RECORDS_SINCE, View, schema_level};
 use crate::api::{Admission, StoreAction};
 use crate::model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
 
-/// How the reason begins for which a task or an update waits for a dependency.
+/// The prefix of the reason shown when a task or an update waits for a dependency.
 pub(crate) const WAITS_FOR_SERVICE: &str = "waits for service";
 
 /// Whether a service's current spec may run.
@@ -87,7 +87,7 @@ impl View {
         Cow::Owned(admitted)
     }
 
-    /// The service's record, if it concerns the current spec or, for a one-time job, the current run.
+    /// The service's admission record, if it applies to the current spec or, for a one-time job, the current run.
     pub(crate) fn current_admission(&self, service: &Service) -> Option<&Admission> {
         self.record::<Admission>(&service.id).filter(|record| match service.is_one_time_job() {
             true => record.job_iteration == service.job_iteration(),
@@ -95,7 +95,7 @@ impl View {
         })
     }
 
-    /// The service's tasks, including ended ones, that no dependency holds. Traces of missed runs are not among them.
+    /// The service's tasks, including ended ones, that are not held back by a dependency. Placeholder tasks for missed runs are excluded.
     pub(crate) fn admitted_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
         let is_job = service.spec.mode.is_job();
         let tasks = self.tasks_of_service(&service.id).map(AsRef::as_ref);
@@ -117,7 +117,8 @@ impl View {
         !is_waiting && self.admitted_tasks(service).any(|task| is_recent(task) && is_current(task))
     }
 
-    /// The action that admits the service's spec, and the current run of a one-time job. `None` without records.
+    /// The action that admits the service's spec, and the current run of a one-time job. `None` if the managers do not all support records
+    /// yet.
     pub(crate) fn admit_spec(&self, service: &Service) -> Option<StoreAction> {
         let current = self.current_admission(service).filter(|_| service.is_one_time_job());
         self.put_admission(service, current.copied().unwrap_or_default())
@@ -144,7 +145,7 @@ impl View {
         self.put_admission(service, Admission { is_rollback: true, is_run_skipped: true, ..Admission::default() })
     }
 
-    /// Whether the job's current iteration is one of [`Self::skip_job_run`].
+    /// Whether the job's current iteration was created by [`Self::skip_job_run`].
     pub(crate) fn is_job_run_skipped(&self, service: &Service) -> bool {
         self.current_admission(service).is_some_and(|record| record.is_run_skipped)
     }

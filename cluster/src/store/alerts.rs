@@ -13,7 +13,8 @@ pub(crate) fn alert_key(problem: &Problem) -> String {
     format!("{}/{}", problem.kind, problem.object_id)
 }
 
-/// A silence from the future was created by a wrong clock, and would hide alerts for longer than was asked.
+/// Whether the silence is in effect. One created in the future is not: its times come from a wrong clock, and it would hide alerts for
+/// longer than requested.
 pub(crate) fn is_silence_active(silence: &AlertSilence, now_ns: i64) -> bool {
     (silence.starts_ns.saturating_sub(CLOCK_TOLERANCE_NS)..silence.ends_ns).contains(&now_ns)
 }
@@ -47,7 +48,8 @@ impl View {
         Some(alert.problem.as_ref()?.since_ns)
     }
 
-    /// The changes that keep a possible copy of a swarm from using the original's targets.
+    /// The actions that pause the selected alert targets, so that a swarm that may be a copy of another does not send to the original's
+    /// targets.
     pub(crate) fn pause_alert_targets(&self, select: impl Fn(&AlertTarget) -> bool) -> Vec<StoreAction> {
         let selected = self.alert_targets().filter(|target| select(target));
         selected.map(|target| self.put_record(&target.id, AlertTarget { is_paused: true, ..target.clone() })).collect()

@@ -4,7 +4,7 @@ use prost::Message;
 
 use crate::api::StoreAction;
 
-/// Maximum number of actions batched into one Raft entry. The switch of a move with many slots and volumes may have more.
+/// Maximum number of actions batched into one Raft entry. The atomic switchover of a volume move with many slots and volumes may exceed it.
 pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;
 /// Maximum bytes of actions batched into one Raft entry; well below the store's limit.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
@@ -20,22 +20,24 @@ pub(crate) struct TransactionBatch {
 /// Batches atomic action groups into transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes. A
 /// single group may exceed either.
 pub(crate) fn batch_into_transactions(
-    units: impl IntoIterator<Item = Vec<StoreAction>>,
+    groups: impl IntoIterator<Item = Vec<StoreAction>>,
     limit: usize,
 ) -> Vec<TransactionBatch> {
     let mut transactions: Vec<TransactionBatch> = Vec::new();
-    let mut filled = 0;
-    for unit in units.into_iter().filter(|unit| !unit.is_empty()) {
-        let bytes: usize = unit.iter().map(Message::encoded_len).sum();
+    let mut batch_bytes = 0;
+    for group in groups.into_iter().filter(|group| !group.is_empty()) {
+        let bytes: usize = group.iter().map(Message::encoded_len).sum();
         match transactions.last_mut() {
-            Some(last) if last.actions.len() + unit.len() <= limit && filled + bytes <= TRANSACTION_BYTES_MAX => {
-                last.actions.extend(unit);
-                last.units += 1;
-                filled += bytes;
+            Some(last_batch)
+                if last_batch.actions.len() + group.len() <= limit && batch_bytes + bytes <= TRANSACTION_BYTES_MAX =>
+            {
+                last_batch.actions.extend(group);
+                last_batch.units += 1;
+                batch_bytes += bytes;
             }
             _ => {
-                transactions.push(TransactionBatch { actions: unit, units: 1 });
-                filled = bytes;
+                transactions.push(TransactionBatch { actions: group, units: 1 });
+                batch_bytes = bytes;
             }
         }
     }

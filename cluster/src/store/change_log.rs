@@ -34,11 +34,11 @@ impl<K> ChangeLog<K> {
         self.key_count += keys.len();
         self.steps.insert(version, keys.into());
         while self.key_count > max_keys
-            && let Some((first, count)) = self.steps.get_min().map(|(version, keys)| (*version, keys.len()))
+            && let Some((oldest_version, count)) = self.steps.get_min().map(|(version, keys)| (*version, keys.len()))
         {
-            self.steps.remove(&first);
+            self.steps.remove(&oldest_version);
             self.key_count -= count;
-            self.forgotten = first;
+            self.forgotten = oldest_version;
         }
     }
 
@@ -118,9 +118,9 @@ pub(crate) struct ChangedObjects {
     pub(crate) networks: BTreeSet<NetworkId>,
     pub(crate) attachments: BTreeSet<AttachmentId>,
     pub(crate) blobs: BTreeSet<BlobId>,
-    /// Any volume copy, operation or record.
+    /// Whether any volume copy, volume operation or record changed.
     pub(crate) volumes: bool,
-    /// Any certificate of a route, or authority that issues them.
+    /// Whether any route certificate or issuing authority changed.
     pub(crate) certificates: bool,
 }
 
@@ -141,21 +141,21 @@ impl ChangedObjects {
     }
 
     pub(super) fn from_object_ids<'a>(changes: impl Iterator<Item = &'a ObjectId>) -> Self {
-        let mut all = Self::default();
+        let mut changed = Self::default();
         for id in changes {
             match id {
-                ObjectId::Cluster => all.cluster = true,
-                ObjectId::Node(id) => _ = all.nodes.insert(id.clone()),
-                ObjectId::Service(id) => _ = all.services.insert(id.clone()),
-                ObjectId::Task(id) => _ = all.tasks.insert(id.clone()),
-                ObjectId::Network(id) => _ = all.networks.insert(id.clone()),
-                ObjectId::Attachment(id) => _ = all.attachments.insert(id.clone()),
-                ObjectId::Blob(id) => _ = all.blobs.insert(id.clone()),
-                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => all.volumes = true,
-                ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => all.certificates = true,
+                ObjectId::Cluster => changed.cluster = true,
+                ObjectId::Node(id) => _ = changed.nodes.insert(id.clone()),
+                ObjectId::Service(id) => _ = changed.services.insert(id.clone()),
+                ObjectId::Task(id) => _ = changed.tasks.insert(id.clone()),
+                ObjectId::Network(id) => _ = changed.networks.insert(id.clone()),
+                ObjectId::Attachment(id) => _ = changed.attachments.insert(id.clone()),
+                ObjectId::Blob(id) => _ = changed.blobs.insert(id.clone()),
+                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => changed.volumes = true,
+                ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => changed.certificates = true,
             }
         }
-        all
+        changed
     }
 }
 

@@ -21,10 +21,10 @@ impl UrgencyLimiter {
     /// Whether an urgent service change has occurred since the last call.
     fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let is_new = std::mem::replace(&mut self.last_version, view.services_version()) != self.last_version;
-        let from = self.spent_until.map_or(now, |until| until.max(now));
-        let is_urgent = is_new && from < now + URGENT_INTERVAL * URGENT_BURST;
+        let budget_start = self.spent_until.map_or(now, |until| until.max(now));
+        let is_urgent = is_new && budget_start < now + URGENT_INTERVAL * URGENT_BURST;
         if is_urgent {
-            self.spent_until = Some(from + URGENT_INTERVAL);
+            self.spent_until = Some(budget_start + URGENT_INTERVAL);
         }
         is_urgent
     }
@@ -46,11 +46,11 @@ impl DebounceBypass {
 
     /// Whether a new urgent change has occurred. If so, the bypass count is reset.
     pub(crate) fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
-        let arises = self.urgency.poll_urgent_change(view, now);
-        if arises {
+        let is_urgent = self.urgency.poll_urgent_change(view, now);
+        if is_urgent {
             self.skips_left = self.max_skips;
         }
-        arises
+        is_urgent
     }
 
     /// Whether the next pass may skip debouncing. If so, one bypass is consumed.

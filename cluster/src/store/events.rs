@@ -47,16 +47,16 @@ impl EventSubject {
     /// Whether the change from `before` is worth an event.
     fn is_significant_change(&self, before: &Self) -> bool {
         match (before, self) {
-            (Self::Service(before), Self::Service(now)) => {
-                before.spec != now.spec || event_attributes(before) != event_attributes(now)
+            (Self::Service(before), Self::Service(current)) => {
+                before.spec != current.spec || event_attributes(before) != event_attributes(current)
             }
-            (Self::Node(before), Self::Node(now)) => {
-                before.spec != now.spec || node_event_attributes(before) != node_event_attributes(now)
+            (Self::Node(before), Self::Node(current)) => {
+                before.spec != current.spec || node_event_attributes(before) != node_event_attributes(current)
             }
-            (Self::Network(before), Self::Network(now)) => before.spec != now.spec,
-            (Self::Blob(before), Self::Blob(now)) => before.version != now.version,
-            (Self::Task(before), Self::Task(now)) => {
-                before.state() != now.state() || container_id(before) != container_id(now)
+            (Self::Network(before), Self::Network(current)) => before.spec != current.spec,
+            (Self::Blob(before), Self::Blob(current)) => before.version != current.version,
+            (Self::Task(before), Self::Task(current)) => {
+                before.state() != current.state() || container_id(before) != container_id(current)
             }
             _ => false,
         }
@@ -116,9 +116,9 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
 pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
-    let now = EventSubject::Task(task.clone()).event_attributes();
-    let in_state = |state: TaskState| {
-        let mut facts = now.clone();
+    let current_facts = EventSubject::Task(task.clone()).event_attributes();
+    let facts_in_state = |state: TaskState| {
+        let mut facts = current_facts.clone();
         if let Some(Object::Task(task)) = &mut facts.object {
             task.set_state(state);
         }
@@ -126,12 +126,18 @@ pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
     };
     let id = || task.id.to_string();
     let ran_at = Some(task.status.running_at_ns).filter(|time_ns| *time_ns != 0);
-    let at = |time_ns, before, now| SwarmEvent { id: id(), time_ns, before, now: Some(now), converged_after_ns: None };
-    let ran = ran_at.map(|time_ns| at(time_ns, None, in_state(TaskState::Running)));
-    let before = ran_at.map(|_| in_state(TaskState::Running));
+    let event_at = |time_ns, before, current_facts| SwarmEvent {
+        id: id(),
+        time_ns,
+        before,
+        now: Some(current_facts),
+        converged_after_ns: None,
+    };
+    let running_event = ran_at.map(|time_ns| event_at(time_ns, None, facts_in_state(TaskState::Running)));
+    let before = ran_at.map(|_| facts_in_state(TaskState::Running));
     let is_over = task.state() != TaskState::Running;
-    let state = is_over.then(|| at(task.applied_at_ns(), before, now.clone()));
-    ran.into_iter().chain(state).collect()
+    let state = is_over.then(|| event_at(task.applied_at_ns(), before, current_facts.clone()));
+    running_event.into_iter().chain(state).collect()
 }
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.

@@ -50,7 +50,7 @@ pub(crate) enum NodeGroup {
     Unseen,
     /// Nodes that accept no tasks.
     Unavailable,
-    /// Other software uses VXLAN identifiers on them.
+    /// Nodes on which other software uses VXLAN identifiers.
     WithForeignVnis,
 }
 

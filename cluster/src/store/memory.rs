@@ -104,17 +104,17 @@ impl Store for MemoryStore {
     }
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
-        let heeds_level = self.heeds_level.load(Ordering::SeqCst);
-        let transaction = if heeds_level { downgrade_for_managers(&self.view(), transaction)? } else { transaction };
+        let enforces_level = self.heeds_level.load(Ordering::SeqCst);
+        let transaction = if enforces_level { downgrade_for_managers(&self.view(), transaction)? } else { transaction };
         let transaction = StoreTransaction { time_ns: self.clock.now_ns(), ..transaction };
         let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
         if self.times_out_next.swap(false, Ordering::SeqCst) {
             *in_flight = Some(transaction);
             return Err(ProposeError::NoQuorum);
         }
-        if let Some(earlier) = in_flight.take() {
+        if let Some(timed_out_transaction) = in_flight.take() {
             // The earlier transaction's caller has already timed out, so the result is ignored.
-            let _ = self.commit_transaction(&earlier);
+            let _ = self.commit_transaction(&timed_out_transaction);
         }
         self.commit_transaction(&transaction)
     }

@@ -15,8 +15,8 @@ impl View {
 }
 
 impl Node {
-    /// Whether its proxy would ignore one of these options. Such a node gets no proxy: it would take a front for the
-    /// client, and so admit everybody to a route that allows the front's network.
+    /// Whether the node's proxy would ignore one of these options. Such a node gets no proxy: it would mistake a front proxy for the
+    /// client, and so admit every client to a route that allows the front proxy's network.
     pub(crate) fn ignores_proxy_options(&self, options: &ProxyOptions) -> bool {
         let is_old = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
         is_old && self.supports_routes() && options.affect_proxies()

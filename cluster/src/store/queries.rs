@@ -17,7 +17,7 @@ impl View {
         is_dirty(service, task, self.node_of(task))
     }
 
-    /// Whether such tasks are bin-packed. Tasks without reservations have no size to pack by and are spread.
+    /// Whether tasks with this spec are bin-packed. Tasks without reservations have no size to pack by and are spread.
     pub(crate) fn uses_binpack_placement(&self, spec: &TaskSpec) -> bool {
         self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
             && spec.resources.reservations != Resources::default()
@@ -25,22 +25,25 @@ impl View {
 
     /// Whether a job run is in progress. An unschedulable run does not block the next.
     pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
-        let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
-        let desired = |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
-        self.tasks_of_service(&service.id).any(|task| desired(task) && !is_lost(task))
+        let is_unschedulable = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
+        let is_unfinished =
+            |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
+        self.tasks_of_service(&service.id).any(|task| is_unfinished(task) && !is_unschedulable(task))
     }
 
     /// Whether a service's update is paused and has not converged anyway: tasks that failed earlier may be running by
     /// now.
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
-        let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+        let monitor_period_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
         // A task in a crash loop runs briefly on each attempt.
-        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns).saturating_abs() > monitor;
+        let is_stable =
+            |task: &Task| now_ns.saturating_sub(task.status.running_at_ns).saturating_abs() > monitor_period_ns;
         let has_converged = || {
-            let mut desired = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
-            desired.peek().is_some()
-                && desired.all(|task| {
-                    task.is_running_as_desired() && has_lasted(task) && !self.is_task_outdated(service, task)
+            let mut desired_tasks =
+                self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
+            desired_tasks.peek().is_some()
+                && desired_tasks.all(|task| {
+                    task.is_running_as_desired() && is_stable(task) && !self.is_task_outdated(service, task)
                 })
         };
         service.update_state() == UpdateState::Paused && !has_converged()
@@ -97,12 +100,13 @@ impl View {
 
     /// The new node entry of the host that was node `id` and has rejoined.
     pub(crate) fn find_rejoined_node(&self, id: &str) -> Option<&Node> {
-        let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
-        let namesakes =
-            self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
-        namesakes
+        let former_node = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
+        let same_hostname_nodes =
+            self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former_node.hostname());
+        same_hostname_nodes
             .filter(|node| {
-                self.previous_node_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
+                self.previous_node_entries(&node.id, node.hostname(), &node.status.addr)
+                    .any(|it| it.id == former_node.id)
             })
             .max_by_key(|node| node.meta.created_at_ns)
     }

@@ -33,34 +33,34 @@ impl ChangeReader {
     /// The changes since the previous view. `None` means anything may have changed: on the first view, or after the
     /// clock was set back, since past deadlines may be in the future again.
     pub(crate) fn read_changes(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
-        let (last, last_ns) = self.last.replace((view.clone(), now_ns))?;
-        if now_ns < last_ns || view.version() < last.version() {
+        let (last_view, last_ns) = self.last.replace((view.clone(), now_ns))?;
+        if now_ns < last_ns || view.version() < last_view.version() {
             return None;
         }
         let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, volumes, .. } =
-            view.objects_changed_since(last.version())?;
-        let is_altered = |id: &&NodeId| !is_same_for_tasks(last.nodes().get(*id), view.nodes().get(*id));
+            view.objects_changed_since(last_view.version())?;
+        let is_altered = |id: &&NodeId| !is_same_for_tasks(last_view.nodes().get(*id), view.nodes().get(*id));
         let altered = nodes.iter().filter(is_altered).cloned().collect();
         let mut view_changes = ViewChanges { cluster, services, nodes, altered, networks, volumes };
         for id in &tasks {
-            view_changes.add_task_change(last.tasks().get(id), view.tasks().get(id));
+            view_changes.add_task_change(last_view.tasks().get(id), view.tasks().get(id));
         }
         for id in &attachments {
-            let both = last.attachments().get(id).into_iter().chain(view.attachments().get(id));
-            view_changes.nodes.extend(both.map(|attachment| attachment.node_id.clone()));
+            let old_and_new = last_view.attachments().get(id).into_iter().chain(view.attachments().get(id));
+            view_changes.nodes.extend(old_and_new.map(|attachment| attachment.node_id.clone()));
         }
         Some(view_changes)
     }
 }
 
 impl ViewChanges {
-    fn add_task_change(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
-        let is_as_heavy = before.zip(now).is_some_and(|(before, now)| uses_same_node_resources(before, now));
-        for task in before.into_iter().chain(now) {
+    fn add_task_change(&mut self, before: Option<&Arc<Task>>, after: Option<&Arc<Task>>) {
+        let has_same_usage = before.zip(after).is_some_and(|(before, after)| uses_same_node_resources(before, after));
+        for task in before.into_iter().chain(after) {
             if !self.services.contains(&task.service_id) {
                 self.services.insert(task.service_id.clone());
             }
-            if !is_as_heavy && !task.node_id.is_empty() && !self.nodes.contains(&task.node_id) {
+            if !has_same_usage && !task.node_id.is_empty() && !self.nodes.contains(&task.node_id) {
                 self.nodes.insert(task.node_id.clone());
             }
         }
@@ -68,30 +68,30 @@ impl ViewChanges {
 }
 
 /// Whether a task uses the same node resources as before. Most task changes are only state transitions.
-fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
+fn uses_same_node_resources(before: &Task, after: &Task) -> bool {
     let is_on_node = |task: &Task| task.is_on_its_node();
     let placement = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
     is_on_node(before)
-        && is_on_node(now)
-        && placement(before) == placement(now)
-        && before.networks == now.networks
-        && before.endpoint.ports == now.endpoint.ports
-        && before.assigned_resources == now.assigned_resources
-        && before.spec.resources == now.spec.resources
+        && is_on_node(after)
+        && placement(before) == placement(after)
+        && before.networks == after.networks
+        && before.endpoint.ports == after.endpoint.ports
+        && before.assigned_resources == after.assigned_resources
+        && before.spec.resources == after.spec.resources
 }
 
 /// Whether a node is unchanged in all that affects its tasks.
-fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
-    match (before, now) {
-        (Some(before), Some(now)) => {
+fn is_same_for_tasks(before: Option<&Arc<Node>>, after: Option<&Arc<Node>>) -> bool {
+    match (before, after) {
+        (Some(before), Some(after)) => {
             let relevant_fields =
                 |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.is_unready());
-            relevant_fields(before) == relevant_fields(now)
-                && before.spec == now.spec
-                && before.description == now.description
-                && before.status.addr == now.status.addr
+            relevant_fields(before) == relevant_fields(after)
+                && before.spec == after.spec
+                && before.description == after.description
+                && before.status.addr == after.status.addr
         }
-        (before, now) => before.is_none() && now.is_none(),
+        (before, after) => before.is_none() && after.is_none(),
     }
 }
 

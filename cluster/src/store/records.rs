@@ -70,8 +70,8 @@ impl View {
 
     /// All records of one kind, with their keys.
     pub(crate) fn records<T: RecordBody>(&self) -> impl Iterator<Item = (&str, &T)> {
-        let rest = self.records.range(T::PREFIX.to_owned()..);
-        rest.map_while(|(id, record)| id.strip_prefix(T::PREFIX).zip(T::from_record(record)))
+        let from_prefix = self.records.range(T::PREFIX.to_owned()..);
+        from_prefix.map_while(|(id, record)| id.strip_prefix(T::PREFIX).zip(T::from_record(record)))
     }
 
     /// The action that creates or replaces a record. It conflicts if the record has changed since this view.

@@ -17,7 +17,7 @@ pub(crate) const STANDBY_PREFIX: &str = "/standby/";
 /// The prefix of the empty records that mark external volumes, by name.
 const EXTERNAL_VOLUME_PREFIX: &str = "/external-volume/";
 
-/// Keys sort by number.
+/// The record key of a release. A stack's keys sort by release number.
 pub(crate) fn release_key(stack: &str, number: u64) -> String {
     format!("{stack}/{number:020}")
 }
@@ -30,8 +30,8 @@ pub(crate) fn is_active(release: &Release) -> bool {
 impl View {
     fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
         let start = [T::PREFIX, prefix].concat();
-        let rest = self.records.range(start.clone()..);
-        rest.map_while(|(id, record)| id.strip_prefix(&start).zip(T::from_record(record))).collect()
+        let from_prefix = self.records.range(start.clone()..);
+        from_prefix.map_while(|(id, record)| id.strip_prefix(&start).zip(T::from_record(record))).collect()
     }
 
     /// The stack's releases, oldest first.
@@ -45,14 +45,14 @@ impl View {
 
     /// The latest release of each stack. Only these can be active.
     pub(crate) fn latest_releases(&self) -> impl Iterator<Item = &Release> {
-        let all = self.records::<Release>().map(|(_, release)| release);
-        all.coalesce(|older, newer| if older.stack == newer.stack { Ok(newer) } else { Err((older, newer)) })
+        let releases = self.records::<Release>().map(|(_, release)| release);
+        releases.coalesce(|older, newer| if older.stack == newer.stack { Ok(newer) } else { Err((older, newer)) })
     }
 
     /// The last good releases that differ from each other, newest first.
     pub(crate) fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
-        let good = self.releases_of(stack).into_iter().rev().filter(|it| it.state() == ReleaseState::Succeeded);
-        good.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
+        let succeeded = self.releases_of(stack).into_iter().rev().filter(|it| it.state() == ReleaseState::Succeeded);
+        succeeded.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
     }
 
     fn active_and_restorable_releases(&self) -> impl Iterator<Item = &Release> {
@@ -82,7 +82,7 @@ impl View {
             .collect()
     }
 
-    /// Why a release does not let a new service start. After the release has ended, a change by hand lifts the hold.
+    /// Why a release prevents a new service from starting. After the release has ended, a manual change to the service lifts the hold.
     pub(crate) fn release_hold_reason(&self, service: &Service) -> Option<&str> {
         let release = self.latest_release(service.spec.annotations.labels.get(STACK_LABEL)?)?;
         let entry = release.services.iter().find(|entry| entry.service_id == *service.id)?;
@@ -91,7 +91,7 @@ impl View {
         (is_held && (is_active(release) || entry.spec_version == service.spec_version)).then_some(&entry.message)
     }
 
-    /// The IDs of the services that are taking over a route. They lose every conflict, so its old owner still serves it.
+    /// The IDs of the services that are taking over a route. They lose every route conflict, so the route's old owner still serves it.
     pub(crate) fn standby_services(&self) -> BTreeSet<String> {
         self.records_under::<ReleaseData>(STANDBY_PREFIX).into_iter().map(|(id, _)| id.to_owned()).collect()
     }

@@ -31,12 +31,15 @@ impl CompletedRequests {
 
     /// Records a transaction applied as `version` and evicts old entries.
     pub(super) fn record_transaction(&mut self, transaction: &StoreTransaction, version: u64) {
-        let StoreTransaction { request_id, answer: response, also, time_ns, .. } = transaction;
-        let also = also.iter().map(|done| (&done.id, &done.answer));
-        for (id, response) in std::iter::once((request_id, response)).chain(also).filter(|(id, _)| !id.is_empty()) {
+        let StoreTransaction { request_id, answer: response, also: batched_requests, time_ns, .. } = transaction;
+        let batched_requests = batched_requests.iter().map(|request| (&request.id, &request.answer));
+        for (id, response) in
+            std::iter::once((request_id, response)).chain(batched_requests).filter(|(id, _)| !id.is_empty())
+        {
             self.insert_response(id, response, version, *time_ns);
         }
-        while let Some((oldest, done_ns)) = self.by_version.get_min().map(|(done, done_ns)| (done.clone(), *done_ns))
+        while let Some((oldest, done_ns)) =
+            self.by_version.get_min().map(|(request, done_ns)| (request.clone(), *done_ns))
             && (self.by_version.len() > RETAINED_MAX
                 || self.by_version.len() > RETAINED_MIN && done_ns.saturating_add(RETENTION_NS) < *time_ns)
         {
@@ -53,19 +56,21 @@ impl CompletedRequests {
 
     /// All retained requests, oldest first.
     pub(super) fn to_snapshot(&self) -> Vec<RequestDone> {
-        let done = |((version, id), time_ns): (&(u64, Arc<str>), &i64)| RequestDone {
+        let to_request_done = |((version, id), time_ns): (&(u64, Arc<str>), &i64)| RequestDone {
             id: id.as_ref().into(),
             answer: self.cached_response(id).unwrap_or_default().into(),
             version: *version,
             time_ns: *time_ns,
         };
-        self.by_version.iter().map(done).collect()
+        self.by_version.iter().map(to_request_done).collect()
     }
 
     /// Restores the requests from a snapshot.
-    pub(super) fn from_snapshot(written: &[RequestDone]) -> Self {
+    pub(super) fn from_snapshot(snapshot: &[RequestDone]) -> Self {
         let mut requests = Self::default();
-        written.iter().for_each(|done| requests.insert_response(&done.id, &done.answer, done.version, done.time_ns));
+        snapshot.iter().for_each(|request| {
+            requests.insert_response(&request.id, &request.answer, request.version, request.time_ns)
+        });
         requests
     }
 }

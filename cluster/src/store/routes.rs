@@ -26,7 +26,7 @@ impl View {
         self.cluster().and_then(|cluster| cluster.spec.proxy.as_ref()).is_some_and(|proxy| proxy.traefik_labels)
     }
 
-    /// The record with Traefik's imported configuration, whose address changes whenever it does.
+    /// The record with Traefik's imported configuration. The `Arc` pointer changes whenever the configuration does.
     pub(crate) fn traefik_record(&self) -> Option<&Arc<Record>> {
         self.records.get(TraefikConfig::PREFIX)
     }
@@ -38,9 +38,10 @@ impl View {
 
     /// Whether any service may declare routes. Takes constant time.
     pub(crate) fn may_have_routes(&self) -> bool {
-        let has = |group| self.services_in_group(&group).next().is_some();
-        has(ServiceGroup::Routed)
-            || self.reads_traefik_labels() && (has(ServiceGroup::WithTraefikLabels) || self.traefik_record().is_some())
+        let has_services_in = |group| self.services_in_group(&group).next().is_some();
+        has_services_in(ServiceGroup::Routed)
+            || self.reads_traefik_labels()
+                && (has_services_in(ServiceGroup::WithTraefikLabels) || self.traefik_record().is_some())
     }
 
     pub(crate) fn has_ingress_network(&self) -> bool {

@@ -26,21 +26,27 @@ pub(crate) fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
 
 fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
     let state = job_run_state(view, tasks);
-    let lost = (state == TaskState::Failed && tasks.iter().any(|task| is_task_lost(view, task)))
+    let lost_message = (state == TaskState::Failed && tasks.iter().any(|task| is_task_lost(view, task)))
         .then_some("its node was lost");
-    let held = tasks.iter().map(|task| task.waits_for.as_str()).find(|it| state == TaskState::Missed && !it.is_empty());
-    let last = tasks.iter().filter(|task| task.state() == state).max_by_key(|task| task.applied_at_ns());
-    let ended = tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or_default();
-    let started = tasks.iter().map(|task| match task.job_iteration {
+    let hold_reason =
+        tasks.iter().map(|task| task.waits_for.as_str()).find(|it| state == TaskState::Missed && !it.is_empty());
+    let last_task = tasks.iter().filter(|task| task.state() == state).max_by_key(|task| task.applied_at_ns());
+    let end_ns = tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or_default();
+    let start_times = tasks.iter().map(|task| match task.job_iteration {
         Some(_) => task.meta.created_at_ns,
         None => task.status.timestamp_ns,
     });
     JobRun {
         iteration,
         state: state.into(),
-        started_ns: started.min().unwrap_or_default(),
-        ended_ns: if state == TaskState::Running { 0 } else { ended },
-        err: last.map(|task| task.status.err.as_str()).or(lost).or(held).unwrap_or_default().to_owned(),
+        started_ns: start_times.min().unwrap_or_default(),
+        ended_ns: if state == TaskState::Running { 0 } else { end_ns },
+        err: last_task
+            .map(|task| task.status.err.as_str())
+            .or(lost_message)
+            .or(hold_reason)
+            .unwrap_or_default()
+            .to_owned(),
     }
 }
 
@@ -48,21 +54,21 @@ fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
 fn job_run_state(view: &View, tasks: &[&Task]) -> TaskState {
     let completed: BTreeSet<_> =
         tasks.iter().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect();
-    let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.task_slot())).collect();
-    let any = |state: TaskState| open.iter().any(|task| task.state() == state);
+    let incomplete: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.task_slot())).collect();
+    let any_in_state = |state: TaskState| incomplete.iter().any(|task| task.state() == state);
     match () {
-        () if open.is_empty() => TaskState::Complete,
-        () if open.iter().any(|task| task.is_desired_to_run()) => TaskState::Running,
-        () if any(TaskState::Missed) => TaskState::Missed,
-        () if any(TaskState::Failed) || any(TaskState::Rejected) => TaskState::Failed,
-        () if open.iter().any(|task| is_task_lost(view, task)) => TaskState::Failed,
-        () if open.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
+        () if incomplete.is_empty() => TaskState::Complete,
+        () if incomplete.iter().any(|task| task.is_desired_to_run()) => TaskState::Running,
+        () if any_in_state(TaskState::Missed) => TaskState::Missed,
+        () if any_in_state(TaskState::Failed) || any_in_state(TaskState::Rejected) => TaskState::Failed,
+        () if incomplete.iter().any(|task| is_task_lost(view, task)) => TaskState::Failed,
+        () if incomplete.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
         () => TaskState::Shutdown,
     }
 }
 
 /// Whether the task's node disappeared without reporting how the task ended.
 fn is_task_lost(view: &View, task: &Task) -> bool {
-    let is_open = (TaskState::Assigned..=TaskState::Running).contains(&task.state());
-    task.state() == TaskState::Orphaned || is_open && view.node_of(task).is_none_or(|node| node.is_down())
+    let is_unfinished = (TaskState::Assigned..=TaskState::Running).contains(&task.state());
+    task.state() == TaskState::Orphaned || is_unfinished && view.node_of(task).is_none_or(|node| node.is_down())
 }

@@ -1,9 +1,9 @@
 //! The schema level of the swarm's state, which keeps it readable by every manager during a rolling upgrade.
 //!
-//! A manager that meets an unknown part of the state stops there or, in the first release, drops it. So the leader
-//! writes nothing newer than the level in the cluster object, which is raised once all managers have reported a higher
-//! one. Until then, newer fields that only managers use are omitted, as in an earlier release, and **any other newer
-//! change is rejected whole**: a request is never applied in part.
+//! A manager that encounters an unknown field in the state stops at that point or, in the first release, drops the field. So the leader
+//! writes nothing newer than the level in the cluster object, which is raised once all managers have reported a higher one. Until then,
+//! newer fields that only managers use are omitted, as in an earlier release, and **any other newer change is rejected whole**: a request
+//! is never applied in part.
 
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
@@ -110,7 +110,7 @@ pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>
 /// Checks that the schema level is at least `since`, for a feature `part` that has no field of its own.
 ///
 /// # Errors
-/// If some manager may not know it.
+/// Some manager may not support the feature.
 pub(crate) fn require_min_schema_level(view: &View, since: u32, part: &str) -> Result<(), UnsupportedByManagers> {
     if schema_level(view) >= since { Ok(()) } else { Err(UnsupportedByManagers { part: part.to_owned() }) }
 }
@@ -125,19 +125,19 @@ pub(crate) fn downgrade_for_managers(
     transaction: StoreTransaction,
 ) -> Result<StoreTransaction, UnsupportedByManagers> {
     // A transaction that raises the level has already checked every manager.
-    let raised = transaction.actions.iter().filter_map(|action| match written_object(action)? {
+    let written_levels = transaction.actions.iter().filter_map(|action| match written_object(action)? {
         object::Object::Cluster(cluster) => Some(cluster.level),
         _ => None,
     });
-    let level = raised.chain([schema_level(view)]).max().unwrap_or(LEVEL);
+    let level = written_levels.chain([schema_level(view)]).max().unwrap_or(LEVEL);
     if level >= LEVEL {
         return Ok(transaction);
     }
     let mut downgraded = downgrade_to_level(&transaction, level)?;
     downgraded.actions.retain(|action| match &action.action {
-        Some(store_action::Action::Update(Object { object: Some(new), .. })) => {
-            ObjectId::from_action(action).and_then(|id| view.object_as_proto(&id)).is_none_or(|stored| stored != *new)
-        }
+        Some(store_action::Action::Update(Object { object: Some(updated), .. })) => ObjectId::from_action(action)
+            .and_then(|id| view.object_as_proto(&id))
+            .is_none_or(|stored| stored != *updated),
         _ => true,
     });
     Ok(downgraded)
@@ -173,21 +173,21 @@ fn copy_known_fields(
         }
         let Some(field) = message.fields.iter().find(|field| field.number == number) else { continue };
         if !field.is_supported_at_level(value, wire_type, level) {
-            let part = message.qualified_name(field);
-            if OMITTABLE_FIELDS.contains(&part.as_str()) {
+            let field_name = message.qualified_name(field);
+            if OMITTABLE_FIELDS.contains(&field_name.as_str()) {
                 continue;
             }
-            return Err(UnsupportedByManagers { part });
+            return Err(UnsupportedByManagers { part: field_name });
         }
         match field.kind {
             Kind::Message(index) => {
                 // Skip the nested message's length prefix.
                 let _ = decode_varint(&mut value);
-                let mut inner = Vec::new();
-                copy_known_fields(&MESSAGES[index], &value[..value.len() - bytes.len()], level, &mut inner)?;
+                let mut nested_bytes = Vec::new();
+                copy_known_fields(&MESSAGES[index], &value[..value.len() - bytes.len()], level, &mut nested_bytes)?;
                 encode_key(number, WireType::LengthDelimited, output);
-                encode_varint(inner.len() as u64, output);
-                output.extend(inner);
+                encode_varint(nested_bytes.len() as u64, output);
+                output.extend(nested_bytes);
             }
             _ => output.extend(&field_start[..field_start.len() - bytes.len()]),
         }

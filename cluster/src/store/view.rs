@@ -26,7 +26,7 @@ thread_local! {
 /// Why a transaction cannot be applied to the current state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApplyError {
-    /// Create of an id that exists.
+    /// A create action names an ID that already exists.
     #[error("{kind} {id} already exists")]
     Exists {
         /// The name of the object's table.
@@ -76,8 +76,8 @@ type Index<Owner, K, V> = OrdMap<Owner, Table<K, V>>;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct View {
     version: u64,
-    /// The offset from log indexes to versions. The objects of a swarm that was restored from another refer to versions
-    /// of that one's log.
+    /// The offset from log indexes to versions. It is needed because the objects of a restored swarm carry versions from the original
+    /// swarm's log.
     base: u64,
     clusters: Table<ClusterId, Cluster>,
     nodes: Table<NodeId, Node>,
@@ -267,9 +267,11 @@ impl View {
             self.version = version;
             return Ok(());
         }
-        if let Some(done) = transaction.also.iter().find(|done| self.requests.cached_response(&done.id).is_some()) {
-            // Another leader has executed part of it: the caller must decide on the rest again.
-            return Err(ApplyError::Exists { kind: "request", id: done.id.clone() });
+        if let Some(request) =
+            transaction.also.iter().find(|request| self.requests.cached_response(&request.id).is_some())
+        {
+            // Another leader has already executed one of the batched requests, so the caller must decide on the others again.
+            return Err(ApplyError::Exists { kind: "request", id: request.id.clone() });
         }
         for action in &transaction.actions {
             self.check_action_conflicts(action)?;
@@ -287,8 +289,8 @@ impl View {
                 transaction.time_ns,
             )
         });
-        let (task_events, others) = new_events.partition(events::is_task_event);
-        self.events.record_changed_keys(version, others, EVENTS_MAX);
+        let (task_events, object_events) = new_events.partition(events::is_task_event);
+        self.events.record_changed_keys(version, object_events, EVENTS_MAX);
         self.task_events.record_changed_keys(version, task_events, EVENTS_MAX);
         if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
             self.services_version = version;
@@ -327,7 +329,7 @@ impl View {
     /// Serializes the whole state, for writing to disk or sending to a follower.
     pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
-            table.values().map(|found| Object::from(V::clone(found).into()))
+            table.values().map(|stored| Object::from(V::clone(stored).into()))
         }
         let objects = all(&self.clusters)
             .chain(all(&self.nodes))
@@ -369,7 +371,7 @@ impl View {
     /// The object in its protobuf form; `None` for a record.
     pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
-            table.get(id).map(|found| V::clone(found).into())
+            table.get(id).map(|stored| V::clone(stored).into())
         }
         match id {
             ObjectId::Cluster => self.cluster().map(|cluster| Cluster::clone(cluster).into()),
@@ -390,24 +392,24 @@ impl View {
     /// The stored object's version; `None` if there is none.
     fn stored_version(&self, kind: ObjectKind, id: &str) -> Option<u64> {
         match kind {
-            ObjectKind::Cluster => self.clusters.get(id).map(|found| found.meta.version),
-            ObjectKind::Node => self.nodes.get(id).map(|found| found.meta.version),
-            ObjectKind::Service => self.services.objects_by_id().get(id).map(|found| found.meta.version),
-            ObjectKind::Task => self.tasks.get(id).map(|found| found.meta.version),
-            ObjectKind::Network => self.networks.objects_by_id().get(id).map(|found| found.meta.version),
-            ObjectKind::Attachment => self.attachments.get(id).map(|found| found.meta.version),
-            ObjectKind::Blob => self.secrets_and_configs.objects_by_id().get(id).map(|found| found.meta.version),
+            ObjectKind::Cluster => self.clusters.get(id).map(|stored| stored.meta.version),
+            ObjectKind::Node => self.nodes.get(id).map(|stored| stored.meta.version),
+            ObjectKind::Service => self.services.objects_by_id().get(id).map(|stored| stored.meta.version),
+            ObjectKind::Task => self.tasks.get(id).map(|stored| stored.meta.version),
+            ObjectKind::Network => self.networks.objects_by_id().get(id).map(|stored| stored.meta.version),
+            ObjectKind::Attachment => self.attachments.get(id).map(|stored| stored.meta.version),
+            ObjectKind::Blob => self.secrets_and_configs.objects_by_id().get(id).map(|stored| stored.meta.version),
             ObjectKind::VolumeOperation => {
-                self.volume_operations.get(id).map(|found| found.meta.unwrap_or_default().version)
+                self.volume_operations.get(id).map(|stored| stored.meta.unwrap_or_default().version)
             }
-            ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|found| found.meta.unwrap_or_default().version),
+            ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|stored| stored.meta.unwrap_or_default().version),
             ObjectKind::RouteAuthority => {
-                self.route_authorities.get(id).map(|found| found.meta.unwrap_or_default().version)
+                self.route_authorities.get(id).map(|stored| stored.meta.unwrap_or_default().version)
             }
             ObjectKind::RouteCertificate => {
-                self.route_certificates.get(id).map(|found| found.meta.unwrap_or_default().version)
+                self.route_certificates.get(id).map(|stored| stored.meta.unwrap_or_default().version)
             }
-            ObjectKind::Record => self.records.get(id).map(|found| found.meta.unwrap_or_default().version),
+            ObjectKind::Record => self.records.get(id).map(|stored| stored.meta.unwrap_or_default().version),
             ObjectKind::Unspecified => None,
         }
     }
@@ -490,34 +492,46 @@ impl View {
 
     fn insert_service(&mut self, service: Service) {
         let id = service.id.clone();
-        let before = self.services.objects_by_id().get(&id).cloned();
+        let previous = self.services.objects_by_id().get(&id).cloned();
         self.services.upsert(id.clone(), service);
         let now = self.services.objects_by_id().get(&id);
-        update_index(&mut self.services_by_group, before.as_ref(), now, |service| &service.id, ServiceGroup::groups_of);
+        update_index(
+            &mut self.services_by_group,
+            previous.as_ref(),
+            now,
+            |service| &service.id,
+            ServiceGroup::groups_of,
+        );
     }
 
     fn insert_node(&mut self, node: Node) {
-        let now = Arc::new(node);
-        let before = self.nodes.insert(now.id.clone(), now.clone());
-        self.reindex_node(before.as_ref(), Some(&now));
+        let current = Arc::new(node);
+        let previous = self.nodes.insert(current.id.clone(), current.clone());
+        self.reindex_node(previous.as_ref(), Some(&current));
     }
 
     fn insert_task(&mut self, task: Task) {
-        let now = Arc::new(task);
-        let before = self.tasks.insert(now.id.clone(), now.clone());
-        self.reindex_task(before.as_ref(), Some(&now));
+        let current = Arc::new(task);
+        let previous = self.tasks.insert(current.id.clone(), current.clone());
+        self.reindex_task(previous.as_ref(), Some(&current));
     }
 
     fn delete_object(&mut self, kind: ObjectKind, id: &str) {
         match kind {
             ObjectKind::Cluster => _ = self.clusters.remove(id),
             ObjectKind::Node => {
-                let before = self.nodes.remove(id);
-                self.reindex_node(before.as_ref(), None);
+                let removed = self.nodes.remove(id);
+                self.reindex_node(removed.as_ref(), None);
             }
             ObjectKind::Service => {
-                let before = self.services.objects_by_id().get(id);
-                update_index(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::groups_of);
+                let removed = self.services.objects_by_id().get(id);
+                update_index(
+                    &mut self.services_by_group,
+                    removed,
+                    None,
+                    |service| &service.id,
+                    ServiceGroup::groups_of,
+                );
                 self.services.remove(id);
             }
             ObjectKind::Network => _ = self.networks.remove(id),
@@ -528,8 +542,8 @@ impl View {
             ObjectKind::RouteAuthority => _ = self.route_authorities.remove(id),
             ObjectKind::Blob => _ = self.secrets_and_configs.remove(id),
             ObjectKind::Task => {
-                let before = self.tasks.remove(id);
-                self.reindex_task(before.as_ref(), None);
+                let removed = self.tasks.remove(id);
+                self.reindex_task(removed.as_ref(), None);
             }
             ObjectKind::Record => _ = self.records.remove(id),
             ObjectKind::Unspecified => {}
@@ -576,9 +590,9 @@ fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
     id: impl Fn(&V) -> &K,
     owners: impl Fn(&Arc<V>) -> Vec<Owner>,
 ) {
-    let owned = now.map(&owners).unwrap_or_default();
+    let current_owners = now.map(&owners).unwrap_or_default();
     if let Some(before) = before {
-        for old_owner in owners(before).iter().filter(|old_owner| !owned.contains(old_owner)) {
+        for old_owner in owners(before).iter().filter(|old_owner| !current_owners.contains(old_owner)) {
             let Some(objects) = index.get_mut(old_owner) else { continue };
             objects.remove(id(before));
             if objects.is_empty() {
@@ -587,7 +601,7 @@ fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
         }
     }
     let Some(now) = now else { return };
-    for owner in owned {
+    for owner in current_owners {
         match index.get_mut(&owner) {
             Some(objects) => _ = objects.insert(id(now).clone(), now.clone()),
             None => _ = index.insert(owner, Table::unit(id(now).clone(), now.clone())),

@@ -9,7 +9,7 @@ use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCop
 use crate::data_guard;
 use crate::model::{Node, Service, Task};
 
-/// How many slots a message names.
+/// The maximum number of slots that a message lists by name.
 const NAMED_SLOTS_MAX: usize = 3;
 
 impl View {
@@ -22,7 +22,7 @@ impl View {
         self.record(&copy.id)
     }
 
-    /// The data that belongs in a copy, also while it is lost.
+    /// The identity of the data that a copy should contain, even if that data is currently lost.
     pub(crate) fn data_identity(&self, copy: &VolumeCopy) -> Option<&DataIdentity> {
         self.volume_data(copy)?.identity.as_ref()
     }
@@ -32,7 +32,7 @@ impl View {
         self.volume_data(copy).is_some_and(|data| data.is_superseded && !data.is_loss_accepted)
     }
 
-    /// What the last probe found, unless an operator has accepted it.
+    /// The problem that the last probe found, unless an operator has accepted the data.
     pub(crate) fn probed_problem(&self, copy: &VolumeCopy) -> DataProblem {
         self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
     }
@@ -45,22 +45,23 @@ impl View {
     /// Why a copy is not the current data, with the remedy.
     pub(crate) fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
         let VolumeCopy { name, hostname, .. } = copy;
-        let accept = || data_guard::accept_command(name, hostname);
+        let accept_hint = || data_guard::accept_command(name, hostname);
         match self.probed_problem(copy) {
             _ if self.node(&copy.node_id).is_none() => Some(format!(
                 "volume {name} was on the removed node {hostname}: use `skep volume restore`, or {} to start empty",
-                accept()
+                accept_hint()
             )),
             DataProblem::Outdated if self.is_superseded(copy) => Some(format!(
                 "volume {name} on {hostname} is an outdated copy, which a restore or a move has replaced: remove it, or run {} \
                  to use it as separate data",
-                accept()
+                accept_hint()
             )),
             problem => data_guard::describe(problem, name, hostname),
         }
     }
 
-    /// Whether a service needs exactly this data. No task of any service then starts on a substitute, which it would create.
+    /// Whether a service needs exactly this copy's data. If so, no task of any service may start on a substitute volume, which starting the
+    /// task would create.
     pub(crate) fn is_guarded(&self, copy: &VolumeCopy) -> bool {
         self.slots_keeping(copy).any(|(service, _)| service.guards_data())
     }
@@ -82,14 +83,14 @@ impl View {
         DataExpectation { identity, rule: rule.into(), is_superseded: data.is_superseded }
     }
 
-    /// What a task must find on a node, by volume.
+    /// The data that a task must find on a node, by volume name.
     pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
-        let guards = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
-        let expectation = |name: String| {
+        let service_guards_data = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
+        let expectation_for = |name: String| {
             let copy = self.volume_copy(&name, &node.id).filter(|_| self.tracks_data())?;
-            Some((name, self.data_expectation(copy, guards() || self.is_guarded(copy))))
+            Some((name, self.data_expectation(copy, service_guards_data() || self.is_guarded(copy))))
         };
-        task.volume_names(Some(node)).into_iter().filter_map(expectation).collect()
+        task.volume_names(Some(node)).into_iter().filter_map(expectation_for).collect()
     }
 
     /// Why a task must not start on a node's copies, as far as the leader knows.
@@ -100,7 +101,7 @@ impl View {
         })
     }
 
-    /// The warning for a task that starts on a copy although its data is not what it was.
+    /// The warning for a task that starts on a copy whose data has changed.
     pub(crate) fn changed_data_warning(&self, copy: &VolumeCopy) -> Option<String> {
         let data = self.volume_data(copy)?;
         let state = match self.probed_problem(copy) {
@@ -114,23 +115,24 @@ impl View {
         ))
     }
 
-    /// The copies, on any node, that a task's slot last used of the volumes that it would mount on `node`.
+    /// For the volumes that a task would mount on `node`, returns the copies that its slot last used, on any node.
     pub(crate) fn copies_of_slot(&self, task: &Task, node: Option<&Node>) -> Vec<&VolumeCopy> {
         let (names, slot) = (task.volume_names(node), task.slot_name());
         names.iter().flat_map(|name| self.copies_of_volume(name)).filter(|copy| copy.slots.contains(&slot)).collect()
     }
 
-    /// The node with a task's volumes, if its slot has moved on with other volumes, as before a rollback.
+    /// The node that has a task's volumes, if its slot has since moved to another node with other volumes. This can happen when a service
+    /// is rolled back.
     pub(crate) fn node_with_earlier_volumes(&self, service: &Service, task: &Task) -> Option<&str> {
-        let home = self.node(service.node_holding_slot_volumes(task.slot)?)?;
-        let is_at_home = |copy: &VolumeCopy| home.id == copy.node_id.as_str();
-        let copies = self.copies_of_slot(task, Some(home));
-        let earlier = *copies.first().filter(|_| !copies.iter().any(|copy| is_at_home(copy)))?;
+        let pinned_node = self.node(service.node_holding_slot_volumes(task.slot)?)?;
+        let is_on_pinned_node = |copy: &VolumeCopy| pinned_node.id == copy.node_id.as_str();
+        let copies = self.copies_of_slot(task, Some(pinned_node));
+        let earlier_copy = *copies.first().filter(|_| !copies.iter().any(|copy| is_on_pinned_node(copy)))?;
         let slot = task.slot_name();
-        // Otherwise the slot has run elsewhere without affinity, and returns to its copy at home.
-        let has_moved_on = self.volume_copy(&earlier.name, &home.id).is_none()
-            || self.volume_copies().values().any(|copy| is_at_home(copy) && copy.slots.contains(&slot));
-        self.node(&earlier.node_id).filter(|_| has_moved_on).map(|node| node.id.as_str())
+        // If this is false, the slot only ran elsewhere while affinity was off, and returns to its copy on the pinned node.
+        let uses_other_volumes = self.volume_copy(&earlier_copy.name, &pinned_node.id).is_none()
+            || self.volume_copies().values().any(|copy| is_on_pinned_node(copy) && copy.slots.contains(&slot));
+        self.node(&earlier_copy.node_id).filter(|_| uses_other_volumes).map(|node| node.id.as_str())
     }
 
     /// Why no prune may remove a copy.
@@ -152,7 +154,7 @@ impl View {
         }
         let is_older =
             |other: &&VolumeCopy| self.is_superseded(other) || other.slots.is_empty() && !copy.slots.is_empty();
-        let older = self.copies_of_volume(&copy.name).find(is_older)?;
-        Some(format!("it is the current copy, and {} still has an older one", older.hostname))
+        let older_copy = self.copies_of_volume(&copy.name).find(is_older)?;
+        Some(format!("it is the current copy, and {} still has an older one", older_copy.hostname))
     }
 }

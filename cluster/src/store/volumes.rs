@@ -50,8 +50,8 @@ impl View {
 
     /// The tasks on a node, ended ones too, that mount any of these volumes.
     pub(crate) fn tasks_using_volumes(&self, names: &[String], node: &str) -> Vec<&Task> {
-        let mounts = |task: &&Task| task.volume_names(self.node(node)).iter().any(|name| names.contains(name));
-        self.tasks_of_node(node).map(AsRef::as_ref).filter(mounts).collect()
+        let mounts_any = |task: &&Task| task.volume_names(self.node(node)).iter().any(|name| names.contains(name));
+        self.tasks_of_node(node).map(AsRef::as_ref).filter(mounts_any).collect()
     }
 
     /// The service of this name, unless it is being removed.
@@ -75,7 +75,7 @@ impl View {
         })
     }
 
-    /// The slots that have their data in these volumes on a node, recorded or not yet. Jobs have no such slots.
+    /// The slots that have their data in these volumes on a node, whether or not that is recorded yet. Jobs have no such slots.
     pub(crate) fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
         let copies = names.iter().filter_map(|name| self.volume_copy(name, node));
         let mut users: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
@@ -83,7 +83,7 @@ impl View {
             users.extend(self.services().get(&task.service_id).map(|service| (service.as_ref(), task.slot)));
         }
         for service in self.services().values() {
-            for (slot, _) in service.volume_nodes.iter().filter(|(_, home)| *home == node) {
+            for (slot, _) in service.volume_nodes.iter().filter(|(_, pinned_node)| *pinned_node == node) {
                 let mounted = service.sample_task(*slot).volume_names(self.node(node));
                 if service.has_volume_affinity() && mounted.iter().any(|name| names.contains(name)) {
                     users.push((service, *slot));
@@ -110,11 +110,11 @@ impl View {
             let users = self.volume_users(&names, node);
             let mounted =
                 users.iter().flat_map(|(service, slot)| self.volumes_on_node(&service.sample_task(*slot), node));
-            let all = Vec::from_iter(mounted.chain(names.clone()).collect::<BTreeSet<_>>());
-            if all == names {
-                return all;
+            let expanded_names = Vec::from_iter(mounted.chain(names.clone()).collect::<BTreeSet<_>>());
+            if expanded_names == names {
+                return expanded_names;
             }
-            names = all;
+            names = expanded_names;
         }
     }
 }

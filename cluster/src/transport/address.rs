@@ -26,8 +26,8 @@ pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
 /// # Errors
 /// If there is no route to `target`.
 pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
-    let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
-    let socket = UdpSocket::bind(any)?;
+    let wildcard: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
+    let socket = UdpSocket::bind(wildcard)?;
     socket.connect(target)?;
     Ok(socket.local_addr()?.ip())
 }
@@ -39,12 +39,12 @@ fn parse_with_hosts_file(text: &str, default_port: u16, hosts: &str) -> Result<S
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, default_port));
     }
-    let error = || WireError::Address(text.to_owned());
+    let invalid_address = || WireError::Address(text.to_owned());
     let (name, port) = match text.rsplit_once(':') {
-        Some((name, port)) => (name, port.parse().map_err(|_| error())?),
+        Some((name, port)) => (name, port.parse().map_err(|_| invalid_address())?),
         None => (text, default_port),
     };
-    let ip = resolve_from_hosts(name, hosts).ok_or_else(error)?;
+    let ip = resolve_from_hosts(name, hosts).ok_or_else(invalid_address)?;
     Ok(SocketAddr::new(ip, port))
 }
 

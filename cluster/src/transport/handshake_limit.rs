@@ -44,19 +44,19 @@ impl EvictingLimiter {
     }
 
     /// Takes a permit, evicting another holder if none is free.
-    pub(crate) fn acquire(&self, from: IpAddr) -> EvictablePermit {
+    pub(crate) fn acquire(&self, client_ip: IpAddr) -> EvictablePermit {
         let mut state = lock_state(&self.state);
         if state.holders.len() >= self.max
-            && let Some(number) = state.eviction_candidate()
-            && let Some(holder) = state.holders.remove(&number)
+            && let Some(holder_id) = state.eviction_candidate()
+            && let Some(holder) = state.holders.remove(&holder_id)
         {
             holder.out.cancel();
         }
-        let number = state.next;
+        let holder_id = state.next;
         state.next += 1;
-        let out = CancellationToken::new();
-        state.holders.insert(number, PermitHolder { from: client_address_prefix(from), out: out.clone() });
-        EvictablePermit { number, state: self.state.clone(), out }
+        let evicted = CancellationToken::new();
+        state.holders.insert(holder_id, PermitHolder { from: client_address_prefix(client_ip), out: evicted.clone() });
+        EvictablePermit { number: holder_id, state: self.state.clone(), out: evicted }
     }
 }
 
@@ -87,10 +87,10 @@ fn lock_state(state: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
 }
 
 /// The prefix that identifies a client: a single host may own a whole IPv6 /64.
-fn client_address_prefix(from: IpAddr) -> IpAddr {
-    match from.to_canonical() {
-        IpAddr::V6(from) => IpAddr::V6(Ipv6Addr::from_bits(from.to_bits() >> 64 << 64)),
-        from => from,
+fn client_address_prefix(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64)),
+        ip => ip,
     }
 }
 

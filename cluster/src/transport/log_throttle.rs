@@ -26,7 +26,7 @@ type ThrottleKey = (Option<IpAddr>, String);
 #[derive(Debug)]
 struct LastLogged {
     at: Instant,
-    /// How many were suppressed since then.
+    /// The number of messages suppressed since this one was last logged.
     suppressed: u64,
 }
 
@@ -37,10 +37,10 @@ impl LogThrottle {
     }
 
     /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
-    pub(crate) fn should_log(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
+    pub(crate) fn should_log(&self, source: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
         let mut logged = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut key = (from.map(|from| from.ip()), reason.to_owned());
+        let mut key = (source.map(|source| source.ip()), reason.to_owned());
         if logged.len() >= KINDS_MAX && !logged.contains_key(&key) {
             logged.retain(|_, logged| now.saturating_duration_since(logged.at) < REPEAT_INTERVAL);
             if logged.len() >= KINDS_MAX {
@@ -48,12 +48,12 @@ impl LogThrottle {
             }
         }
         match logged.get_mut(&key) {
-            Some(last) if now.saturating_duration_since(last.at) < REPEAT_INTERVAL => {
-                last.suppressed += 1;
+            Some(last_logged) if now.saturating_duration_since(last_logged.at) < REPEAT_INTERVAL => {
+                last_logged.suppressed += 1;
                 None
             }
-            last => {
-                let suppressed = last.map_or(0, |last| last.suppressed);
+            last_logged => {
+                let suppressed = last_logged.map_or(0, |last_logged| last_logged.suppressed);
                 logged.insert(key, LastLogged { at: now, suppressed: 0 });
                 Some(suppressed)
             }

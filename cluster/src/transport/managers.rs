@@ -81,8 +81,8 @@ impl Managers {
     /// Selects the next manager that responds, starting with the current one. Attempts are staggered, so dead managers
     /// cause little delay.
     pub(crate) async fn select_responsive_manager(&self) {
-        let next = self.lock_list().addrs_to_try();
-        let probes = next.into_iter().zip(0..).map(|(addr, index)| {
+        let addrs = self.lock_list().addrs_to_try();
+        let probes = addrs.into_iter().zip(0..).map(|(addr, index)| {
             Box::pin(async move {
                 self.clock.sleep(self.timing.scaled_millis(HEAD_START_MS) * index).await;
                 let mut client = CaClient::new(self.peers.channel(&addr).map_err(drop)?);
@@ -102,19 +102,20 @@ impl Managers {
     /// Switches back to this node's preferred manager, if another is in use and the preferred one can forward requests
     /// of `session` to the leader. Returns whether it did.
     pub(crate) async fn try_use_preferred_manager(&self, session: &str) -> bool {
-        let Some(first) = self.lock_list().unused_preferred_addr() else { return false };
-        let Ok(channel) = self.peers.channel(&first) else { return false };
-        let nothing = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
+        let Some(preferred_addr) = self.lock_list().unused_preferred_addr() else { return false };
+        let Ok(channel) = self.peers.channel(&preferred_addr) else { return false };
+        let empty_request = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
         let mut client = DispatcherClient::new(channel);
-        let response = self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(nothing)).await;
-        let reached = matches!(response, Ok(Ok(_)));
-        if reached {
+        let response =
+            self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(empty_request)).await;
+        let reaches_leader = matches!(response, Ok(Ok(_)));
+        if reaches_leader {
             let previous = self.lock_list().current_addr();
-            self.lock_list().select_manager(&first);
+            self.lock_list().select_manager(&preferred_addr);
             // Close the connection to the previous manager, which would otherwise stay open unused.
             previous.iter().for_each(|addr| self.peers.drop_connections_to(addr));
         }
-        reached
+        reaches_leader
     }
 
     /// Replaces the list; the manager in use stays in use if it is still in it.
@@ -156,7 +157,7 @@ impl ManagerList {
         if self.managers == managers {
             return;
         }
-        let used = self.current_addr();
+        let addr_in_use = self.current_addr();
         self.order = managers.iter().map(|manager| manager.addr.clone()).collect();
         // Adding or removing a manager does not reorder the others.
         self.order.sort_by_cached_key(|addr| {
@@ -167,11 +168,11 @@ impl ManagerList {
         self.managers = managers;
         self.set_fallback_addrs(self.detours.clone());
         self.used = 0;
-        used.iter().for_each(|addr| self.select_manager(addr));
+        addr_in_use.iter().for_each(|addr| self.select_manager(addr));
     }
 
-    /// Sets the fallback addresses, excluding managers' own, which must be dropped with their manager. A manager node
-    /// keeps none: if it formed its own cluster, they would reconnect it to the old one.
+    /// Sets the fallback addresses. Managers' own addresses are excluded, because they must be dropped when their manager is removed. A
+    /// manager node keeps no fallbacks, because they would reconnect it to the old cluster if it formed a new one.
     fn set_fallback_addrs(&mut self, mut detours: Vec<String>) {
         for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
             detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
@@ -191,15 +192,15 @@ impl ManagerList {
 
     /// Moves to the next manager and returns the previous one.
     fn advance_to_next_manager(&mut self) -> Option<String> {
-        let failed = self.current_addr();
+        let failed_addr = self.current_addr();
         self.used = (self.used + 1) % self.order.len().max(1);
-        failed
+        failed_addr
     }
 
     fn addrs_to_try(&self) -> Vec<String> {
         let (before, after) = self.order.split_at(self.used);
-        let detours = self.detours.iter().filter(|addr| !self.order.contains(addr));
-        after.iter().chain(before).chain(detours).cloned().collect()
+        let fallbacks = self.detours.iter().filter(|addr| !self.order.contains(addr));
+        after.iter().chain(before).chain(fallbacks).cloned().collect()
     }
 
     /// The preferred manager's address, if another is in use.

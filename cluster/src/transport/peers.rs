@@ -38,7 +38,7 @@ pub(crate) enum ConnectionKind {
     Calls,
     /// Streams paced by their reader. They can fill the connection's window and would delay heartbeats.
     Output,
-    /// Raft's heartbeats, while a large entry fills the connection for calls.
+    /// A separate connection for Raft's heartbeats, used while a large entry fills the `Calls` connection.
     Heartbeats,
     /// For an interactive user: a dedicated connection that no other call can fill.
     Alone,
@@ -66,16 +66,16 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Creates a pool whose connections present the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        let (shortcut, overrides) = watch::channel(None::<AddressOverride>);
+        let (address_override, overrides) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
             let (tls, overrides) = (tls.clone(), overrides.clone());
             lazy_channel(addr, timing, clock.clone(), move |target| {
-                let shortcut = *overrides.borrow();
-                let target = shortcut.filter(|(from, _)| *from == target).map_or(target, |(_, to)| to);
+                let address_override = *overrides.borrow();
+                let target = address_override.filter(|(from, _)| *from == target).map_or(target, |(_, to)| to);
                 (target, tls.current_credentials().client.clone())
             })
         });
-        Self { shortcut, ..peers }
+        Self { shortcut: address_override, ..peers }
     }
 
     /// Creates a pool with a custom connector.
@@ -100,11 +100,11 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is invalid.
-    pub(crate) fn channel_of_kind(&self, addr: &str, lane: ConnectionKind) -> Result<Channel, WireError> {
-        if lane == ConnectionKind::Alone {
+    pub(crate) fn channel_of_kind(&self, addr: &str, kind: ConnectionKind) -> Result<Channel, WireError> {
+        if kind == ConnectionKind::Alone {
             return (self.connect)(addr);
         }
-        let key = (addr.to_owned(), lane);
+        let key = (addr.to_owned(), kind);
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -204,24 +204,25 @@ fn build_grpc_endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, W
         .keep_alive_while_idle(true))
 }
 
-/// Connects with TLS, accepting only a certificate for `name`. `at_once` is the minimum read size in bytes.
+/// Connects with TLS, accepting only a certificate for `name`. `read_buffer_bytes` is the minimum read size.
 async fn connect_tls(
     target: SocketAddr,
     config: Arc<ClientConfig>,
     name: &str,
-    at_once: usize,
+    read_buffer_bytes: usize,
 ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
     let stream = TcpStream::connect(target).await?;
     super::set_low_latency(&stream);
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     let has_certificate = config.client_auth_cert_resolver.has_certs();
-    let connected = TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await;
+    let handshake_result =
+        TlsConnector::from(config).connect(name, BufReader::with_capacity(read_buffer_bytes, stream)).await;
     if !has_certificate {
-        return connected;
+        return handshake_result;
     }
-    let mut stream = connected.map_err(explain_handshake_error)?;
-    // In TLS 1.3 the server judges our certificate after our handshake has ended, and HTTP/2 would report its alert as a
-    // closed connection. A server that accepts it sends its settings unasked.
+    let mut stream = handshake_result.map_err(explain_handshake_error)?;
+    // Wait for the server's first bytes. In TLS 1.3 the server checks our certificate after our handshake has ended, and HTTP/2 would
+    // report its alert as a closed connection. A server that accepts the certificate sends its HTTP/2 settings without a request.
     stream.fill_buf().await.map_err(explain_handshake_error)?;
     Ok(stream)
 }

@@ -7,7 +7,7 @@ use std::io;
 use rustls::{AlertDescription, CertificateError};
 use tonic::{Code, Status};
 
-/// Starts [`crate::api::ManagerPosition::silence`] if that manager runs, but one side does not accept the other.
+/// The prefix of [`crate::api::ManagerPosition::silence`] if that manager is running, but one side rejects the other.
 pub const REFUSED_PREFIX: &str = "refused: ";
 
 const OTHER_ROOT: &str = "the two nodes trust different root certificates";
@@ -26,7 +26,7 @@ pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
         return error;
     };
     let cause = match &detail {
-        // All roots of skep have one name, so another root looks like a bad signature.
+        // All of skep's root certificates have the same name, so a certificate from another root looks like a bad signature.
         rustls::Error::AlertReceived(AlertDescription::DecryptError | AlertDescription::UnknownCA)
         | rustls::Error::InvalidCertificate(CertificateError::BadSignature | CertificateError::UnknownIssuer) => {
             OTHER_ROOT

@@ -84,7 +84,7 @@ impl ConnectionLiveness {
         self.0.hung_up.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the peer has closed it. That proves its host was reachable until then, which silence does not.
+    /// Whether the peer has closed the connection. Unlike silence, that proves its host was reachable until then.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
         self.0.hung_up.load(Ordering::Relaxed)
     }
@@ -194,17 +194,17 @@ where
     S::Future: Send + 'static,
 {
     let (sender, receiver) = mpsc::channel::<Result<Connection, io::Error>>(HANDSHAKES_MAX);
-    let cut = CancellationToken::new();
+    let force_close = CancellationToken::new();
     let acceptor_config = AcceptorConfig { tls, timing, clock: clock.clone() };
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
-    let accepting = tokio::spawn(accept_loop(listener, acceptor_config, sender, stop.clone(), cut.clone()));
+    let accept_task = tokio::spawn(accept_loop(listener, acceptor_config, sender, stop.clone(), force_close.clone()));
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
-    let cutting = tokio::spawn({
-        let (stop, cut) = (stop.clone(), cut.clone());
+    let force_close_task = tokio::spawn({
+        let (stop, force_close) = (stop.clone(), force_close.clone());
         async move {
             stop.cancelled().await;
             clock.sleep(DRAIN_TIMEOUT).await;
-            cut.cancel();
+            force_close.cancel();
         }
     });
     let result = Server::builder()
@@ -217,9 +217,9 @@ where
         .serve_with_incoming_shutdown(service, ReceiverStream::new(receiver), stop.clone().cancelled_owned())
         .await;
     stop.cancel();
-    cut.cancel();
-    cutting.abort();
-    if let Err(error) = accepting.await {
+    force_close.cancel();
+    force_close_task.abort();
+    if let Err(error) = accept_task.await {
         tracing::error!(%error, "the task that accepts connections failed");
     }
     result
@@ -238,15 +238,16 @@ async fn accept_loop(
     config: AcceptorConfig,
     sender: mpsc::Sender<Result<Connection, io::Error>>,
     stop: CancellationToken,
-    cut: CancellationToken,
+    force_close: CancellationToken,
 ) {
-    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (handshakes, anonymous) = (EvictingLimiter::new(HANDSHAKES_MAX), EvictingLimiter::new(ANONYMOUS_MAX));
+    let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let (handshake_limiter, anonymous_limiter) =
+        (EvictingLimiter::new(HANDSHAKES_MAX), EvictingLimiter::new(ANONYMOUS_MAX));
     let throttle = LogThrottle::new(config.clock.clone());
-    // Aborted with this loop, since the connections would no longer be served.
-    let mut handshaking = JoinSet::new();
+    // The handshake tasks are aborted with this loop, because their connections would no longer be served.
+    let mut handshake_tasks = JoinSet::new();
     loop {
-        let Ok(permit) = connections.clone().acquire_owned().await else { return };
+        let Ok(permit) = connection_permits.clone().acquire_owned().await else { return };
         // Cancel safe: a connection is taken out of the queue only when `accept` returns it.
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -260,10 +261,11 @@ async fn accept_loop(
                 continue;
             }
         };
-        let (config, sender, cut, anonymous) = (config.clone(), sender.clone(), cut.clone(), anonymous.clone());
-        while handshaking.try_join_next().is_some() {}
-        let (handshake_permit, throttle) = (handshakes.acquire(addr.ip()), throttle.clone());
-        handshaking.spawn(async move {
+        let (config, sender, force_close, anonymous_limiter) =
+            (config.clone(), sender.clone(), force_close.clone(), anonymous_limiter.clone());
+        while handshake_tasks.try_join_next().is_some() {}
+        let (handshake_permit, throttle) = (handshake_limiter.acquire(addr.ip()), throttle.clone());
+        handshake_tasks.spawn(async move {
             // Cancel safe: an abandoned handshake closes its connection.
             let admitted = tokio::select! {
                 admitted = tls_handshake(stream, addr, &config) => admitted,
@@ -274,7 +276,7 @@ async fn accept_loop(
             match admitted {
                 // The send fails only if the server has stopped.
                 Ok((stream, peer)) => {
-                    let connection = build_connection(stream, peer, permit, &anonymous, cut, &config);
+                    let connection = build_connection(stream, peer, permit, &anonymous_limiter, force_close, &config);
                     drop(sender.send(Ok(connection)).await);
                 }
                 Err(reason) => {
@@ -289,9 +291,8 @@ async fn accept_loop(
 
 /// Waits until the connection's certificate is no longer trusted because its root was dropped.
 ///
-/// Nodes keep their connections when their certificates are renewed, so an expired worker certificate does not end one:
-/// all would be cut at once. An expired manager certificate does, since Raft remembers a removed manager only until
-/// then.
+/// Nodes keep their connections when their certificates are renewed, so a worker certificate's expiry does not close a connection.
+/// Otherwise all would be closed at once. A manager certificate's expiry does, because Raft remembers a removed manager only until then.
 async fn wait_until_certificate_untrusted(
     tls: &Tls,
     chain: &[CertificateDer<'static>],
@@ -312,33 +313,40 @@ fn build_connection(
     peer: Peer,
     permit: OwnedSemaphorePermit,
     anonymous: &EvictingLimiter,
-    cut: CancellationToken,
+    force_close: CancellationToken,
     config: &AcceptorConfig,
 ) -> Connection {
     if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (tls, clock) = (config.tls.clone(), config.clock.clone());
-        let cut = Box::pin(async move {
+        let force_close = Box::pin(async move {
             // Cancel safe: both arms only wait.
             tokio::select! {
-                () = cut.cancelled_owned() => {}
+                () = force_close.cancelled_owned() => {}
                 () = wait_until_certificate_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
             }
         });
         let clock = config.clock.clone();
-        return Connection { stream, peer, clock, cut, _permit: permit, _anonymous: None };
+        return Connection { stream, peer, clock, cut: force_close, _permit: permit, _anonymous: None };
     }
     let anonymous_permit = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
-    let (limit, clock, lost) =
+    let (limit, clock, evicted) =
         (config.timing.anonymous_connection_timeout(), config.clock.clone(), anonymous_permit.wait_until_evicted());
-    let cut = Box::pin(async move {
+    let force_close = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
-            _ = clock.timeout(limit, cut.cancelled_owned()) => {}
-            () = lost => {}
+            _ = clock.timeout(limit, force_close.cancelled_owned()) => {}
+            () = evicted => {}
         }
     });
-    Connection { stream, peer, clock: config.clock.clone(), cut, _permit: permit, _anonymous: Some(anonymous_permit) }
+    Connection {
+        stream,
+        peer,
+        clock: config.clock.clone(),
+        cut: force_close,
+        _permit: permit,
+        _anonymous: Some(anonymous_permit),
+    }
 }
 
 async fn tls_handshake(

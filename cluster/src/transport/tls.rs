@@ -43,8 +43,8 @@ impl Credentials {
     pub fn from_pem(root: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
         let roots = Arc::new(parse_root_store(root)?);
         let chain = parse_certificates("the node's certificate", chain)?;
-        let first = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
-        let identity = parse_certificate_identity(first)?;
+        let leaf = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
+        let identity = parse_certificate_identity(leaf)?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| WireError::Pem { what: "the node's private key", source })?;
 
@@ -132,12 +132,12 @@ pub(crate) fn external_client_config(
     root: &[u8],
     clock: &Arc<dyn Clock>,
 ) -> Result<Arc<ClientConfig>, WireError> {
-    let trusting = client_builder(clock)?.with_webpki_verifier(server_verifier(Arc::new(parse_root_store(root)?))?);
+    let builder = client_builder(clock)?.with_webpki_verifier(server_verifier(Arc::new(parse_root_store(root)?))?);
     let mut client = match node_tls {
         Some(node_tls) => {
-            trusting.with_client_cert_resolver(node_tls.current_credentials().client.client_auth_cert_resolver.clone())
+            builder.with_client_cert_resolver(node_tls.current_credentials().client.client_auth_cert_resolver.clone())
         }
-        None => trusting.with_no_client_auth(),
+        None => builder.with_no_client_auth(),
     };
     client.resumption = Resumption::disabled();
     Ok(Arc::new(client))
@@ -176,10 +176,10 @@ pub(crate) fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: Sys
     Ok(verify_chain(client_verifier(Arc::new(store))?.as_ref(), chain.get(..1).unwrap_or_default(), now).is_ok())
 }
 
-fn verify_chain(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<(), Error> {
-    let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+fn verify_chain(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<(), Error> {
+    let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let now = now.duration_since(UNIX_EPOCH).map_err(|_| Error::FailedToGetCurrentTime)?;
-    nodes.verify_client_cert(first, others, UnixTime::since_unix_epoch(now)).map(drop)
+    verifier.verify_client_cert(leaf, intermediates, UnixTime::since_unix_epoch(now)).map(drop)
 }
 
 /// Accepts clients with a certificate that chains to `roots`, and clients without a certificate.

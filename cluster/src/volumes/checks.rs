@@ -14,7 +14,7 @@ use crate::api::{
 };
 use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_level, update};
 
-/// A report has to fit into a transaction.
+/// The maximum number of problems in a check's report, which has to fit into one transaction.
 const PROBLEMS_MAX: usize = 50;
 const PROBLEM_CHARS_MAX: usize = 500;
 const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
@@ -42,7 +42,7 @@ fn mark_lost(backup: &VolumeOperation, cause: &str) -> StoreAction {
     update(VolumeOperation { phase: VolumePhase::Failed.into(), error, is_cancelled: false, ..backup.clone() })
 }
 
-/// The latest check of a target that has got as far as a report.
+/// The latest check of a target that has produced a report.
 pub(super) fn last_report<'a>(view: &'a View, target: &str) -> Option<(&'a VolumeOperation, &'a CheckReport)> {
     let checks = view.operations().filter(|it| it.purpose() == OperationPurpose::Check && it.target() == target);
     let reports = checks.filter_map(|check| Some((check, view.record::<OperationDetails>(&check.id)?.check.as_ref()?)));
@@ -55,37 +55,38 @@ pub(crate) fn damaged_snapshots<'a>(view: &'a View, target: &str) -> &'a [String
 
 /// When a restore or a verification met damage in a target, unless a check has run since.
 pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64> {
-    let ended = |purpose| {
+    let ended_operations = |purpose| {
         view.operations().filter(move |it| it.purpose() == purpose && it.has_ended() && it.target() == target)
     };
-    let readers = ended(OperationPurpose::Restore).chain(ended(OperationPurpose::Verify));
-    let found_ns = readers.filter(|run| run.error.contains(CHECK_ADVICE)).map(|run| run.ended_ns).max()?;
-    let mut attempts =
-        ended(OperationPurpose::Check).map(|it| if it.started_ns == 0 { it.ended_ns } else { it.started_ns });
-    attempts.all(|time_ns| time_ns < found_ns).then_some(found_ns)
+    let readers = ended_operations(OperationPurpose::Restore).chain(ended_operations(OperationPurpose::Verify));
+    let damage_ns = readers.filter(|run| run.error.contains(CHECK_ADVICE)).map(|run| run.ended_ns).max()?;
+    let mut check_times_ns = ended_operations(OperationPurpose::Check)
+        .map(|it| if it.started_ns == 0 { it.ended_ns } else { it.started_ns });
+    check_times_ns.all(|time_ns| time_ns < damage_ns).then_some(damage_ns)
 }
 
 /// Adds a check's findings to its details. No backup runs during a check, so the listing has every snapshot that should exist.
 pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResult, details: &mut OperationDetails) {
     let mut report = result.check.clone().unwrap_or_default();
     let damaged = BTreeSet::from_iter(std::mem::take(&mut report.damaged_snapshots));
-    let listed: BTreeMap<&String, usize> = result.entries.iter().map(|entry| &entry.id).zip(0..).collect();
-    let is_unusable = |id: &String| damaged.contains(id) || !listed.contains_key(id);
+    let listed_snapshots: BTreeMap<&String, usize> = result.entries.iter().map(|entry| &entry.id).zip(0..).collect();
+    let is_unusable = |id: &String| damaged.contains(id) || !listed_snapshots.contains_key(id);
     let is_affected = |backup: &&VolumeOperation| {
-        let set = view.record::<OperationDetails>(&backup.id).into_iter().flat_map(|details| &details.saved);
-        set.map(|entry| &entry.id).chain([&backup.snapshot_id]).any(is_unusable)
+        let saved_snapshots =
+            view.record::<OperationDetails>(&backup.id).into_iter().flat_map(|details| &details.saved);
+        saved_snapshots.map(|entry| &entry.id).chain([&backup.snapshot_id]).any(is_unusable)
     };
     let (history, mut lost) = (History::new(view), BTreeSet::new());
     for runs in history.by_key.values() {
         let saved =
             runs.iter().copied().filter(|it| it.is_backup() && it.target() == target && !it.snapshot_id.is_empty());
-        // Retention may have removed those before an intact one.
+        // Stop at the newest intact backup, because the retention policy may have removed older ones.
         lost.extend(saved.take_while(is_affected).filter(|run| is_tracked(view, run)).map(|run| &run.id));
     }
     let still_lost = saved_backups(view, target).filter(|run| is_lost(run)).filter(is_affected);
     lost.extend(still_lost.map(|run| &run.id));
-    let is_new = |run: &&VolumeOperation| lost.contains(&run.id) && !is_lost(run);
-    if let Some(run) = saved_backups(view, target).filter(is_new).max_by_key(|run| run.ended_ns) {
+    let is_newly_lost = |run: &&VolumeOperation| lost.contains(&run.id) && !is_lost(run);
+    if let Some(run) = saved_backups(view, target).filter(is_newly_lost).max_by_key(|run| run.ended_ns) {
         report.problems.push(format!("the backup with snapshot {:.8} is damaged or missing", run.snapshot_id));
     }
     details.lost_backups = lost.into_iter().cloned().collect();
@@ -93,7 +94,7 @@ pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResu
     report.problems = report.problems.iter().take(PROBLEMS_MAX).map(|it| ellipsis(it, PROBLEM_CHARS_MAX)).collect();
     report.problems.extend((omitted > 0).then(|| format!("{omitted} more problems are not shown")));
     report.damaged_snapshots = damaged.into_iter().collect();
-    report.damaged_snapshots.sort_by_key(|id| std::cmp::Reverse(listed.get(id).copied()));
+    report.damaged_snapshots.sort_by_key(|id| std::cmp::Reverse(listed_snapshots.get(id).copied()));
     report.damaged_snapshots.truncate(DAMAGED_SNAPSHOTS_MAX);
     details.check = Some(report);
 }
@@ -103,10 +104,10 @@ fn is_tracked(view: &View, run: &VolumeOperation) -> bool {
     super::history::subjects(view, run).into_iter().any(|subject| super::health::is_reported(view, subject, run))
 }
 
-/// The units that mark the backups that a check has found lost, or intact again.
+/// The groups of store actions that mark the backups that a check has found lost, or intact again.
 pub(super) fn apply_findings(view: &View, check: &VolumeOperation) -> Vec<Vec<StoreAction>> {
     let Some(details) = view.record::<OperationDetails>(&check.id) else { return Vec::new() };
-    let change = |backup: &VolumeOperation| match (is_lost(backup), details.lost_backups.contains(&backup.id)) {
+    let action_for = |backup: &VolumeOperation| match (is_lost(backup), details.lost_backups.contains(&backup.id)) {
         (false, true) => Some(mark_lost(backup, &format!("is damaged or missing in {}", check.target()))),
         (true, false) => Some(update(VolumeOperation {
             phase: VolumePhase::Complete.into(),
@@ -115,24 +116,24 @@ pub(super) fn apply_findings(view: &View, check: &VolumeOperation) -> Vec<Vec<St
         })),
         _ => None,
     };
-    saved_backups(view, check.target()).filter_map(change).map(|action| vec![action]).collect()
+    saved_backups(view, check.target()).filter_map(action_for).map(|action| vec![action]).collect()
 }
 
 /// The error of a check that has found a problem.
 pub(super) fn summarize_findings(view: &View, check: &VolumeOperation) -> Option<String> {
     let report = view.record::<OperationDetails>(&check.id)?.check.as_ref()?;
-    let first = report.problems.first();
+    let first_problem = report.problems.first();
     if report.damaged_snapshots.is_empty() {
-        return first.cloned();
+        return first_problem.cloned();
     }
     Some(format!(
         "{}: `skep backup ls {}` marks the damaged snapshots; make a new backup, and remove those that stay damaged with `skep backup rm`",
-        first.map_or("the repository is damaged", String::as_str),
+        first_problem.map_or("the repository is damaged", String::as_str),
         check.target()
     ))
 }
 
-/// The changes after a target has got another URL, where its backups may not be.
+/// The store actions for a target whose URL has changed. Its backups may not exist at the new URL.
 pub(crate) fn doubt_saved_backups(view: &View, target: &str, id: String, now_ns: i64) -> Vec<StoreAction> {
     if schema_level(view) < RECORDS_SINCE {
         let saved = saved_backups(view, target).filter(|run| !is_lost(run)).take(TRANSACTION_ACTIONS_MAX - 1);

@@ -20,8 +20,9 @@ impl<'a> CopyEdits<'a> {
 
     /// The copy on a node, which is created if there is none.
     pub(super) fn on_node(&mut self, name: &str, node: &Node) -> &mut VolumeCopy {
-        let stored = || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name));
-        self.edited.entry(VolumeCopy::id_of(name, &node.id)).or_insert_with(stored)
+        let stored_or_new =
+            || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name));
+        self.edited.entry(VolumeCopy::id_of(name, &node.id)).or_insert_with(stored_or_new)
     }
 
     pub(super) fn existing(&mut self, copy: &VolumeCopy) -> &mut VolumeCopy {
@@ -40,7 +41,7 @@ impl<'a> CopyEdits<'a> {
     }
 }
 
-/// The units that bring the copies in line with the nodes, and with the tasks of these services.
+/// The groups of store actions that bring the copies in line with the nodes, and with the tasks of these services.
 pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<StoreAction>> {
     if let Some(unit) = view.volume_copies().values().find_map(|copy| follow_node_change(view, copy)) {
         return vec![unit];
@@ -50,7 +51,7 @@ pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<St
     data::remove_orphaned_records(view).chain(edits.into_actions()).map(|action| vec![action]).collect()
 }
 
-/// Hands a copy to its host's new node after a rejoin. Deletes that of a removed node unless a slot has lost its data there.
+/// Transfers a copy to its host's new node after a rejoin. Deletes the copy of a removed node, unless a slot has lost its data there.
 fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     let removal = || remove(ObjectKind::VolumeCopy, &copy.id);
     if view.node(&copy.node_id).is_none() {
@@ -75,8 +76,8 @@ fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>
     Some(edits.into_actions().chain(record).chain([removal()]).collect())
 }
 
-/// Forgets the slots of a removed service whose copy a slot with another number takes over. A later replica with the old number
-/// would otherwise join it there.
+/// Removes a deleted service's slots from a copy that a slot with another number takes over. Otherwise a later replica with the old number
+/// would share that copy.
 fn forget_renumbered_slots(view: &View, service: &Service, number: u64, copy: &mut VolumeCopy) {
     let is_gone = |(name, slot): (&str, u64)| {
         let has_slot =
@@ -88,15 +89,17 @@ fn forget_renumbered_slots(view: &View, service: &Service, number: u64, copy: &m
     }
 }
 
-/// Stopped tasks do not count: after a move, the last of them is on a node that no longer has the volume.
+/// Records which copies a service's started tasks use. Stopped tasks are ignored, because after a move the last of them is on a node that
+/// no longer has the volume.
 fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_>) {
-    let mut started: Vec<&Task> = view.tasks_of_service(&service.id).map(AsRef::as_ref).collect();
-    started.retain(|task| task.is_desired_to_run() && task.has_started());
-    started.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-    let latest: BTreeMap<TaskSlot, &Task> = started.into_iter().map(|task| (task.task_slot(), task)).collect();
+    let mut started_tasks: Vec<&Task> = view.tasks_of_service(&service.id).map(AsRef::as_ref).collect();
+    started_tasks.retain(|task| task.is_desired_to_run() && task.has_started());
+    started_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+    let latest_by_slot: BTreeMap<TaskSlot, &Task> =
+        started_tasks.into_iter().map(|task| (task.task_slot(), task)).collect();
     // The node of each slot, by volume: during an update, slots mount different volumes.
-    let mut homes: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
-    for task in latest.values() {
+    let mut nodes_by_volume: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
+    for task in latest_by_slot.values() {
         let Some(node) = view.node_of(task).filter(|node| view.find_rejoined_node(&node.id).is_none()) else {
             continue;
         };
@@ -108,21 +111,21 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
                 copy.slots.push(slot.clone());
             }
             if task.slot != 0 {
-                homes.entry(name).or_default().insert(task.slot, node.id.as_str());
+                nodes_by_volume.entry(name).or_default().insert(task.slot, node.id.as_str());
             }
         }
     }
-    for (name, nodes) in &homes {
+    for (name, nodes) in &nodes_by_volume {
         for copy in view.copies_of_volume(name) {
             let has_left = |(user, slot): (&str, u64)| {
-                user == service.name() && nodes.get(&slot).is_some_and(|home| *home != copy.node_id)
+                user == service.name() && nodes.get(&slot).is_some_and(|slot_node| *slot_node != copy.node_id)
             };
             if copy.parsed_slots().any(has_left) {
-                // The slots of the service's earlier names would make the copy look current.
-                let gone =
+                // Also remove slots recorded under the service's earlier names, which would make the copy look current.
+                let stale_slots =
                     copy.parsed_slots().filter(|slot| has_left(*slot) || view.existing_service(slot.0).is_none());
-                let gone: Vec<String> = gone.map(|(user, slot)| format!("{user}.{slot}")).collect();
-                edits.existing(copy).slots.retain(|slot| !gone.contains(slot));
+                let stale_slots: Vec<String> = stale_slots.map(|(user, slot)| format!("{user}.{slot}")).collect();
+                edits.existing(copy).slots.retain(|slot| !stale_slots.contains(slot));
             }
         }
     }

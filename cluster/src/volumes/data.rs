@@ -23,38 +23,39 @@ pub(crate) fn record_identities(
     node_id: &str,
     identities: &BTreeMap<String, DataIdentity>,
 ) -> Vec<StoreAction> {
-    let record = |(name, found): (&String, &DataIdentity)| {
+    let record_identity = |(name, reported): (&String, &DataIdentity)| {
         edit_record(view, &view.volume_copy(name, node_id)?.id, |data| {
-            let is_later = |known: &DataIdentity| match known.id == found.id {
-                true => found.generation >= known.generation,
-                false => data_guard::replaces(found, known),
+            let is_later = |known: &DataIdentity| match known.id == reported.id {
+                true => reported.generation >= known.generation,
+                false => data_guard::replaces(reported, known),
             };
             if data.identity.as_ref().is_none_or(is_later) {
-                data.identity = Some(found.clone());
+                data.identity = Some(reported.clone());
             }
         })
     };
-    identities.iter().filter_map(record).collect()
+    identities.iter().filter_map(record_identity).collect()
 }
 
 /// The records of one volume after an operation has switched its slots to the destination.
 pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &String) -> Vec<StoreAction> {
     let destination = VolumeCopy::id_of(name, &operation.destination);
-    let set = |identity: Option<&DataIdentity>| {
+    let set_identity = |identity: Option<&DataIdentity>| {
         edit_record(view, &destination, |data| {
             *data = VolumeData { identity: identity.cloned(), ..VolumeData::default() }
         })
     };
     if !operation.volumes.contains(name) {
-        return Vec::from_iter(set(view
-            .volume_copy(name, &operation.source)
-            .and_then(|copy| view.data_identity(copy))));
+        return Vec::from_iter(set_identity(
+            view.volume_copy(name, &operation.source).and_then(|copy| view.data_identity(copy)),
+        ));
     }
-    let installed = view.record::<OperationDetails>(&operation.id).and_then(|details| details.identities.get(name));
+    let installed_identity =
+        view.record::<OperationDetails>(&operation.id).and_then(|details| details.identities.get(name));
     let is_replaced = |copy: &&VolumeCopy| {
-        let has_same_data = view.data_identity(copy).zip(installed).is_some_and(|(old, new)| old.id == new.id);
-        let is_left = copy.node_id == operation.source || has_same_data && copy.slots.is_empty();
-        operation.is_installing_restore() && copy.id != destination && is_left
+        let has_same_data = view.data_identity(copy).zip(installed_identity).is_some_and(|(old, new)| old.id == new.id);
+        let is_abandoned = copy.node_id == operation.source || has_same_data && copy.slots.is_empty();
+        operation.is_installing_restore() && copy.id != destination && is_abandoned
     };
     let superseded = view.copies_of_volume(name).filter(is_replaced).filter_map(|copy| {
         edit_record(view, &copy.id, |data| {
@@ -62,7 +63,7 @@ pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &Str
             data.set_problem(DataProblem::Outdated);
         })
     });
-    superseded.chain(set(installed)).collect()
+    superseded.chain(set_identity(installed_identity)).collect()
 }
 
 /// The actions that remove the records of copies that no longer exist.
@@ -71,7 +72,7 @@ pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = Store
     orphaned.map(|(id, _)| remove_record::<VolumeData>(id))
 }
 
-/// The units that follow from the records. The copies must be up to date.
+/// The groups of store actions that the `VolumeData` records require. The copies must be up to date.
 pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec<Vec<StoreAction>> {
     let copies = || view.volume_copies().values().filter(|_| view.tracks_data());
     let unused = copies().filter(|copy| view.slots_keeping(copy).next().is_none());
@@ -90,7 +91,7 @@ pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec
     units
 }
 
-/// Warns one task after the other that has started on changed data before the leader knew of the change.
+/// Adds a warning to a task that started on changed data before the leader knew of the change. Each call handles one task.
 fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     view.volume_data(copy).filter(|data| data.needs_warning)?;
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
@@ -112,8 +113,8 @@ fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<
     let node = view.node_of(task)?;
     let (attached, current) = (data_guard::expectations(task).ok()?, view.task_expectations(task, node));
     let is_stale = attached.iter().any(|(name, old)| {
-        let id = |identity: &Option<DataIdentity>| identity.as_ref().map(|identity| identity.id.clone());
-        current.get(name).is_none_or(|new| new.rule != old.rule || id(&new.identity) != id(&old.identity))
+        let id_of = |identity: &Option<DataIdentity>| identity.as_ref().map(|identity| identity.id.clone());
+        current.get(name).is_none_or(|new| new.rule != old.rule || id_of(&new.identity) != id_of(&old.identity))
     });
     (is_stale || view.blocking_problem(task, node).is_some()).then(|| replace_task(view, service, task, now_ns, ids))
 }

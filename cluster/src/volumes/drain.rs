@@ -11,7 +11,7 @@ use crate::store::{View, create, update};
 
 const RETRY_DELAY_NS: i64 = 60 * SECOND_NS;
 
-/// Starts at most one move, because services may share volumes. Running tasks that stay get the reason.
+/// Starts at most one move, because services may share volumes. Running tasks that cannot move yet are updated with the reason.
 pub(super) fn move_off_drained_nodes(
     view: &View,
     services: &[&Service],
@@ -21,16 +21,17 @@ pub(super) fn move_off_drained_nodes(
 ) {
     for service in services.iter().filter(|service| service.spec.move_volumes_on_drain) {
         for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
-            let home = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
-            let Some(home) = home.filter(|node| node.spec.availability == NodeAvailability::Drain && !node.is_down())
+            let pinned_node = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
+            let Some(pinned_node) =
+                pinned_node.filter(|node| node.spec.availability == NodeAvailability::Drain && !node.is_down())
             else {
                 continue;
             };
-            match plan_drain_move(view, service, task.slot, home, now_ns, decision) {
+            match plan_drain_move(view, service, task.slot, pinned_node, now_ns, decision) {
                 Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
                 Err((reason, text)) => {
                     let waits_out = format!("stays on its drained node: {text}");
-                    if task.is_running_as_desired() && task.node_id == home.id && task.waits_out != waits_out {
+                    if task.is_running_as_desired() && task.node_id == pinned_node.id && task.waits_out != waits_out {
                         decision.push_action(update(Task::clone(task).with_waits_out(reason, &waits_out)));
                     }
                 }
@@ -48,30 +49,33 @@ fn plan_drain_move(
     now_ns: i64,
     decision: &mut Decision,
 ) -> Result<VolumeOperation, (TaskReason, String)> {
-    let waiting = |text: String| (TaskReason::VolumeOperation, text);
-    let blocked = |text: String| (TaskReason::DrainBlocked, text);
+    let waiting_reason = |text: String| (TaskReason::VolumeOperation, text);
+    let blocked_reason = |text: String| (TaskReason::DrainBlocked, text);
     let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(home)), &home.id);
     let moves = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
     let slot_moves =
         || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
-    if let Some(running) = slot_moves().find(|operation| !operation.has_ended()) {
-        return Err(waiting(format!("its volumes are being copied to {}", view.node_name(&running.destination))));
+    if let Some(active_move) = slot_moves().find(|operation| !operation.has_ended()) {
+        return Err(waiting_reason(format!(
+            "its volumes are being copied to {}",
+            view.node_name(&active_move.destination)
+        )));
     }
     let failure =
         slot_moves().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
     if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
         decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
-        return Err(blocked(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
+        return Err(blocked_reason(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
     }
     if moves().any(|operation| !operation.has_ended() && operation.service == service.name()) {
-        return Err(waiting("another slot of the service is moving".to_owned()));
+        return Err(waiting_reason("another slot of the service is moving".to_owned()));
     }
     let is_candidate = |node: &Node| {
         supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
     };
     let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &home.id), is_candidate, now_ns)
-        .map_err(|reason| blocked(format!("no node without a volume of the same name can run {reason}")))?;
-    // Prefer nodes on which this move has not failed, and then those to which less is moving.
+        .map_err(|reason| blocked_reason(format!("no node without a volume of the same name can run {reason}")))?;
+    // Prefer nodes on which this move has not failed, and then those with the fewest incoming moves.
     nodes.sort_by_cached_key(|node| {
         let targets_node = |operation: &&VolumeOperation| *node == operation.destination.as_str();
         let last_failure_ns = slot_moves()
@@ -81,11 +85,12 @@ fn plan_drain_move(
             .max();
         (last_failure_ns, moves().filter(targets_node).filter(|it| !it.has_ended()).count())
     });
-    let (to, name) = nodes
+    let (destination_node, name) = nodes
         .first()
         .and_then(|node| view.node(node))
         .zip(names.first())
-        .ok_or_else(|| blocked("no node can take its volumes".to_owned()))?;
-    let operation = plan_move(view, name, &home.id, to, now_ns).map_err(|error| blocked(error.to_string()))?;
+        .ok_or_else(|| blocked_reason("no node can take its volumes".to_owned()))?;
+    let operation =
+        plan_move(view, name, &home.id, destination_node, now_ns).map_err(|error| blocked_reason(error.to_string()))?;
     Ok(VolumeOperation { is_for_drain: true, service: service.name().to_owned(), ..operation })
 }

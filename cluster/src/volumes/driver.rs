@@ -19,7 +19,7 @@ use crate::store::{Store, View, update};
 const RETRY_LIMIT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// Each progress report is a Raft entry.
+/// The interval between progress reports, each of which costs a Raft entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds the cost of scanning the operations while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,34 +45,34 @@ impl Driver {
 
     async fn run_jobs(&self) {
         let mut views = self.store.watch();
-        let mut running = BTreeMap::new();
+        let mut running_jobs = BTreeMap::new();
         let mut futures = FuturesUnordered::new();
         loop {
             views.mark_unchanged();
             let jobs: Vec<Job> = self.store.view().operations().flat_map(pending_jobs).collect();
-            running.retain(|job, _| jobs.contains(job));
+            running_jobs.retain(|job, _| jobs.contains(job));
             for job in jobs {
-                running.entry(job.clone()).or_insert_with(|| {
+                running_jobs.entry(job.clone()).or_insert_with(|| {
                     let cancel = CancellationToken::new();
                     futures.push(cancel.clone().run_until_cancelled_owned(self.run_job(job)));
                     cancel.drop_guard()
                 });
             }
-            let changed = async {
+            let store_changed = async {
                 self.clock.sleep(SCAN_INTERVAL).await;
                 views.changed().await
             };
             // Cancel safe: the jobs stay in `futures`.
             tokio::select! {
                 biased;
-                changed = changed => if changed.is_err() { return },
+                store_changed = store_changed => if store_changed.is_err() { return },
                 Some(_) = futures.next() => {}
             }
         }
     }
 
     async fn run_job(&self, job: Job) {
-        let (mut backoff, mut furthest, mut failing_since) = (BACKOFF_MIN, 0, None);
+        let (mut backoff, mut max_bytes, mut failing_since) = (BACKOFF_MIN, 0, None);
         loop {
             let Some(operation) = job.operation(&self.store.view()).cloned() else { return };
             let (progress, started) = (AtomicU64::new(0), self.clock.instant());
@@ -83,13 +83,13 @@ impl Driver {
                 () = self.report_progress(&job, &progress) => return,
             };
             let (bytes, now) = (progress.into_inner(), self.clock.instant());
-            // A resumed transfer counts from zero.
-            if bytes > furthest || bytes > 0 && now.duration_since(started) > 2 * RETRY_LIMIT {
-                (furthest, failing_since) = (bytes, None);
+            // A resumed transfer counts its bytes from zero, so a long attempt that transferred anything also counts as progress.
+            if bytes > max_bytes || bytes > 0 && now.duration_since(started) > 2 * RETRY_LIMIT {
+                (max_bytes, failing_since) = (bytes, None);
             }
             let may_retry = operation.is_installing_restore()
                 || now.duration_since(*failing_since.get_or_insert(now)) < RETRY_LIMIT;
-            // Cleaning up is never given up: it unlocks the volume.
+            // Cleanup is retried indefinitely, because it unlocks the volume.
             if result.error.is_empty() || !(operation.has_ended() || result.is_retryable && may_retry) {
                 return self.commit(|view| job.record_result(view, &result, bytes, self.clock.now_ns())).await;
             }

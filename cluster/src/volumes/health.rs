@@ -18,7 +18,7 @@ const OVERDUE_NS: i64 = 3600 * SECOND_NS;
 
 pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
     let history = History::new(view);
-    // With the next runs of its schedules.
+    // Each reported target and subject, with the next runs of its schedules.
     let mut reported: BTreeMap<(&str, Subject<'_>), Vec<&VolumeOperation>> = BTreeMap::new();
     for ((purpose, target, subject), runs) in &history.by_key {
         let has_health = matches!(purpose, Backup | SwarmBackup | Check | Prune | Verify);
@@ -26,13 +26,14 @@ pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
             reported.entry((target, *subject)).or_default();
         }
     }
-    for next in next_runs(view).filter(|next| next.is_backup() || next.purpose() == Verify) {
-        for subject in subjects(view, next).into_iter().filter(|subject| is_reported(view, *subject, next)) {
-            reported.entry((next.target(), subject)).or_default().push(next);
+    for upcoming in next_runs(view).filter(|upcoming| upcoming.is_backup() || upcoming.purpose() == Verify) {
+        for subject in subjects(view, upcoming).into_iter().filter(|subject| is_reported(view, *subject, upcoming)) {
+            reported.entry((upcoming.target(), subject)).or_default().push(upcoming);
         }
     }
     reported.retain(|(name, _), _| view.backup_targets().iter().any(|target| target.name == *name));
-    let describe = |((target, subject), next)| Backups { history: &history, target, subject, next }.health(now_ns);
+    let describe =
+        |((target, subject), upcoming)| Backups { history: &history, target, subject, next: upcoming }.health(now_ns);
     let mut health: Vec<BackupHealth> = reported.into_iter().map(describe).collect();
     add_policies_without_data(view, &mut health);
     if backup_role(view).is_undecided {
@@ -43,7 +44,8 @@ pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
     health
 }
 
-/// Of data that no copy has, only a user's backup of a volume that no task has used is reported.
+/// Whether the backup health of `subject` is reported. For data that no copy has, it is reported only for a manual backup of a volume that
+/// no task has used.
 pub(super) fn is_reported(view: &View, subject: Subject<'_>, run: &VolumeOperation) -> bool {
     let Subject::Untracked { volume, node } = subject else { return true };
     run.service.is_empty() && view.volume_copy(volume, node).is_none()
@@ -76,19 +78,23 @@ struct Backups<'a> {
 impl<'a> Backups<'a> {
     fn health(&self, now_ns: i64) -> BackupHealth {
         let key = (if self.subject == Subject::Swarm { SwarmBackup } else { Backup }, self.target, self.subject);
-        let (latest, good) = (self.history.runs(key).next(), self.history.last_good(key));
-        let unretried = || self.next.iter().find_map(|next| self.history.failures_before(next).first().copied());
+        let (latest, last_successful) = (self.history.runs(key).next(), self.history.last_good(key));
+        let unretried_failure =
+            || self.next.iter().find_map(|next| self.history.failures_before(next).first().copied());
         let failure = latest
             .filter(has_failed)
-            .or_else(unretried)
-            .or_else(|| self.failed_verification(good))
+            .or_else(unretried_failure)
+            .or_else(|| self.failed_verification(last_successful))
             .or_else(|| self.failed_maintenance());
         let problem = failure.map(|run| (format!("{} failed: {}", run.kind_name(), run.error), run.id.clone()));
-        let overdue = || self.next.iter().find_map(|next| Some((overdue_reason(next, now_ns)?, next.id.clone())));
-        let (problem, operation_id) = problem.or_else(overdue).unwrap_or_default();
+        let overdue_problem =
+            || self.next.iter().find_map(|next| Some((overdue_reason(next, now_ns)?, next.id.clone())));
+        let (problem, operation_id) = problem.or_else(overdue_problem).unwrap_or_default();
         BackupHealth {
             target: self.target.to_owned(),
-            last_good_ns: good.filter(|run| !is_inherited(self.history.view, run)).map_or(0, |run| run.started_ns),
+            last_good_ns: last_successful
+                .filter(|run| !is_inherited(self.history.view, run))
+                .map_or(0, |run| run.started_ns),
             is_scheduled: self.next.iter().any(|next| next.is_backup()),
             problem,
             operation_id,
@@ -118,25 +124,29 @@ impl<'a> Backups<'a> {
     }
 
     /// Without a schedule that repeats it, a failed verification counts until one passes or there is a newer backup.
-    fn failed_verification(&self, good: Option<&VolumeOperation>) -> Option<&'a VolumeOperation> {
+    fn failed_verification(&self, last_good_backup: Option<&VolumeOperation>) -> Option<&'a VolumeOperation> {
         let latest = self.history.runs((Verify, self.target, self.subject)).find(|run| !run.is_cancelled);
-        latest.filter(has_failed).filter(|run| good.is_none_or(|good| good.ended_ns <= run.ended_ns))
+        latest
+            .filter(has_failed)
+            .filter(|run| last_good_backup.is_none_or(|last_good_backup| last_good_backup.ended_ns <= run.ended_ns))
     }
 
-    /// A check that has a report has marked the backups that are affected. Any other failure casts doubt on all of them.
+    /// A failed check or prune that affects these backups. A check that produced a report has already marked the affected backups, but any
+    /// other failure may affect all of them.
     fn failed_maintenance(&self) -> Option<&'a VolumeOperation> {
-        let failure = |purpose| {
+        let last_failure = |purpose| {
             self.history.runs((purpose, self.target, Subject::Swarm)).find(|run| !run.is_cancelled).filter(has_failed)
         };
         let applies = |check: &&VolumeOperation| {
             self.subject == Subject::Swarm
                 || last_report(self.history.view, self.target).is_none_or(|(last, _)| last.id != check.id)
         };
-        failure(Check).filter(applies).or_else(|| failure(Prune))
+        last_failure(Check).filter(applies).or_else(|| last_failure(Prune))
     }
 }
 
-/// Whether the original of this restored swarm made the backup. It may have removed it, or found it damaged, after its state was saved.
+/// Whether the backup was made by the swarm that this one was restored from. That swarm may have removed the backup, or found it damaged,
+/// after its state was saved.
 fn is_inherited(view: &View, backup: &VolumeOperation) -> bool {
     let ancestors = backup_role(view).writer.unwrap_or_default().ancestors;
     let saved = view.record::<OperationDetails>(&backup.id).and_then(|details| details.saved.first());
@@ -147,13 +157,16 @@ fn has_failed(run: &&VolumeOperation) -> bool {
     run.phase() == VolumePhase::Failed
 }
 
-fn overdue_reason(next: &VolumeOperation, now_ns: i64) -> Option<String> {
-    let has_lost_its_turn =
-        || !next.is_running() && next.due_ns < now_ns && timetable(next).0.next_run_after(next.due_ns) < now_ns;
-    if !next.is_backup() || now_ns.saturating_sub(next.due_ns) < OVERDUE_NS && !has_lost_its_turn() {
+fn overdue_reason(next_run: &VolumeOperation, now_ns: i64) -> Option<String> {
+    let has_lost_its_turn = || {
+        !next_run.is_running()
+            && next_run.due_ns < now_ns
+            && timetable(next_run).0.next_run_after(next_run.due_ns) < now_ns
+    };
+    if !next_run.is_backup() || now_ns.saturating_sub(next_run.due_ns) < OVERDUE_NS && !has_lost_its_turn() {
         return None;
     }
-    let cause = if next.error.is_empty() { "see `skep volume ps`" } else { &next.error };
-    let is_in_time = next.is_running() && now_ns < timetable(next).0.next_run_after(next.started_ns);
+    let cause = if next_run.error.is_empty() { "see `skep volume ps`" } else { &next_run.error };
+    let is_in_time = next_run.is_running() && now_ns < timetable(next_run).0.next_run_after(next_run.started_ns);
     (!is_in_time).then(|| format!("backup is overdue: {cause}"))
 }

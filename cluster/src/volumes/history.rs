@@ -17,7 +17,7 @@ use crate::model::calendar::timetable::RETRY_DELAYS;
 use crate::reconciler::Decision;
 use crate::store::{View, remove, remove_record, update};
 
-/// For an operation after which another of its kind had the same outcome. A client may still be waiting for it.
+/// How long an operation is kept if a later one of its kind had the same outcome. A client may still be waiting for it.
 const SUPERSEDED_RETENTION_NS: i64 = 600 * SECOND_NS;
 const RETENTION_NS: i64 = 7 * 24 * 3600 * SECOND_NS;
 
@@ -67,16 +67,18 @@ impl<'a> History<'a> {
 
     /// The earlier runs that decide whether a scheduled run is a retry. The outcome of another policy, or of a user's experiment with
     /// hooks, says nothing about it.
-    fn predecessors(&self, next: &'a VolumeOperation) -> impl Iterator<Item = &'a VolumeOperation> {
-        let subject = subjects(self.view, next).first().copied().unwrap_or(Subject::Swarm);
-        let counts = |run: &&VolumeOperation| match next.purpose() {
+    fn predecessors(&self, next_run: &'a VolumeOperation) -> impl Iterator<Item = &'a VolumeOperation> {
+        let subject = subjects(self.view, next_run).first().copied().unwrap_or(Subject::Swarm);
+        let is_relevant = |run: &&VolumeOperation| match next_run.purpose() {
             OperationPurpose::Check | OperationPurpose::Prune => true,
             _ if is_lost(run) => true,
-            _ if !run.is_recurring() => run.phase() == VolumePhase::Complete && can_replace(run, next),
-            OperationPurpose::Backup if !next.backup.as_ref().is_some_and(has_hooks) => run.backup == next.backup,
-            _ => run.backup == next.backup && run.service == next.service,
+            _ if !run.is_recurring() => run.phase() == VolumePhase::Complete && can_replace(run, next_run),
+            OperationPurpose::Backup if !next_run.backup.as_ref().is_some_and(has_hooks) => {
+                run.backup == next_run.backup
+            }
+            _ => run.backup == next_run.backup && run.service == next_run.service,
         };
-        self.runs((next.purpose(), next.target(), subject)).filter(counts).take(RETRY_DELAYS.len())
+        self.runs((next_run.purpose(), next_run.target(), subject)).filter(is_relevant).take(RETRY_DELAYS.len())
     }
 
     /// The failures in a row that a scheduled run has to make up for, newest first.
@@ -85,11 +87,14 @@ impl<'a> History<'a> {
     }
 }
 
-/// Whether a user's run had the hooks of a scheduled one, and was consistent if that is.
+/// Whether a manual run can replace a scheduled one. It must have run the policy's hooks, and have been consistent if the policy requires
+/// that.
 fn can_replace(manual: &VolumeOperation, scheduled: &VolumeOperation) -> bool {
-    manual.backup.as_ref().zip(scheduled.backup.as_ref()).is_none_or(|(used, policy)| {
-        (!has_hooks(policy) || (&used.pre_hook, &used.post_hook) == (&policy.pre_hook, &policy.post_hook))
-            && (used.consistency() != BackupConsistency::None || policy.consistency() == BackupConsistency::None)
+    manual.backup.as_ref().zip(scheduled.backup.as_ref()).is_none_or(|(manual_options, policy)| {
+        (!has_hooks(policy)
+            || (&manual_options.pre_hook, &manual_options.post_hook) == (&policy.pre_hook, &policy.post_hook))
+            && (manual_options.consistency() != BackupConsistency::None
+                || policy.consistency() == BackupConsistency::None)
     })
 }
 
@@ -103,11 +108,11 @@ pub(super) fn next_runs(view: &View) -> impl Iterator<Item = &VolumeOperation> {
 }
 
 pub(super) fn subjects<'a>(view: &'a View, run: &'a VolumeOperation) -> Vec<Subject<'a>> {
-    let subject = |volume: &'a String| match copy_with_data(view, run, volume) {
+    let subject_of = |volume: &'a String| match copy_with_data(view, run, volume) {
         Some(copy) => Subject::Copy(&copy.id),
         None => Subject::Untracked { volume, node: &run.source },
     };
-    if run.volumes.is_empty() { vec![Subject::Swarm] } else { run.volumes.iter().map(subject).collect() }
+    if run.volumes.is_empty() { vec![Subject::Swarm] } else { run.volumes.iter().map(subject_of).collect() }
 }
 
 /// The ID of the data that a run has saved, or was to save or verify.
@@ -119,15 +124,18 @@ pub(super) fn data_id_of_run<'a>(view: &'a View, run: &VolumeOperation, volume: 
 /// The copy that now has the data of a run's volume.
 fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
     if let Some(id) = data_id_of_run(view, run, volume) {
-        let known = view
+        let identified_copies = view
             .copies_of_volume(volume)
             .filter(|copy| !is_left_behind(view, copy))
             .filter_map(|copy| Some((copy, view.data_identity(copy)?)));
         // A reverted source of a move can be in use with the same ID. The run then belongs to the copy that descends from its snapshot.
-        let saved = view.record::<OperationDetails>(&run.id).and_then(|it| it.identities.get(volume)?.positions.last());
-        let current = known.filter(|(_, data)| data.id == id).max_by_key(|(copy, data)| {
-            let descends = saved.is_some_and(|saved| {
-                data.positions.iter().any(|it| it.origin == saved.origin && it.sequence >= saved.sequence)
+        let saved_position =
+            view.record::<OperationDetails>(&run.id).and_then(|it| it.identities.get(volume)?.positions.last());
+        let current = identified_copies.filter(|(_, data)| data.id == id).max_by_key(|(copy, data)| {
+            let descends = saved_position.is_some_and(|saved_position| {
+                data.positions
+                    .iter()
+                    .any(|it| it.origin == saved_position.origin && it.sequence >= saved_position.sequence)
             });
             (!copy.slots.is_empty(), descends, data.generation)
         });
@@ -141,43 +149,46 @@ fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Op
     let has_slot = |copy: &&VolumeCopy| {
         copy.series() == run.series && copy.parsed_slots().any(|(service, _)| service == run.service)
     };
-    let moved = || view.copies_of_volume(volume).filter(has_slot).exactly_one().ok().filter(|_| on_source.is_none());
-    let copy = on_source.filter(|copy| copy.series() == run.series).or_else(moved)?;
+    let moved_copy =
+        || view.copies_of_volume(volume).filter(has_slot).exactly_one().ok().filter(|_| on_source.is_none());
+    let copy = on_source.filter(|copy| copy.series() == run.series).or_else(moved_copy)?;
     view.data_identity(copy)
         .is_none_or(|data| data.predates_ids || data.parent_snapshot == run.snapshot_id)
         .then_some(copy)
 }
 
-/// After the clock was set back, dates the operations "from the future" just before now, in the same order. They would otherwise pass for
-/// the latest ones, hide the outcomes of later backups, and not time out.
+/// After the clock was set back, moves the times of future-dated operations to just before now, keeping their order. They would otherwise
+/// be mistaken for the latest ones, hide the outcomes of later backups, and not time out.
 pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAction>> {
-    let future = view.operations().filter(|it| it.ended_ns.max(it.started_ns) > now_ns).sorted_by_key(|it| it.ended_ns);
-    let correct = |(operation, rank): (&VolumeOperation, i64)| {
+    let future_dated =
+        view.operations().filter(|it| it.ended_ns.max(it.started_ns) > now_ns).sorted_by_key(|it| it.ended_ns);
+    let correct_times = |(operation, rank): (&VolumeOperation, i64)| {
         let [started_ns, ended_ns] =
             [operation.started_ns, operation.ended_ns].map(|time_ns| time_ns.min(now_ns - rank));
         vec![update(VolumeOperation { started_ns, ended_ns, ..operation.clone() })]
     };
-    future.rev().zip(1..).map(correct).collect()
+    future_dated.rev().zip(1..).map(correct_times).collect()
 }
 
-/// What the health of backups and their retries depend on stays for as long as the data and the target exist.
+/// Removes old operations. Those that backup health and retries depend on are kept for as long as the data and the target exist.
 pub(super) fn remove_old_operations(history: &History<'_>, now_ns: i64, decision: &mut Decision) {
     let view = history.view;
-    let (mut latest, mut needed) = (BTreeSet::new(), BTreeSet::new());
+    let (mut latest_ids, mut needed_ids) = (BTreeSet::new(), BTreeSet::new());
     for ((purpose, target, subject), runs) in &history.by_key {
         let is_needed = *purpose != OperationPurpose::Restore
             && !matches!(subject, Subject::Untracked { .. })
             && view.backup_targets().iter().any(|known| known.name == *target);
         let outcomes = runs.iter().unique_by(|run| (run.phase, run.is_cancelled)).map(|run| &run.id);
-        if is_needed { needed.extend(outcomes) } else { latest.extend(outcomes) }
+        if is_needed { needed_ids.extend(outcomes) } else { latest_ids.extend(outcomes) }
     }
     for next in next_runs(view) {
-        needed.extend(history.predecessors(next).take_while_inclusive(|run| needs_retry(run)).map(|run| &run.id));
+        needed_ids.extend(history.predecessors(next).take_while_inclusive(|run| needs_retry(run)).map(|run| &run.id));
     }
-    needed.extend(view.backup_targets().iter().filter_map(|target| Some(&last_report(view, &target.name)?.0.id)));
-    for run in view.operations().filter(|it| it.has_ended() && it.cleanup_nodes.is_empty() && !needed.contains(&it.id))
+    needed_ids.extend(view.backup_targets().iter().filter_map(|target| Some(&last_report(view, &target.name)?.0.id)));
+    for run in
+        view.operations().filter(|it| it.has_ended() && it.cleanup_nodes.is_empty() && !needed_ids.contains(&it.id))
     {
-        let retention_ns = if latest.contains(&run.id) { RETENTION_NS } else { SUPERSEDED_RETENTION_NS };
+        let retention_ns = if latest_ids.contains(&run.id) { RETENTION_NS } else { SUPERSEDED_RETENTION_NS };
         match run.ended_ns.saturating_add(retention_ns) {
             expiry_ns if now_ns < expiry_ns => decision.schedule_wakeup(expiry_ns),
             _ => decision.changes.push(remove_operation(view, &run.id)),

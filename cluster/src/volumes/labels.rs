@@ -64,17 +64,17 @@ pub(crate) fn check_backup_labels(view: &View, spec: &ServiceSpec) -> Result<(),
 }
 
 fn find_error(view: &View, spec: &ServiceSpec, key: &str, value: &str) -> Option<String> {
-    let needs = |other: &str| label(spec, other).is_empty().then(|| format!("it needs the label {other}"));
+    let require_label = |other: &str| label(spec, other).is_empty().then(|| format!("it needs the label {other}"));
     match key {
         EXCLUDE => excluded_names(spec)
             .find(|name| find_source(spec, name).is_none())
             .map(|name| format!("the service does not mount a local volume {name}")),
         VERIFY_COMMAND => value.is_empty().then(|| "the command is empty".to_owned()),
         VERIFY_SCHEDULE if spec.backups.is_empty() => Some("the service has no backup policy to verify".to_owned()),
-        VERIFY_SCHEDULE => needs(VERIFY_COMMAND)
+        VERIFY_SCHEDULE => require_label(VERIFY_COMMAND)
             .or_else(|| Schedule::find_error(value, label(spec, VERIFY_TIME_ZONE)))
             .or_else(|| require_min_schema_level(view, RECORDS_SINCE, "it").err().map(|error| error.to_string())),
-        VERIFY_TIME_ZONE => needs(VERIFY_SCHEDULE),
+        VERIFY_TIME_ZONE => require_label(VERIFY_SCHEDULE),
         VERIFY_TIMEOUT => parse_positive_nanoseconds(value).err().map(|error| error.to_string()),
         _ => key.starts_with(VERIFY_PREFIX).then(|| format!("use one of {}", VERIFY_LABELS.join(", "))),
     }

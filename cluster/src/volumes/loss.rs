@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::model::Node;
 use crate::store::{View, remove, update};
 
-/// The actions for a request. They delete no file and no snapshot.
+/// Returns the store actions for an `accept-loss` request. They delete no file and no snapshot.
 ///
 /// # Errors
 /// No copy or several copies are affected, or the data may still return.
@@ -26,29 +26,29 @@ pub(crate) fn accept(
             "a {kind} of volume {name} is in progress: wait, or run `skep volume cancel {id}`"
         )));
     }
-    let without = format!("tasks start without the data that volume {name} had on {hostname}");
+    let loss_note = format!("tasks start without the data that volume {name} had on {hostname}");
     let (actions, outcome) = if view.node(&copy.node_id).is_none() {
-        (vec![remove(ObjectKind::VolumeCopy, &copy.id)], without)
+        (vec![remove(ObjectKind::VolumeCopy, &copy.id)], loss_note)
     } else if let stranded @ [_, ..] = stranded_slots(view, copy).as_slice() {
         let slots = copy.slots.iter().filter(|slot| !stranded.contains(slot)).cloned().collect();
-        (vec![update(VolumeCopy { slots, ..copy.clone() })], without)
+        (vec![update(VolumeCopy { slots, ..copy.clone() })], loss_note)
     } else {
         check_node_is_up(view, copy)?;
         let mut actions = vec![update(VolumeCopy { is_unconfirmed: false, ..copy.clone() })];
         actions.extend(edit_record(view, &copy.id, |data| data.is_loss_accepted = true));
         let has_files = matches!(view.probed_problem(copy), DataProblem::Outdated | DataProblem::OtherData);
-        (actions, if has_files { format!("tasks use volume {name} on {hostname} as it is") } else { without })
+        (actions, if has_files { format!("tasks use volume {name} on {hostname} as it is") } else { loss_note })
     };
-    let backups = "the backups of the earlier data are kept: see `skep backup ls`".to_owned();
-    Ok((actions, AcceptLossResponse { notes: vec![outcome, backups] }))
+    let backups_note = "the backups of the earlier data are kept: see `skep backup ls`".to_owned();
+    Ok((actions, AcceptLossResponse { notes: vec![outcome, backups_note] }))
 }
 
 fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result<&'a VolumeCopy, Error> {
     let AcceptLossRequest { volume, from } = request;
-    let is_named = |copy: &&VolumeCopy| {
+    let is_on_named_node = |copy: &&VolumeCopy| {
         from.is_empty() || [&copy.hostname, &copy.node_id, view.node_name(&copy.node_id)].contains(&from.as_str())
     };
-    let copies = view.copies_of_volume(volume).filter(is_named).collect_vec();
+    let copies = view.copies_of_volume(volume).filter(is_on_named_node).collect_vec();
     let location = if from.is_empty() { String::new() } else { format!(" on {from}") };
     if copies.is_empty() {
         return Err(Error::not_found(format!("no such volume: {volume}{location}: see `skep volume ls --all-nodes`")));

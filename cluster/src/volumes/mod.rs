@@ -82,7 +82,7 @@ impl Reconciler for VolumeReconciler {
         "volumes"
     }
 
-    /// Its parts may change the same objects, so each runs only once those before it have nothing to change.
+    /// The stages of this function may change the same objects, so each runs only if the earlier ones have nothing to change.
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         self.read_changes(view, now_ns);
         let mut decision = Decision::default();
@@ -115,12 +115,12 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        let stateful = services(&self.stateful);
+        let stateful_services = services(&self.stateful);
         if !self.is_schedule_current {
-            schedule::reconcile_schedules(&history, &stateful, now_ns, ids, &mut decision);
+            schedule::reconcile_schedules(&history, &stateful_services, now_ns, ids, &mut decision);
             self.is_schedule_current = decision.changes.is_empty();
         }
-        // Only now, so that none starts with an outdated node, set or policy.
+        // Start waiting runs last, so that none starts with an outdated node, volume set or policy.
         for run in view.operations().filter(|operation| is_waiting_run(operation)) {
             if decision.changes.is_empty() {
                 phases::advance_operation(&history, run, now_ns, ids, &mut decision);
@@ -129,7 +129,7 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        drain::move_off_drained_nodes(view, &stateful, now_ns, ids, &mut decision);
+        drain::move_off_drained_nodes(view, &stateful_services, now_ns, ids, &mut decision);
         history::remove_old_operations(&history, now_ns, &mut decision);
         decision
     }
@@ -142,12 +142,12 @@ fn is_waiting_run(operation: &VolumeOperation) -> bool {
 /// The view with the copies that the reconciler is about to record, for clients that ask right after a task has started.
 pub(crate) fn with_current_copies(view: &View) -> View {
     let services = view.services().values().map(AsRef::as_ref);
-    let stateful: Vec<&Service> = services
+    let stateful_services: Vec<&Service> = services
         .filter(|it: &&Service| {
             !it.pending_delete && !it.spec.mode.is_job() && it.spec.task.data_mounts().next().is_some()
         })
         .collect();
-    let mut current = view.clone();
-    current.apply_speculatively(&copies::reconcile_copies(view, &stateful).concat(), 0);
-    current
+    let mut updated_view = view.clone();
+    updated_view.apply_speculatively(&copies::reconcile_copies(view, &stateful_services).concat(), 0);
+    updated_view
 }

@@ -41,7 +41,7 @@ pub(super) fn advance_operation<'a>(
         if now_ns < operation.due_ns {
             return decision.schedule_wakeup(operation.due_ns);
         }
-        // One failure is enough to show the problem. The retry waits for it to go away.
+        // One failed run is enough to show the problem to users, so the retry waits until the obstacle is gone.
         if let Some(obstacle) =
             find_obstacle(view, operation).filter(|_| !history.failures_before(operation).is_empty())
         {
@@ -62,7 +62,7 @@ pub(super) fn advance_operation<'a>(
     }
 }
 
-/// The change that shows users what an operation waits for, unless they see that already.
+/// The store change that shows users what an operation waits for. `None` if that reason is already stored.
 fn wait(operation: &VolumeOperation, error: String) -> Option<Vec<StoreAction>> {
     (operation.error != error).then(|| vec![update(VolumeOperation { error, ..operation.clone() })])
 }
@@ -74,7 +74,7 @@ fn next_phase<'a>(
     decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
     let view = history.view;
-    let enter = |phase| vec![update(in_phase(operation, phase, now_ns))];
+    let enter_phase = |phase| vec![update(in_phase(operation, phase, now_ns))];
     let may_run = |task: &&Task| task.is_on_its_node() && operation.working_nodes().any(|node| task.node_id == node);
     let live_tasks = || tasks::affected_tasks(view, operation).into_iter().filter(may_run);
     match operation.phase() {
@@ -84,27 +84,27 @@ fn next_phase<'a>(
                 Some(reason) => wait(operation, reason),
             }
         }
-        VolumePhase::Stopping => live_tasks().next().is_none().then(|| enter(VolumePhase::Finalizing)),
+        VolumePhase::Stopping => live_tasks().next().is_none().then(|| enter_phase(VolumePhase::Finalizing)),
         VolumePhase::Verifying => verify_move(view, operation, now_ns, decision).map(|ended| vec![update(ended)]),
         _ if !operation.is_phase_done => None,
         // A job cannot be restarted, so the other tasks keep running until it has ended.
         VolumePhase::Copying => match live_tasks().find(|task| task.job_iteration.is_some()) {
-            None => Some(enter(VolumePhase::Stopping)),
+            None => Some(enter_phase(VolumePhase::Stopping)),
             Some(job) => {
                 wait(operation, format!("waits for the job {}, which uses the volume", job.service_annotations.name))
             }
         },
-        VolumePhase::Finalizing if operation.purpose() == Backup => Some(enter(VolumePhase::Uploading)),
+        VolumePhase::Finalizing if operation.purpose() == Backup => Some(enter_phase(VolumePhase::Uploading)),
         VolumePhase::Finalizing => {
-            let mut unit = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
+            let mut actions = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
             let has_switched = operation.purpose() == Move;
             let phase = if has_switched { VolumePhase::Verifying } else { VolumePhase::Complete };
-            unit.push(update(VolumeOperation { has_switched, ..in_phase(operation, phase, now_ns) }));
-            Some(unit)
+            actions.push(update(VolumeOperation { has_switched, ..in_phase(operation, phase, now_ns) }));
+            Some(actions)
         }
         VolumePhase::Uploading => Some(match checks::summarize_findings(view, operation) {
             Some(error) => vec![update(failed(operation, error, now_ns))],
-            None => enter(VolumePhase::Complete),
+            None => enter_phase(VolumePhase::Complete),
         }),
         VolumePhase::Complete | VolumePhase::Failed => None,
     }
@@ -159,7 +159,7 @@ fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation,
         (Prune, _) | (_, Prune) | (Check, Check | Backup | SwarmBackup) | (Backup | SwarmBackup, Check) => {
             other.is_running()
         }
-        // The backup's retention could remove the snapshots that the other has chosen.
+        // The backup's retention could remove the snapshots that the restore has chosen.
         (Backup, Restore) => {
             other.phase() <= VolumePhase::Copying
                 && operation.volumes.contains(&other.snapshot_volume)
@@ -175,7 +175,7 @@ fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation,
     }
 }
 
-/// Why it has to wait for another operation on the same copy of a volume, or on the same repository.
+/// Why `operation` has to wait for another operation on the same copy of a volume, or on the same repository.
 fn queue_reason(view: &View, operation: &VolumeOperation, now_ns: i64) -> Option<String> {
     let conflicts = |other: &VolumeOperation| {
         // A verification works on scratch volumes.
@@ -183,12 +183,13 @@ fn queue_reason(view: &View, operation: &VolumeOperation, now_ns: i64) -> Option
         operation.working_nodes().any(is_busy) && other.has_any_volume(&operation.volumes)
             || other.target() == operation.target() && conflicts_in_repository(operation, other, now_ns)
     };
-    let is_neighbour =
+    let is_backup_on_same_node =
         |other: &&VolumeOperation| other.is_running() && other.is_backup() && other.source == operation.source;
     if let Some(other) = view.operations().find(|other| conflicts(other)) {
         return Some(format!("waits for the {} {} to end and clean up", other.kind_name(), other.id));
     }
-    let is_node_busy = operation.is_backup() && view.operations().filter(is_neighbour).count() >= BACKUPS_PER_NODE;
+    let is_node_busy =
+        operation.is_backup() && view.operations().filter(is_backup_on_same_node).count() >= BACKUPS_PER_NODE;
     is_node_busy.then(|| "waits for other backups on its node".to_owned())
 }
 
@@ -196,7 +197,7 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     if operation.is_installing_restore() {
         return view.node(&operation.destination).is_none().then(|| "the destination node was removed".to_owned());
     }
-    // The snapshot is saved.
+    // The snapshot is already saved, so the operation can no longer fail.
     if operation.phase() == VolumePhase::Uploading && operation.is_phase_done {
         return None;
     }
@@ -210,7 +211,7 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
         now_ns >= time_ns
     };
     let timeout_ns = if operation.timeout_ns > 0 { operation.timeout_ns } else { TIMEOUT_DEFAULT_NS };
-    // A scheduled run is made up, however late it is.
+    // A missed scheduled run is still executed, however late it is.
     let is_waiting_or_running = operation.is_running() || !operation.error.is_empty() && !operation.is_recurring();
     let since_ns =
         if operation.is_running() { operation.started_ns } else { operation.meta.unwrap_or_default().updated_at_ns };
@@ -237,7 +238,7 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     (operation.phase() <= VolumePhase::Finalizing).then(|| changed_precondition(view, operation))?
 }
 
-/// What has changed since the request, so that the tasks could not start with their data afterwards.
+/// Describes a change since the request that would keep the tasks from starting with their data after the operation.
 fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<String> {
     if let Err(error) = check_tasks_can_stop(view, operation) {
         return Some(error.to_string());
@@ -263,14 +264,14 @@ fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<Stri
         .then(|| "a service mounts more volumes than when the move began: start it again".to_owned())
 }
 
-/// The ended move, once its tasks have proved the data or failed.
+/// Returns the finished move once its tasks have either run successfully on the moved data or failed.
 fn verify_move(
     view: &View,
     operation: &VolumeOperation,
     now_ns: i64,
     decision: &mut Decision,
 ) -> Option<VolumeOperation> {
-    let complete = || in_phase(operation, VolumePhase::Complete, now_ns);
+    let to_completed = || in_phase(operation, VolumePhase::Complete, now_ns);
     match tasks::judge_moved_tasks(view, operation) {
         Verdict::ProvedAt(time_ns) if now_ns < time_ns => {
             // The tasks may have started while the clock was ahead.
@@ -280,9 +281,9 @@ fn verify_move(
             decision.schedule_wakeup(time_ns);
             None
         }
-        Verdict::ProvedAt(_) => Some(complete()),
+        Verdict::ProvedAt(_) => Some(to_completed()),
         Verdict::Starting => None,
-        Verdict::Untested => Some(VolumeOperation { keeps_source: true, ..complete() }),
+        Verdict::Untested => Some(VolumeOperation { keeps_source: true, ..to_completed() }),
         Verdict::Failed(error) => Some(failed(operation, error, now_ns)),
     }
 }

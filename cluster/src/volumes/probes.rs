@@ -25,7 +25,7 @@ use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remov
 const ROUND: Duration = Duration::from_secs(2);
 /// The number of probe rounds after a change. These let the node detect the first files that a new task writes.
 const FOLLOW_UP_ROUNDS: u64 = 5;
-/// Every copy is probed once in this many rounds. A node that is reverted by less than that may go unnoticed.
+/// Every copy is probed once in this many rounds. If a node's disk is reverted by less than that period, it may go unnoticed.
 const ROUNDS_PER_PERIOD: u64 = 15;
 /// Results within this time share a Raft entry. It also bounds the cost of planning while the store is busy.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -35,14 +35,14 @@ const CONCURRENT_NODES: usize = 64;
 /// A request to one node.
 pub(crate) struct Probe {
     pub node_id: String,
-    /// By volume.
+    /// The probe for each volume, by volume name.
     pub volumes: BTreeMap<String, VolumeProbe>,
     pub survey: Option<VolumeSurvey>,
-    /// A result counts only if the store still has these.
+    /// The stored records that the probe was planned from. Its result is used only if they are unchanged.
     basis: Vec<(VolumeCopy, Option<VolumeData>)>,
 }
 
-/// What causes a probe at once when it changes.
+/// The inputs whose change triggers an immediate probe of a copy.
 #[derive(PartialEq)]
 struct Trigger {
     copy_version: u64,
@@ -59,14 +59,14 @@ struct LastProbe {
     round: u64,
     /// The copy is probed in every round up to this one.
     repeats_until: u64,
-    /// A task may have written, and no higher generation is known since.
+    /// Whether a task may have written to the volume since its generation was last known to have increased.
     owes_generation: bool,
 }
 
 /// Decides which copies to probe, and what to store. A new planner probes all of them.
 #[derive(Default)]
 pub(crate) struct ProbePlanner {
-    /// By copy ID.
+    /// The last probe of each copy, by copy ID.
     last: BTreeMap<String, LastProbe>,
     busy_nodes: BTreeSet<String>,
     surveys: SurveyPlanner,
@@ -76,14 +76,15 @@ impl ProbePlanner {
     /// The probes to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
     pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Probe> {
         let round = elapsed.as_secs() / ROUND.as_secs();
-        let held = copies_of_operations(view, VolumeOperation::holds_tasks);
-        // The destination's generation is derived from the present one.
-        let frozen = copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
-        self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held.contains(id));
+        let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
+        // The generation of these copies must not change, because the destination's generation is derived from it.
+        let frozen_copies =
+            copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
+        self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held_copies.contains(id));
         self.surveys.refresh(view, round / ROUNDS_PER_PERIOD);
         let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> =
             view.nodes().values().map(|node| (node.id.as_str(), Vec::new())).collect();
-        for copy in view.volume_copies().values().filter(|copy| !held.contains(&copy.id)) {
+        for copy in view.volume_copies().values().filter(|copy| !held_copies.contains(&copy.id)) {
             by_node.entry(&copy.node_id).or_default().push(copy);
         }
         let mut probes = Vec::new();
@@ -98,7 +99,7 @@ impl ProbePlanner {
             for copy in copies {
                 let tasks = tasks.get(&copy.name).map_or(&[][..], Vec::as_slice);
                 let Some(mut request) = self.request_if_due(view, node, copy, tasks, round) else { continue };
-                request.raises_generation &= !frozen.contains(&copy.id);
+                request.raises_generation &= !frozen_copies.contains(&copy.id);
                 probe.volumes.insert(copy.name.clone(), request);
                 probe.basis.push((copy.clone(), view.volume_data(copy).cloned()));
             }
@@ -118,9 +119,10 @@ impl ProbePlanner {
         tasks: &[&Task],
         round: u64,
     ) -> Option<VolumeProbe> {
-        let started = tasks.iter().filter(|task| task.has_started() && !data_guard::waits_for_data(task));
-        let started: Vec<_> = started.map(|task| (task.id.clone(), task.is_running_as_desired())).collect();
-        let (is_guarded, is_in_use, problem) = (view.is_guarded(copy), !started.is_empty(), view.probed_problem(copy));
+        let started_tasks = tasks.iter().filter(|task| task.has_started() && !data_guard::waits_for_data(task));
+        let started_tasks: Vec<_> = started_tasks.map(|task| (task.id.clone(), task.is_running_as_desired())).collect();
+        let (is_guarded, is_in_use, problem) =
+            (view.is_guarded(copy), !started_tasks.is_empty(), view.probed_problem(copy));
         let mut expected = view.data_expectation(copy, is_guarded);
         // After a rejoin or a restore of the swarm, an operator may create or import a missing volume.
         let may_be_created = copy.is_unconfirmed && problem == DataProblem::Missing;
@@ -133,22 +135,25 @@ impl ProbePlanner {
             node_since_ns: node.status.since_ns,
             rule: expected.rule(),
             prune_protection: protection.clone(),
-            started,
+            started: started_tasks,
             has_waiting_task: tasks.iter().any(|task| data_guard::waits_for_data(task)),
         };
-        let last = self.last.get(&copy.id);
-        let (repeats_until, has_written) = match last.filter(|last| last.trigger == trigger) {
-            None => (round + FOLLOW_UP_ROUNDS, is_in_use || last.is_some_and(|last| !last.trigger.started.is_empty())),
-            Some(last) if round / ROUNDS_PER_PERIOD > last.round / ROUNDS_PER_PERIOD => {
-                (last.repeats_until, is_in_use && is_guarded)
+        let last_probe = self.last.get(&copy.id);
+        let (repeats_until, has_written) = match last_probe.filter(|last_probe| last_probe.trigger == trigger) {
+            None => (
+                round + FOLLOW_UP_ROUNDS,
+                is_in_use || last_probe.is_some_and(|last_probe| !last_probe.trigger.started.is_empty()),
+            ),
+            Some(last_probe) if round / ROUNDS_PER_PERIOD > last_probe.round / ROUNDS_PER_PERIOD => {
+                (last_probe.repeats_until, is_in_use && is_guarded)
             }
-            Some(last) => {
+            Some(last_probe) => {
                 let is_unsettled = copy.is_unconfirmed || problem != DataProblem::None || trigger.has_waiting_task;
-                (round > last.round && (is_unsettled || last.round < last.repeats_until))
-                    .then_some((last.repeats_until, false))?
+                (round > last_probe.round && (is_unsettled || last_probe.round < last_probe.repeats_until))
+                    .then_some((last_probe.repeats_until, false))?
             }
         };
-        let owes_generation = has_written || last.is_some_and(|last| last.owes_generation);
+        let owes_generation = has_written || last_probe.is_some_and(|last_probe| last_probe.owes_generation);
         self.last.insert(copy.id.clone(), LastProbe { trigger, round, repeats_until, owes_generation });
         Some(VolumeProbe {
             expected: Some(expected),
@@ -157,7 +162,7 @@ impl ProbePlanner {
         })
     }
 
-    /// The units that store a probe's result. A copy without a usable result is probed again in the next round.
+    /// Returns the atomic groups of actions that store a probe's result. A copy without a usable result is probed again in the next round.
     pub(crate) fn finish(
         &mut self,
         view: &View,
@@ -165,10 +170,12 @@ impl ProbePlanner {
         result: Option<&VolumeStepResult>,
     ) -> Vec<Vec<StoreAction>> {
         self.busy_nodes.remove(&probe.node_id);
-        let held = copies_of_operations(view, VolumeOperation::holds_tasks);
+        let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
         let mut units = Vec::new();
         for (copy, data) in &probe.basis {
-            let Some(last) = self.last.get_mut(&copy.id).filter(|_| !held.contains(&copy.id)) else { continue };
+            let Some(last_probe) = self.last.get_mut(&copy.id).filter(|_| !held_copies.contains(&copy.id)) else {
+                continue;
+            };
             let is_current =
                 view.volume_copy(&copy.name, &copy.node_id) == Some(copy) && view.volume_data(copy) == data.as_ref();
             let unit = result.filter(|_| is_current).and_then(|result| match &result.probe {
@@ -176,17 +183,20 @@ impl ProbePlanner {
                 None => Some(record_existence(view, copy, result.volumes.contains(&copy.name))),
             });
             match unit {
-                Some(_) => last.owes_generation = false,
-                None => last.repeats_until = last.repeats_until.max(last.round + 1),
+                Some(_) => last_probe.owes_generation = false,
+                None => last_probe.repeats_until = last_probe.repeats_until.max(last_probe.round + 1),
             }
             units.extend(unit.filter(|unit| !unit.is_empty()));
         }
         let protected = result.and_then(|result| result.probe.as_ref()).into_iter().flat_map(|it| &it.protected);
-        units.extend(protected.filter_map(|(name, found)| record_returned_copy(view, &probe.node_id, name, found)));
+        units.extend(
+            protected
+                .filter_map(|(name, found_identity)| record_returned_copy(view, &probe.node_id, name, found_identity)),
+        );
         units
     }
 
-    /// Has every copy probed again in the next round.
+    /// Schedules every copy to be probed again in the next round.
     fn repeat_all(&mut self) {
         self.last.values_mut().for_each(|last| last.repeats_until = last.repeats_until.max(last.round + 1));
     }
@@ -223,15 +233,15 @@ pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, exists: bool) -> 
     record_finding(view, copy, &DataFinding { identity: None, problem: problem.into() })
 }
 
-/// The changes conflict if the copy or its record is changed meanwhile.
+/// Returns the store actions for a probe's finding. They fail with a conflict if the copy or its record changes in the meantime.
 fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
     let is_retained = view.slots_keeping(copy).next().is_some();
-    let is_missed =
+    let is_needed =
         is_retained && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
-    if finding.problem() == DataProblem::Missing && !is_missed && !view.is_known_loss(copy) {
-        // A user has removed it. The update is there for its version check.
+    if finding.problem() == DataProblem::Missing && !is_needed && !view.is_known_loss(copy) {
+        // A user has removed the volume. The update is included only for its version check.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
     }
     // Compares the number, because a later release may report a problem that this one does not know.
@@ -257,25 +267,25 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
 /// Probes for as long as the store exists. A node that hangs delays no other.
 pub(crate) async fn run(driver: &Driver) {
     let (mut planner, mut views, started) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
-    let mut running = FuturesUnordered::new();
+    let mut pending_probes = FuturesUnordered::new();
     loop {
         views.mark_unchanged();
-        let due = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started));
-        running.extend(due.into_iter().map(|probe| send(driver, probe)));
+        let due_probes = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started));
+        pending_probes.extend(due_probes.into_iter().map(|probe| send(driver, probe)));
         let mut results = Vec::new();
-        // Cancel safe: the probes stay in `running`.
+        // Cancel safe: the probes stay in `pending_probes`.
         tokio::select! {
             biased;
-            Some(result) = running.next() => results.push(result),
+            Some(result) = pending_probes.next() => results.push(result),
             changed = views.changed() => if changed.is_err() { return },
             () = driver.clock.sleep(ROUND) => continue,
         }
-        let mut window = driver.clock.sleep(BATCH_WINDOW);
+        let mut batch_timer = driver.clock.sleep(BATCH_WINDOW);
         loop {
             tokio::select! {
                 biased;
-                Some(result) = running.next() => results.push(result),
-                () = &mut window => break,
+                Some(result) = pending_probes.next() => results.push(result),
+                () = &mut batch_timer => break,
             }
         }
         let (view, mut units) = (driver.store.view(), Vec::new());
@@ -293,7 +303,7 @@ pub(crate) async fn run(driver: &Driver) {
 
 async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>) {
     let volumes = Vec::from_iter(probe.volumes.keys().cloned());
-    // An agent of 0.1.0 cannot be probed, and is taken to have them.
+    // An agent of 0.1.0 cannot be probed, so its node is assumed to have the volumes.
     if !driver.store.view().node(&probe.node_id).is_some_and(supports_volume_steps) {
         return (probe, Some(VolumeStepResult { volumes, ..VolumeStepResult::default() }));
     }

@@ -10,9 +10,10 @@ use crate::store::{LEVEL, View, remove, update};
 /// Makes tasks wait until their nodes confirm the volumes, ends the operations without deleting any copy, and suspends all writes to
 /// repositories and alert targets.
 pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
-    let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
-    let mut actions: Vec<_> = view.volume_copies().values().map(|copy| unconfirmed(copy)).collect();
-    // This is the only manager, and a snapshot of release 0.2.0 is at a level without records.
+    let mark_unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
+    let mut actions: Vec<_> = view.volume_copies().values().map(|copy| mark_unconfirmed(copy)).collect();
+    // Raise the schema level, because a snapshot of release 0.2.0 has a level without records. This is safe since there is no other
+    // manager.
     actions.extend(view.cluster().map(|cluster| update(Cluster { level: LEVEL, ..Cluster::clone(cluster) })));
     actions.push(suspend_writes(view));
     actions.extend(view.pause_alert_targets(|_| true));
@@ -26,11 +27,11 @@ pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreActio
             actions.push(keep_source(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
         }
     }
-    // These are past the scheduler, and would create their volumes on a reinstalled node.
-    let starting = view.tasks().values().filter(|task| {
+    // These tasks are already scheduled, and would create their volumes on a reinstalled node.
+    let starting_tasks = view.tasks().values().filter(|task| {
         let is_pinned = view.services().get(&task.service_id).is_some_and(|service| service.has_volume_affinity());
         is_pinned && task.is_on_its_node() && task.state() < TaskState::Running
     });
-    actions.extend(starting.map(|task| remove(ObjectKind::Task, task.id.as_str())));
+    actions.extend(starting_tasks.map(|task| remove(ObjectKind::Task, task.id.as_str())));
     actions
 }

@@ -14,7 +14,8 @@ use crate::model::{Node, NodeAvailability};
 use crate::scheduler::nodes_for_slots;
 use crate::store::{VOLUMES_SINCE, View};
 
-/// The switch changes the service and the pending task of each slot in one transaction.
+/// The maximum number of slots whose tasks an operation may stop. Switching to the destination changes the service and the pending task of
+/// each slot in one transaction.
 const SLOTS_MAX: usize = 40;
 /// The switch's transaction also changes two copies of each volume, and their records.
 const VOLUMES_MAX: usize = 40;
@@ -107,8 +108,8 @@ fn located_copies<'a>(view: &'a View, name: &str) -> Result<Vec<&'a VolumeCopy>,
 }
 
 pub(super) fn only_copy<'a>(copies: &[&'a VolumeCopy], flag: &str) -> Result<&'a VolumeCopy, Error> {
-    copies.iter().copied().exactly_one().map_err(|all| {
-        let nodes = all.map(|copy| &copy.hostname).sorted().join(", ");
+    copies.iter().copied().exactly_one().map_err(|candidates| {
+        let nodes = candidates.map(|copy| &copy.hostname).sorted().join(", ");
         Error::bad_argument(format!("the volume exists on several nodes ({nodes}): choose one with {flag}"))
     })
 }
@@ -154,16 +155,21 @@ pub(super) fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Nod
             )));
         }
     }
-    let fitting = nodes_for_slots(view, &users, |node| node.id == to.id, now_ns);
-    fitting.map(drop).map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", to.hostname())))
+    let suitable_nodes = nodes_for_slots(view, &users, |node| node.id == to.id, now_ns);
+    suitable_nodes.map(drop).map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", to.hostname())))
 }
 
-fn plan_backup(view: &View, copy: &VolumeCopy, inherits: bool, mut operation: VolumeOperation) -> VolumeOperation {
+fn plan_backup(
+    view: &View,
+    copy: &VolumeCopy,
+    inherit_consistency: bool,
+    mut operation: VolumeOperation,
+) -> VolumeOperation {
     let set = backup_set(view, copy);
     let policies = merged_policies(view, &set);
     let inherited = policies.iter().max_by_key(|(_, it)| (it.target == operation.target(), it.volume == copy.name));
     if let (Some((_, policy)), Some(requested)) = (inherited, &mut operation.backup) {
-        if inherits {
+        if inherit_consistency {
             requested.consistency = policy.consistency;
         }
         for (hook, inherited) in
@@ -183,9 +189,9 @@ fn plan_backup(view: &View, copy: &VolumeCopy, inherits: bool, mut operation: Vo
     }
 }
 
-/// What keeps an operation from starting, apart from other operations.
+/// The reason why an operation cannot start, not counting conflicts with other operations.
 pub(super) fn find_obstacle(view: &View, operation: &VolumeOperation) -> Option<String> {
-    let of_node = |id: &str| {
+    let node_obstacle = |id: &str| {
         let name = view.node_name(id);
         match view.node(id).filter(|node| !node.is_down()) {
             None => Some(format!("node {name} is down or removed: see `skep node ls`")),
@@ -196,15 +202,15 @@ pub(super) fn find_obstacle(view: &View, operation: &VolumeOperation) -> Option<
                 .then(|| format!("node {name} runs a release that cannot verify backups: upgrade it")),
         }
     };
-    let too_many = || {
+    let too_many_volumes = || {
         (operation.purpose() == Backup && operation.volumes.len() > VOLUMES_MAX).then(|| {
             format!("more than {VOLUMES_MAX} volumes would be saved together: leave some out with the service label {EXCLUDE}")
         })
     };
     write_refusal(view, operation)
-        .or_else(|| operation.working_nodes().find_map(of_node))
+        .or_else(|| operation.working_nodes().find_map(node_obstacle))
         .or_else(|| wrong_source_data(view, operation))
-        .or_else(too_many)
+        .or_else(too_many_volumes)
 }
 
 /// Why the volumes that a move or a backup would read are not the current data.
@@ -266,12 +272,12 @@ fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<()
     if operation.nodes().count() < 2 {
         return Ok(());
     }
-    let writers = |node: &str| {
+    let writers_on = |node: &str| {
         let users = view.volume_users(&operation.volumes, node).into_iter();
         let writing = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
         writing.map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec()
     };
-    let (arriving, existing) = (writers(&operation.source), writers(&operation.destination));
+    let (arriving, existing) = (writers_on(&operation.source), writers_on(&operation.destination));
     match (arriving.iter().find(|slot| !existing.contains(slot)), existing.iter().find(|slot| !arriving.contains(slot)))
     {
         (Some(arriving), Some(existing)) => Err(Error::conflict(format!(

@@ -23,7 +23,7 @@ const LEGACY_SET_SPAN_NS: u64 = 3600 * SECOND_NS.unsigned_abs();
 pub(crate) struct Replica<'a> {
     pub(super) view: &'a View,
     pub(super) volume: &'a str,
-    /// Absent if no task has used the volume, or none of several is on the named nodes.
+    /// The replica's volume copy. `None` if no task has used the volume, or if it has several copies and none is on the named nodes.
     pub(super) copy: Option<&'a VolumeCopy>,
     /// Set if the user has named a host without a replica, and so means the backups made there.
     host: &'a str,
@@ -32,7 +32,7 @@ pub(crate) struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    /// `host` and `to` are what `--from` and `--node` name.
+    /// Finds the replica. `host` is the value of `--from`, and `to` is the node named by `--node`.
     pub(crate) fn find(view: &'a View, volume: &'a str, host: &'a str, to: Option<&'a Node>) -> Result<Self, Error> {
         let mut copies = relevant_copies(view, valid_name(volume)?);
         let is_on_host = |copy: &&VolumeCopy| copy.hostname == host || view.node_name(&copy.node_id) == host;
@@ -44,15 +44,15 @@ impl<'a> Replica<'a> {
             copies.retain(is_on_destination);
         }
         let copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
-        let home = || view.node(&copy?.node_id).filter(|node| !node.is_down());
+        let node_of_copy = || view.node(&copy?.node_id).filter(|node| !node.is_down());
         let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
-        let node = to.or_else(home).or_else(only_node).ok_or_else(|| {
+        let node = to.or_else(node_of_copy).or_else(only_node).ok_or_else(|| {
             Error::bad_argument(format!("cannot tell on which running node to restore volume {volume}: pass --node"))
         })?;
         Ok(Self { view, volume, copy, host: if names_replica { "" } else { host }, node })
     }
 
-    /// The snapshots of the volume and of its task's others. `query` has the user's choices.
+    /// Selects the snapshots of the volume and of the other volumes of its task. `query` has the user's choices.
     pub(super) fn select(
         &self,
         target: &str,
@@ -60,13 +60,14 @@ impl<'a> Replica<'a> {
         query: RestoreQuery<'_>,
     ) -> Result<Selection, Error> {
         let view = self.view;
-        let is_other =
+        let is_other_replica =
             |other: &&VolumeCopy| !other.slots.is_empty() && self.copy.is_some_and(|copy| copy.id != other.id);
-        let replicas = view.copies_of_volume(self.volume).filter(is_other).collect_vec();
+        let replicas = view.copies_of_volume(self.volume).filter(is_other_replica).collect_vec();
         let current = self.copy.and_then(|copy| view.data_identity(copy));
         let identities = replicas.iter().filter_map(|copy| view.data_identity(copy));
-        let mut others = identities.flat_map(|data| data.replaced_ids.iter().chain([&data.id])).cloned().collect_vec();
-        others.retain(|id| current.is_none_or(|data| data.id != *id));
+        let mut other_data_ids =
+            identities.flat_map(|data| data.replaced_ids.iter().chain([&data.id])).cloned().collect_vec();
+        other_data_ids.retain(|id| current.is_none_or(|data| data.id != *id));
         let series = self.copy.filter(|_| !replicas.is_empty() && self.host.is_empty()).map(VolumeCopy::series);
         let writer = backup_role(view).writer;
         let query = RestoreQuery {
@@ -74,7 +75,7 @@ impl<'a> Replica<'a> {
             host: self.host,
             current,
             current_host: self.copy.map_or("", |copy| &copy.hostname),
-            others: &others,
+            others: &other_data_ids,
             writer: writer.as_ref(),
             series: series.as_deref().unwrap_or_default(),
             damaged: damaged_snapshots(view, target),
@@ -91,13 +92,13 @@ impl<'a> Replica<'a> {
 
     /// Since the backup, a volume of the set may have been unmounted, or handed to another service.
     fn drop_foreign_volumes(&self, selection: &mut Selection) {
-        let home = self.copy.map_or(self.node.id.as_str(), |copy| &copy.node_id);
+        let owner_node = self.copy.map_or(self.node.id.as_str(), |copy| &copy.node_id);
         let is_used = |name: &str, node: &str| !self.view.volume_users(&[name.to_owned()], node).is_empty();
         let [at_home, at_destination] =
-            [home, &self.node.id].map(|node| self.view.connected_volumes(&[self.volume.to_owned()], node));
+            [owner_node, &self.node.id].map(|node| self.view.connected_volumes(&[self.volume.to_owned()], node));
         selection.entries.retain(|entry| {
             let name = volume_of(entry);
-            let belongs = (at_home.contains(&name) || !is_used(self.volume, home))
+            let belongs = (at_home.contains(&name) || !is_used(self.volume, owner_node))
                 && (at_destination.contains(&name) || !is_used(&name, &self.node.id));
             if !belongs {
                 selection.notes.push(format!(
@@ -195,7 +196,7 @@ pub(super) fn volume_of(entry: &CatalogEntry) -> String {
     Snapshot::parse(entry).volume().to_owned()
 }
 
-/// Whether a running node has the data that the store expects in all of these volumes.
+/// Whether the node is running and each of these volumes on it has the data that the store expects.
 pub(super) fn has_current_data(view: &View, volumes: &[String], node: &str) -> bool {
     let copies = volumes.iter().filter_map(|name| view.volume_copy(name, node)).collect_vec();
     view.node(node).is_some_and(|node| !node.is_down())

@@ -22,7 +22,7 @@ pub(super) fn maintains_repositories(view: &View) -> bool {
     !role.is_undecided && !role.writer.is_some_and(|writer| writer.is_drill)
 }
 
-/// Why the operation must not write to its repository.
+/// The reason why the operation must not write to its repository, if any.
 pub(super) fn write_refusal(view: &View, operation: &VolumeOperation) -> Option<String> {
     let is_prune = operation.purpose() == OperationPurpose::Prune;
     if !is_prune && !operation.is_backup() || maintains_repositories(view) {
@@ -44,11 +44,12 @@ pub(super) fn suspend_writes(view: &View) -> StoreAction {
     view.put_record(ROLE_KEY, BackupRole { original: writer.clone(), writer, is_undecided: true, is_recovered: false })
 }
 
-/// The change that makes a swarm a new writer when it is recovered from one manager, whose disk may be a copy. It keeps backing up.
+/// The change that gives a swarm a new writer ID when it is recovered from one manager, whose disk may be a clone. The swarm continues to
+/// run backups.
 pub(crate) fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
     let role = backup_role(view);
     let mut original = role.writer.filter(|_| maintains_repositories(view))?;
-    // One decision covers several recoveries.
+    // The operator's single decision covers several consecutive recoveries.
     if let Some(earlier) = role.original.filter(|_| role.is_recovered) {
         original.predecessors = earlier.predecessors.into_iter().chain([earlier.id]).collect();
     }

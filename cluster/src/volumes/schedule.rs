@@ -48,9 +48,11 @@ fn desired_runs(view: &View, services: &[&Service]) -> Vec<VolumeOperation> {
 
 fn backups_of_set(view: &View, set: &[&VolumeCopy], series: &str) -> Vec<VolumeOperation> {
     let mut base = for_set(set, VolumeOperation::with_purpose(Backup));
-    let unnamed = set.iter().filter(|copy| policies_of_copy(view, copy).is_empty()).map(|copy| &copy.name).join(", ");
-    if !unnamed.is_empty() {
-        base.note = format!("includes {unnamed} of the same task, which the service label {EXCLUDE} can leave out");
+    let without_policy =
+        set.iter().filter(|copy| policies_of_copy(view, copy).is_empty()).map(|copy| &copy.name).join(", ");
+    if !without_policy.is_empty() {
+        base.note =
+            format!("includes {without_policy} of the same task, which the service label {EXCLUDE} can leave out");
     }
     let backup = |(service, policy): (&Service, BackupPolicy)| VolumeOperation {
         backup: Some(policy),
@@ -90,8 +92,8 @@ pub(super) fn reconcile_schedules(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
-    let mut missing = desired_runs(history.view, services);
-    let mut unmatched = next_runs(history.view).collect_vec();
+    let mut missing_runs = desired_runs(history.view, services);
+    let mut unmatched_runs = next_runs(history.view).collect_vec();
     // A run keeps its time if its volumes have moved, or if its policy has changed in anything but the schedule.
     let matchers: [fn(&VolumeOperation, &VolumeOperation) -> bool; 3] = [
         |a, b| a.source == b.source && a.service == b.service && a.backup == b.backup,
@@ -99,18 +101,18 @@ pub(super) fn reconcile_schedules(
         |a, b| a.service == b.service && a.series == b.series,
     ];
     for matches in matchers {
-        unmatched.retain(|stored| {
-            let found =
-                missing.iter().position(|desired| matches(stored, desired) && has_same_schedule(stored, desired));
-            let Some(desired) = found.map(|index| missing.swap_remove(index)) else { return true };
+        unmatched_runs.retain(|stored| {
+            let match_index =
+                missing_runs.iter().position(|desired| matches(stored, desired) && has_same_schedule(stored, desired));
+            let Some(desired) = match_index.map(|index| missing_runs.swap_remove(index)) else { return true };
             let next = (!stored.is_running()).then(|| plan_run(history, desired, Some(stored), now_ns));
             decision.changes.extend(next.filter(|next| next != *stored).map(|next| vec![update(next)]));
             false
         });
     }
-    let obsolete = unmatched.into_iter().filter(|stored| !stored.is_running());
+    let obsolete = unmatched_runs.into_iter().filter(|stored| !stored.is_running());
     decision.changes.extend(obsolete.map(|stored| remove_operation(history.view, &stored.id)));
-    for desired in missing {
+    for desired in missing_runs {
         decision.push_action(create(VolumeOperation { id: ids(), ..plan_run(history, desired, None, now_ns) }));
     }
 }
@@ -137,7 +139,7 @@ pub(super) fn timetable(run: &VolumeOperation) -> (Timetable, String) {
     }
 }
 
-/// Gives a run its time. That of the `stored` one only ever moves closer.
+/// Sets a run's due time. The due time of the `stored` run is only ever moved earlier.
 fn plan_run(
     history: &History<'_>,
     mut run: VolumeOperation,
@@ -164,15 +166,15 @@ fn plan_run(
     }
 }
 
-/// When `next` has to make up for a failure, if there is one.
+/// The time at which `next` has to retry a failed run, if there was one.
 fn time_of_retry<'a>(history: &History<'a>, next: &'a VolumeOperation) -> Option<i64> {
     let failures = history.failures_before(next);
-    let last = failures.first()?;
+    let last_failure = failures.first()?;
     // The limit keeps a repository that loses every upload from causing backups and checks without a pause.
     let may_be_healed = next.purpose() == Check
         && failures.len() < RETRY_DELAYS.len()
-        && saved_backups(history.view, next.target()).any(|backup| backup.ended_ns > last.ended_ns);
-    // A retry that is due waits for its obstacle, and so starts as soon as that is gone.
-    let is_due = may_be_healed || is_lost(last) || find_obstacle(history.view, next).is_some();
-    Some(retry_time(last.ended_ns, if is_due { 0 } else { failures.len() }))
+        && saved_backups(history.view, next.target()).any(|backup| backup.ended_ns > last_failure.ended_ns);
+    // A retry that is due waits until its obstacle is gone, and so starts as early as possible.
+    let is_due = may_be_healed || is_lost(last_failure) || find_obstacle(history.view, next).is_some();
+    Some(retry_time(last_failure.ended_ns, if is_due { 0 } else { failures.len() }))
 }

@@ -12,7 +12,7 @@ use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDeta
 use crate::model::Service;
 use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
 
-/// Whether the managers and this node know data IDs and sets. A removed node is no obstacle.
+/// Whether the managers and this node support data IDs and backup sets. A removed node counts as supporting them.
 pub(super) fn supports_data_ids(view: &View, node: &str) -> bool {
     let description = view.node(node).and_then(|node| node.description.as_ref());
     schema_level(view) >= RECORDS_SINCE && description.is_none_or(|description| description.level >= RECORDS_SINCE)
@@ -26,14 +26,15 @@ fn names_copy(view: &View, (service, slot): ServiceSlot<'_>, source: &str, copy:
 
 /// The backup policies that name a copy, with their services.
 pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'a Service, &'a BackupPolicy)> {
-    let of_user = |user: ServiceSlot<'a>| {
+    let policies_of_user = |user: ServiceSlot<'a>| {
         let policies = user.0.spec.backups.iter().filter(move |policy| names_copy(view, user, &policy.volume, copy));
         policies.map(move |policy| (user.0, policy))
     };
-    view.recorded_users(copy).into_iter().flat_map(of_user).collect()
+    view.recorded_users(copy).into_iter().flat_map(policies_of_user).collect()
 }
 
-/// A volume that a label excludes, that no task writes to, or whose policies ask for no consistency, as for a dump.
+/// Whether a volume is backed up on its own. That is the case if a label excludes it, no task writes to it, or its policies request no
+/// consistency, as for a database dump.
 fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
     let (users, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
     let excludes = |user: &ServiceSlot<'_>| excluded_volumes(&user.0.spec).any(|it| names_copy(view, *user, it, copy));
@@ -78,13 +79,13 @@ pub(super) fn merged_policies<'a>(view: &'a View, set: &[&VolumeCopy]) -> Vec<(&
     let mut merged: Vec<(&Service, BackupPolicy)> = Vec::new();
     let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
     for (service, policy) in policies.sorted_by_key(|(_, policy)| !has_hooks(policy)) {
-        let partner = merged.iter_mut().find(|(runner, run)| {
+        let mergeable = merged.iter_mut().find(|(hook_service, run)| {
             (&run.target, &run.schedule, &run.time_zone) == (&policy.target, &policy.schedule, &policy.time_zone)
                 && (!has_hooks(policy)
-                    || (&runner.id, &run.pre_hook, &run.post_hook)
+                    || (&hook_service.id, &run.pre_hook, &run.post_hook)
                         == (&service.id, &policy.pre_hook, &policy.post_hook))
         });
-        let Some((_, run)) = partner else {
+        let Some((_, run)) = mergeable else {
             merged.push((service, policy.clone()));
             continue;
         };
@@ -127,15 +128,19 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
     let set = source_copies(view, operation);
     let users = set.iter().flat_map(|copy| view.recorded_users(copy));
     let slots: BTreeSet<String> = users.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
-    let is_other = |policy: &BackupPolicy| {
+    let is_other_policy = |policy: &BackupPolicy| {
         operation.is_recurring() && policy.target == operation.target() && Some(policy) != operation.backup.as_ref()
     };
-    // A user may replace any other volume, and the store learns that only later.
+    // Only guarded copies have an expected identity. A user may replace any other volume, and the store learns of that only later.
     let guarded = set.iter().filter(|copy| view.is_guarded(copy));
     OperationDetails {
         expected: guarded.filter_map(|copy| Some((copy.name.clone(), view.data_identity(copy)?.clone()))).collect(),
         slots: slots.into_iter().collect(),
-        other_policies: merged_policies(view, &set).into_iter().map(|(_, policy)| policy).filter(is_other).collect(),
+        other_policies: merged_policies(view, &set)
+            .into_iter()
+            .map(|(_, policy)| policy)
+            .filter(is_other_policy)
+            .collect(),
         ..OperationDetails::default()
     }
 }
@@ -143,8 +148,8 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
 /// Tells the user what a backup does differently on a node, or with a manager, of release 0.2.0.
 pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation) {
     let node = view.node_name(&backup.source).to_owned();
-    let is_part = |copy: &&VolumeCopy| unit_of_copy(view, copy).len() > backup.volumes.len();
-    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(is_part) {
+    let is_partly_covered = |copy: &&VolumeCopy| unit_of_copy(view, copy).len() > backup.volumes.len();
+    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(is_partly_covered) {
         backup.add_note(&format!("saved without the task's other volumes until {node} and all managers are upgraded"));
     }
     if expires_by_name(view, &backup.source) && backup.backup.as_ref().and_then(retention).is_some() {

@@ -28,7 +28,7 @@ pub(crate) const LEADER: &str = "";
 pub(crate) struct Job {
     pub operation_id: String,
     pub phase: VolumePhase,
-    /// With the ID of the node that executes each.
+    /// The steps, each with the ID of the node that executes it.
     pub steps: Vec<(String, VolumeAction)>,
 }
 
@@ -39,7 +39,7 @@ impl Job {
         pending_jobs(operation).contains(self).then_some(operation)
     }
 
-    /// The change that shows users why the job is being repeated, unless they see that already.
+    /// The store change that shows users why the job is being retried. `None` if that reason is already stored.
     pub(crate) fn record_retry(&self, view: &View, error: &str) -> Option<StoreAction> {
         let stored = self.operation(view)?;
         let mut operation = stored.clone();
@@ -78,7 +78,7 @@ impl Job {
         operation.add_note(&result.note);
         if operation.has_ended() {
             self.remove_cleanup_note(&mut operation);
-            operation.cleanup_nodes.retain(|node| self.steps.iter().all(|(done, _)| done != node));
+            operation.cleanup_nodes.retain(|node| self.steps.iter().all(|(step_node, _)| step_node != node));
             return vec![update(operation)];
         }
         let details = details_with_result(view, &operation, result);
@@ -89,8 +89,9 @@ impl Job {
         if result.error.is_empty() {
             (operation.is_phase_done, operation.bytes) = (true, operation.bytes.max(bytes));
             operation.error.clear();
-            let named = result.snapshots.iter().find_or_first(|snapshot| snapshot.volume == operation.snapshot_volume);
-            if let Some(snapshot) = named.filter(|_| operation.purpose() != Check) {
+            let main_snapshot =
+                result.snapshots.iter().find_or_first(|snapshot| snapshot.volume == operation.snapshot_volume);
+            if let Some(snapshot) = main_snapshot.filter(|_| operation.purpose() != Check) {
                 operation.snapshot_id.clone_from(&snapshot.id);
             }
             if operation.purpose() == Backup && schema_level(view) >= RECORDS_SINCE {
@@ -131,29 +132,33 @@ pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) ->
 pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
     use VolumeAction as Action;
     use VolumePhase::{Copying, Finalizing, Uploading};
-    let job = |steps: &[(&str, Action)]| Job {
+    let new_job = |steps: &[(&str, Action)]| Job {
         operation_id: operation.id.clone(),
         phase: operation.phase(),
         steps: steps.iter().map(|(node, action)| ((*node).to_owned(), *action)).collect(),
     };
     if operation.has_ended() {
-        return operation.cleanup_nodes.iter().map(|node| job(&[(node, cleanup_action(operation, node))])).collect();
+        return operation
+            .cleanup_nodes
+            .iter()
+            .map(|node| new_job(&[(node, cleanup_action(operation, node))]))
+            .collect();
     }
     let (from, to) = (operation.source.as_str(), operation.destination.as_str());
     vec![match (operation.purpose(), operation.phase()) {
         _ if operation.is_phase_done => return Vec::new(),
-        (Move, Copying) => job(&[(from, Action::Offer), (to, Action::Receive)]),
+        (Move, Copying) => new_job(&[(from, Action::Offer), (to, Action::Receive)]),
         (Move, Finalizing) => {
-            job(&[(from, Action::Lock), (from, Action::Offer), (to, Action::Receive), (to, Action::Install)])
+            new_job(&[(from, Action::Lock), (from, Action::Offer), (to, Action::Receive), (to, Action::Install)])
         }
-        (Restore, Copying) => job(&[(to, Action::Download)]),
-        (Restore, Finalizing) => job(&[(to, Action::Install)]),
-        (Backup, Copying | Finalizing) => job(&[(from, Action::Stage)]),
-        (Backup, Uploading) => job(&[(from, Action::BackUp)]),
-        (SwarmBackup, Uploading) => job(&[(LEADER, Action::BackUpSwarm)]),
-        (Prune, Uploading) => job(&[(LEADER, Action::Prune)]),
-        (Check, Uploading) => job(&[(LEADER, Action::Check)]),
-        (Verify, Uploading) => job(&[(from, Action::Verify)]),
+        (Restore, Copying) => new_job(&[(to, Action::Download)]),
+        (Restore, Finalizing) => new_job(&[(to, Action::Install)]),
+        (Backup, Copying | Finalizing) => new_job(&[(from, Action::Stage)]),
+        (Backup, Uploading) => new_job(&[(from, Action::BackUp)]),
+        (SwarmBackup, Uploading) => new_job(&[(LEADER, Action::BackUpSwarm)]),
+        (Prune, Uploading) => new_job(&[(LEADER, Action::Prune)]),
+        (Check, Uploading) => new_job(&[(LEADER, Action::Check)]),
+        (Verify, Uploading) => new_job(&[(from, Action::Verify)]),
         _ => return Vec::new(),
     }]
 }
@@ -224,16 +229,16 @@ fn current_data(blob: &Blob) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn repository_access(view: &View, target: &BackupTarget) -> Result<RepositoryAccess, Error> {
-    let secret = |name: &str| {
+    let read_secret = |name: &str| {
         crate::model::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
         let data =
             view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret).and_then(|blob| current_data(blob));
-        // The name is left out: a user may have passed the password itself.
+        // The error omits the secret's name, because a user may have passed the password itself as the name.
         data.ok_or_else(|| {
             Error::bad_argument("secret not found: --password and --credentials take names from `skep secret ls`")
         })
     };
     let credentials =
-        if target.credentials_secret.is_empty() { Vec::new() } else { secret(&target.credentials_secret)? };
-    Ok(RepositoryAccess { url: target.url.clone(), password: secret(&target.password_secret)?, credentials })
+        if target.credentials_secret.is_empty() { Vec::new() } else { read_secret(&target.credentials_secret)? };
+    Ok(RepositoryAccess { url: target.url.clone(), password: read_secret(&target.password_secret)?, credentials })
 }

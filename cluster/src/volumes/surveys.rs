@@ -16,12 +16,12 @@ pub(super) struct SurveyPlanner {
     /// The tasks of `jobs` that have started, and so have created their volumes.
     started: BTreeSet<TaskId>,
     period: u64,
-    /// The nodes whose survey is up to date, with the time since which they were ready then.
+    /// The nodes whose survey is up to date, each with its ready-since time at that survey.
     surveyed: BTreeMap<String, i64>,
 }
 
 impl SurveyPlanner {
-    /// Makes the surveys due that the changes in the store, or a new period, call for.
+    /// Marks surveys as due when the store has changed in a relevant way or a new period has started.
     pub(super) fn refresh(&mut self, view: &View, period: u64) {
         let has_volumes = |job: &Service| task_specs(job).any(|spec| spec.data_mounts().next().is_some());
         let jobs = view.services().values().filter(|it| it.spec.mode.is_job() && !it.pending_delete && has_volumes(it));
@@ -74,7 +74,7 @@ fn volumes_of_job(view: &View, job: &Service, node: &Node) -> Vec<String> {
     task_specs(job).flat_map(TaskSpec::data_mounts).flat_map(|mount| names(&mount.source)).collect()
 }
 
-/// The unit that records a node's volume as superseded, if it is an unknown, older state of data that is intact on another node.
+/// The actions that record a node's volume as superseded, if it is an unknown, older copy of data that is intact on another node.
 pub(super) fn record_returned_copy(
     view: &View,
     node_id: &str,

@@ -39,7 +39,7 @@ pub(super) fn stop_tasks(
     now_ns: i64,
     ids: IdSource<'_>,
 ) -> Vec<Vec<StoreAction>> {
-    // First, or a replacement could start on any other node.
+    // Pin the slots first, or a replacement task could start on any other node.
     let nodes = operation.nodes().filter(|node| view.node(node).is_some() && view.find_rejoined_node(node).is_none());
     let users = |node| view.volume_users(&operation.volumes, node).into_iter().map(move |user| (user, node));
     let pins = pin_slots(nodes.flat_map(users));
@@ -78,16 +78,16 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
     let mut edits = CopyEdits::new(view);
     for name in &names {
         actions.extend(data::record_switch(view, operation, name));
-        let old = view.volume_copy(name, &operation.source);
-        let new = edits.on_node(name, destination);
-        new.slots.extend(old.iter().flat_map(|old| &old.slots).cloned());
-        // The slot waits for those of its volumes that a restore does not bring.
-        new.is_unconfirmed = !operation.volumes.contains(name);
-        match old {
-            Some(old) if operation.kind() == VolumeOperationKind::Move => {
-                actions.push(remove(ObjectKind::VolumeCopy, &old.id))
+        let source_copy = view.volume_copy(name, &operation.source);
+        let destination_copy = edits.on_node(name, destination);
+        destination_copy.slots.extend(source_copy.iter().flat_map(|source_copy| &source_copy.slots).cloned());
+        // The slot waits for any of its volumes that the restore does not include.
+        destination_copy.is_unconfirmed = !operation.volumes.contains(name);
+        match source_copy {
+            Some(source_copy) if operation.kind() == VolumeOperationKind::Move => {
+                actions.push(remove(ObjectKind::VolumeCopy, &source_copy.id))
             }
-            Some(old) => edits.existing(old).slots.clear(),
+            Some(source_copy) => edits.existing(source_copy).slots.clear(),
             None => {}
         }
     }
@@ -95,7 +95,7 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
     actions
 }
 
-/// What the tasks on the destination of a move say about its data.
+/// Whether the tasks on the destination of a move show that the moved data works.
 pub(super) enum Verdict {
     /// The tasks are running, and will have outlasted their monitor period at this time.
     ProvedAt(i64),

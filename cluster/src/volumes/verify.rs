@@ -52,8 +52,8 @@ pub(crate) fn plan_verification(
     }
     operation.volumes.iter().try_for_each(|name| valid_name(name).map(drop))?;
     check_operation(replica.view, &operation)?;
-    let home = replica.copy.map_or(&operation.source, |copy| &copy.node_id);
-    let details = build_details((service, slot), home, command, &selection.entries);
+    let owner_node = replica.copy.map_or(&operation.source, |copy| &copy.node_id);
+    let details = build_details((service, slot), owner_node, command, &selection.entries);
     Ok((operation, details))
 }
 
@@ -63,11 +63,13 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
     let is_named = |(service, _): &ServiceSlot<'_>| name.is_empty() || service.name() == name || service.id == name;
     let mut users = replica.copy.iter().flat_map(|copy| view.recorded_users(copy)).filter(is_named).collect_vec();
     if users.is_empty() {
-        let mounts = |service: &&Service| {
+        let mounts_volume = |service: &&Service| {
             !service.pending_delete
                 && service.sample_task(1).volume_names(Some(replica.node)).iter().any(|it| it == volume)
         };
-        users.extend(view.services().values().map(AsRef::as_ref).filter(mounts).map(|it| (it, 1)).filter(is_named));
+        users.extend(
+            view.services().values().map(AsRef::as_ref).filter(mounts_volume).map(|it| (it, 1)).filter(is_named),
+        );
     }
     users.dedup_by_key(|(service, _)| service.id.clone());
     match users[..] {
@@ -89,7 +91,7 @@ fn build_details(
     command: Vec<String>,
     set: &[CatalogEntry],
 ) -> OperationDetails {
-    let item = |entry: &CatalogEntry| RestoreItem {
+    let to_item = |entry: &CatalogEntry| RestoreItem {
         volume: volume_of(entry),
         snapshot: Some(entry.clone()),
         is_fork: true,
@@ -100,7 +102,7 @@ fn build_details(
         (!id.is_empty()).then(|| (volume_of(entry), DataIdentity { id, ..DataIdentity::default() }))
     };
     OperationDetails {
-        items: set.iter().map(item).collect(),
+        items: set.iter().map(to_item).collect(),
         expected: set.iter().filter_map(data).collect(),
         slots: vec![format!("{}.{slot}", service.name())],
         slot_node: home.to_owned(),
@@ -111,7 +113,7 @@ fn build_details(
 
 /// The verifications of a set that its services' labels ask for, one for each target, without IDs or times.
 pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<VolumeOperation> {
-    let verification = |(service, policy): (&Service, &BackupPolicy)| {
+    let to_verification = |(service, policy): (&Service, &BackupPolicy)| {
         let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
         (schema_level(view) >= RECORDS_SINCE && !schedule.is_empty() && !command.is_empty()).then(|| VolumeOperation {
             backup: Some(BackupPolicy {
@@ -126,7 +128,7 @@ pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<V
         })
     };
     let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
-    policies.unique_by(|&(service, policy)| (service.name(), &policy.target)).filter_map(verification).collect()
+    policies.unique_by(|&(service, policy)| (service.name(), &policy.target)).filter_map(to_verification).collect()
 }
 
 /// The details of a scheduled verification that starts now. It tests the backup that users see as the last good one, if there is any.
@@ -141,19 +143,22 @@ pub(super) fn scheduled_details<'a>(history: &History<'a>, run: &'a VolumeOperat
     (!saved.is_empty() && !command.is_empty()).then(|| build_details(user, &run.source, command, saved))
 }
 
-/// Whether `run` is a user's verification that has passed after `failure`, but on an older backup, or without the service's command when
-/// that is what failed.
+/// Whether `run`, a manual verification that passed after `failure`, leaves that failure unresolved. It does if it tested an older backup,
+/// or omitted the service's command when that command had failed.
 pub(super) fn leaves_failure_open(view: &View, run: &VolumeOperation, failure: &VolumeOperation) -> bool {
     if run.is_recurring() || run.phase() != VolumePhase::Complete || run.ended_ns < failure.ended_ns {
         return false;
     }
-    let [Some(passed), Some(failed)] = [run, failure].map(|it| view.record::<OperationDetails>(&it.id)) else {
+    let [Some(passed_details), Some(failed_details)] = [run, failure].map(|it| view.record::<OperationDetails>(&it.id))
+    else {
         return false;
     };
     let mut commands = view.services_named(&failure.service).map(|service| VerifySettings::of(&service.spec).command);
-    let required = commands.find(|it| !it.is_empty() && (failure.is_recurring() || *it == failed.command));
-    let [passed_set, failed_set] = [passed, failed].map(|it| it.items.iter().filter_map(|item| item.snapshot.as_ref()));
-    required.is_some_and(|command| command != passed.command)
+    let required_command =
+        commands.find(|it| !it.is_empty() && (failure.is_recurring() || *it == failed_details.command));
+    let [passed_set, failed_set] =
+        [passed_details, failed_details].map(|it| it.items.iter().filter_map(|item| item.snapshot.as_ref()));
+    required_command.is_some_and(|command| command != passed_details.command)
         || passed_set.cartesian_product(failed_set).any(|(entry, other)| is_older(entry, other))
 }
 

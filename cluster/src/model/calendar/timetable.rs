@@ -8,12 +8,12 @@ use skep_common::duration::SECOND_NS;
 use super::{Calendar, CalendarError};
 use crate::model::Schedule;
 
-/// The longest that a stored time is trusted without another look at the clock.
+/// The longest interval for which a stored due time is trusted before the clock is read again.
 pub(crate) const RECHECK_NS: i64 = 60 * SECOND_NS;
 /// The pause after the first, second and each further failure in a row, in seconds.
 pub(crate) const RETRY_DELAYS: [i64; 5] = [30, 120, 480, 1920, 7200];
 
-/// The times at which something runs.
+/// The schedule of a recurring job.
 #[derive(Debug)]
 pub(crate) enum Timetable {
     Cron(Box<Calendar>),
@@ -26,7 +26,7 @@ impl Timetable {
         Ok(Self::Cron(Box::new(Calendar::new(schedule)?)))
     }
 
-    /// `i64::MAX` if there is none.
+    /// The time of the next run after `time_ns`; `i64::MAX` if there is none.
     pub(crate) fn next_run_after(&self, time_ns: i64) -> i64 {
         match self {
             Self::Cron(calendar) => calendar.next_run_after(time_ns).unwrap_or(i64::MAX),

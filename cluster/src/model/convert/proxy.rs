@@ -30,8 +30,8 @@ pub(super) fn decode_entry(proto: &ProxyEntry) -> Option<Entry> {
     }))
 }
 
-/// A route that cannot be decoded keeps the conditions that can, and refuses its requests. Otherwise a less specific
-/// route would serve them without this one's restrictions.
+/// Decodes a route. If that fails, returns a route that has the decodable match conditions and rejects all its requests. Otherwise a less
+/// specific route would serve them without this route's restrictions.
 fn decode_route(value: &Value) -> Route {
     fn or_default<'a, T: Deserialize<'a> + Default>(value: &'a Value) -> T {
         T::deserialize(value).unwrap_or_default()

@@ -10,8 +10,8 @@ fn non_empty(text: String) -> Option<String> {
 
 /// Returns `None` if a dimension is 0 (unset on the wire) or too large for a terminal.
 fn terminal_size(rows: u32, columns: u32) -> Option<(u16, u16)> {
-    let side = |length| u16::try_from(length).ok().filter(|length| *length > 0);
-    Some((side(rows)?, side(columns)?))
+    let to_dimension = |length| u16::try_from(length).ok().filter(|length| *length > 0);
+    Some((to_dimension(rows)?, to_dimension(columns)?))
 }
 
 impl From<TunnelProgram> for api::TunnelProgram {

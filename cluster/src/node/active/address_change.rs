@@ -36,22 +36,22 @@ impl ActiveNode {
     /// The current addresses of this node and of its peers.
     pub(in crate::node) fn member_addresses(&self) -> Option<MemberAddresses> {
         let state = self.state().clone();
-        let parse = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
+        let parse_ip = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
         let managers = self.managers.known_managers();
-        let mut peers: BTreeSet<IpAddr> = managers.iter().filter_map(|manager| parse(&manager.addr)).collect();
+        let mut peers: BTreeSet<IpAddr> = managers.iter().filter_map(|manager| parse_ip(&manager.addr)).collect();
         let manager = self.manager.borrow().clone();
         if let Some(manager) = manager {
             for node in manager.raft().view().nodes().values() {
-                peers.extend([node.data_path_addr.as_str(), &node.status.addr].into_iter().filter_map(parse));
+                peers.extend([node.data_path_addr.as_str(), &node.status.addr].into_iter().filter_map(parse_ip));
             }
         }
-        let (advertised, data_path) = (parse(&state.advertise_addr)?, parse(&state.data_path_addr)?);
+        let (advertised, data_path) = (parse_ip(&state.advertise_addr)?, parse_ip(&state.data_path_addr)?);
         peers.retain(|peer| ![advertised, data_path].contains(peer));
         let listen: SocketAddr = state.listen_addr.parse().ok()?;
-        let local = |ip, was_local| if was_local { ip } else { address_behind_nat(ip, listen.ip()) };
-        let manager = SocketAddr::new(local(advertised, state.own.advertise), listen.port());
+        let to_local_address = |ip, was_local| if was_local { ip } else { address_behind_nat(ip, listen.ip()) };
+        let manager = SocketAddr::new(to_local_address(advertised, state.own.advertise), listen.port());
         Some(MemberAddresses {
-            data_path: local(data_path, state.own.data_path),
+            data_path: to_local_address(data_path, state.own.data_path),
             manager: (self.role() == NodeRole::Manager).then_some(manager),
             node_port: NODE_PORT,
             peers,
@@ -72,13 +72,19 @@ impl ActiveNode {
     }
 
     async fn run_address_announcements(&self) {
-        let (mut notified, mut before, mut pause) = (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
+        let (mut notified, mut previously_disconnected, mut pause) =
+            (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
         loop {
-            let missed = self.disconnected_nodes(&notified);
-            pause = if !missed.is_empty() && missed == before { (pause * 2).min(PAUSE_MAX_MS) } else { PAUSE_MS };
-            let calls = stream::iter(missed.clone()).map(|(node, at)| self.announce_address_to(node, at));
+            let disconnected = self.disconnected_nodes(&notified);
+            pause = if !disconnected.is_empty() && disconnected == previously_disconnected {
+                (pause * 2).min(PAUSE_MAX_MS)
+            } else {
+                PAUSE_MS
+            };
+            let calls =
+                stream::iter(disconnected.clone()).map(|(node, address)| self.announce_address_to(node, address));
             notified.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
-            before = missed;
+            previously_disconnected = disconnected;
             self.clock().sleep(self.config.timing.scaled_millis(pause)).await;
         }
     }
@@ -86,18 +92,18 @@ impl ActiveNode {
     /// The nodes that have no session and are not in `notified`, with their last known addresses.
     fn disconnected_nodes(&self, notified: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
         let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
-        let is_missed = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
-        let nodes = view.nodes().values().filter(|node| is_missed(node) && !notified.contains(&node.id));
+        let is_disconnected = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
+        let nodes = view.nodes().values().filter(|node| is_disconnected(node) && !notified.contains(&node.id));
         nodes
             .filter_map(|node| Some((node.id.clone(), SocketAddr::new(node.data_path()?.parse().ok()?, NODE_PORT))))
             .collect()
     }
 
-    /// Returns the node if it now knows the address.
-    async fn announce_address_to(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
+    /// Sends this manager's address to a node. Returns the node's ID if the node now knows the address.
+    async fn announce_address_to(&self, node: NodeId, address: SocketAddr) -> Option<NodeId> {
         let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
         let call = async {
-            let channel = transport::channel_to_node(at, &node, &self.tls, timing)
+            let channel = transport::channel_to_node(address, &node, &self.tls, timing)
                 .await
                 .map_err(|error| format_error_chain(&error))?;
             MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::describe_status(&status))
@@ -110,7 +116,7 @@ impl ActiveNode {
         {
             Ok(_) => Some(node),
             Err(reason) => {
-                tracing::debug!(node.id = %node, addr = %at, reason, "cannot announce this manager's address to the node");
+                tracing::debug!(node.id = %node, addr = %address, reason, "cannot announce this manager's address to the node");
                 None
             }
         }
@@ -129,7 +135,9 @@ impl Moves for ActiveNode {
         if managers != current {
             tracing::info!(addr, "a manager has a new address");
             // Update the last session message too, because it is applied repeatedly.
-            self.session.send_modify(|last| last.iter_mut().for_each(|last| last.managers.clone_from(&managers)));
+            self.session.send_modify(|last_message| {
+                last_message.iter_mut().for_each(|last_message| last_message.managers.clone_from(&managers))
+            });
             self.update_managers(managers).map_err(|error| Status::unavailable(format_error_chain(&error)))?;
         }
         Ok(Response::new(TellAddressResponse {}))
@@ -144,10 +152,11 @@ fn with_updated_manager_address(
 ) -> Result<Vec<ManagerPeer>, Status> {
     let id = caller.filter(|caller| caller.role == NodeRole::Manager).map(|caller| caller.node_id.as_str());
     let mut managers = current.to_vec();
-    let moved = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
-    let moved = moved.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;
+    let moved_manager = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
+    let moved_manager =
+        moved_manager.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;
     transport::parse_address(addr, crate::DEFAULT_PORT).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    addr.clone_into(&mut moved.addr);
+    addr.clone_into(&mut moved_manager.addr);
     Ok(managers)
 }
 

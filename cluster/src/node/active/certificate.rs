@@ -20,10 +20,10 @@ impl ActiveNode {
     pub(super) async fn run_certificate_renewal(self: Arc<Self>) {
         let mut credentials = self.tls.watch_credentials();
         // Set if a renewal was requested while no manager could respond.
-        let mut at_once = false;
+        let mut renew_now = false;
         loop {
             credentials.borrow_and_update();
-            let (valid_from, due) = match self
+            let (valid_from, renew_at) = match self
                 .files
                 .read_node_certificate_pem()
                 .map_err(|e| e.to_string())
@@ -39,16 +39,16 @@ impl ActiveNode {
                     (self.clock().now(), self.clock().now() + self.config.timing.scaled_millis(60_000))
                 }
             };
-            let due = if at_once { UNIX_EPOCH } else { due };
+            let renew_at = if renew_now { UNIX_EPOCH } else { renew_at };
             // Cancel safe: all arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = credentials.changed() => if changed.is_err() { return } else { continue },
-                () = self.fresh_certificate.notified() => at_once = true,
-                () = self.clock().sleep_until(due) => {}
+                () = self.fresh_certificate.notified() => renew_now = true,
+                () = self.clock().sleep_until(renew_at) => {}
                 () = self.wait_until_clock_is_before(valid_from) => {}
             }
-            let renewed = match self.self_issue_certificate_if_invalid().await {
+            let renewal_result = match self.self_issue_certificate_if_invalid().await {
                 Ok(true) => {
                     self.publish_trust_status();
                     continue;
@@ -56,9 +56,9 @@ impl ActiveNode {
                 Ok(false) => self.renew_certificate().await,
                 Err(error) => Err(error),
             };
-            at_once &= renewed.is_err();
+            renew_now &= renewal_result.is_err();
             self.publish_trust_status();
-            if let Err(error) = renewed {
+            if let Err(error) = renewal_result {
                 tracing::warn!(error = %format_error_chain(&error), "cannot renew the node's certificate yet");
                 // Cancel safe: both arms only wait.
                 tokio::select! {
@@ -69,7 +69,8 @@ impl ActiveNode {
         }
     }
 
-    /// A certificate that was signed while the clock was ahead becomes invalid when the clock is corrected.
+    /// Waits until the clock is set back to before `time`. A certificate that was signed while the clock was ahead becomes invalid when the
+    /// clock is corrected.
     async fn wait_until_clock_is_before(&self, time: SystemTime) {
         loop {
             self.clock().sleep(self.config.timing.scaled_millis(RECHECK_MS)).await;
@@ -158,13 +159,13 @@ impl ActiveNode {
     }
 
     fn read_trust_status(&self) -> NodeAuthority {
-        let read = || {
+        let read_status = || {
             Ok::<_, NodeError>(ca::node_trust_status(
                 &self.files.read_root_ca_pem()?,
                 &self.files.read_node_certificate_pem()?,
             )?)
         };
-        read().unwrap_or_else(|error| {
+        read_status().unwrap_or_else(|error| {
             tracing::error!(error = format_error_chain(&error), "the node's certificates cannot be read");
             NodeAuthority::default()
         })
@@ -176,13 +177,15 @@ impl ActiveNode {
     }
 
     fn reload_credentials(&self) -> Result<(), NodeError> {
-        let loaded = self.files.load_tls_credentials(&self.config.surroundings.clock);
-        self.tls.replace_credentials(loaded.inspect_err(|_| self.has_stale_credentials.store(true, Ordering::SeqCst))?);
+        let load_result = self.files.load_tls_credentials(&self.config.surroundings.clock);
+        self.tls.replace_credentials(
+            load_result.inspect_err(|_| self.has_stale_credentials.store(true, Ordering::SeqCst))?,
+        );
         self.peers.drop_all_connections();
         Ok(())
     }
 
-    /// Loads certificates that were saved but could not be read back. Their files look current, so nothing else would.
+    /// Loads certificates that were saved but could not be read back. Their files look current, so nothing else would reload them.
     pub(super) fn reload_stale_credentials(&self) -> Result<(), NodeError> {
         if self.has_stale_credentials.swap(false, Ordering::SeqCst) {
             self.reload_credentials()?;

@@ -22,7 +22,7 @@ use crate::transport::{Caller, ConnectionKind};
 
 /// How many nodes besides the leader are probed, so that a join costs the same in a large swarm.
 const SAMPLE_SIZE: usize = 8;
-/// A datagram may be lost.
+/// How many copies of the marker datagram are sent, because a datagram may be lost.
 const MARKER_COPIES: usize = 3;
 
 #[tonic::async_trait]
@@ -55,10 +55,10 @@ pub(in crate::node) struct LeaderProbe {
 }
 
 impl LeaderProbe {
-    pub(in crate::node) fn server(raft: &Arc<RaftNode>, parts: &ManagerDeps) -> ConnectivityServer<Self> {
-        let clock = parts.env.clock.clone();
-        let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock };
-        ConnectivityServer::new(Self { raft: raft.clone(), dialer, leader_id: parts.state.node_id.clone() })
+    pub(in crate::node) fn server(raft: &Arc<RaftNode>, deps: &ManagerDeps) -> ConnectivityServer<Self> {
+        let clock = deps.env.clock.clone();
+        let dialer = NodeDialer { tls: deps.tls.clone(), timing: deps.timing, clock };
+        ConnectivityServer::new(Self { raft: raft.clone(), dialer, leader_id: deps.state.node_id.clone() })
     }
 
     fn is_reachable_voter(&self, node: &Node) -> bool {
@@ -71,13 +71,13 @@ impl LeaderProbe {
         let ingress = view.networks().values().find(|network| network.spec.ingress && !network.pending_delete);
         let failure = ingress.and_then(|network| node.network_report.as_ref()?.failures.get(network.id.as_str()));
         let port = view.cluster().map(|cluster| cluster.data_path_port).filter(|port| *port != 0);
-        let others = view.nodes().values().filter(|other| other.id != node.id && other.id != self.leader_id);
+        let other_nodes = view.nodes().values().filter(|other| other.id != node.id && other.id != self.leader_id);
         // A host that has rejoined may still be listed as ready under its former ID.
-        let ready =
-            others.filter(|other| other.status.state == NodeState::Ready && other.data_path() != node.data_path());
+        let ready_nodes =
+            other_nodes.filter(|other| other.status.state == NodeState::Ready && other.data_path() != node.data_path());
         ProbeCallerResponse {
             leader: view.node(&self.leader_id).filter(|leader| leader.id != node.id).map(to_probed),
-            others: ready.take(SAMPLE_SIZE).map(|other| to_probed(other)).collect(),
+            others: ready_nodes.take(SAMPLE_SIZE).map(|other| to_probed(other)).collect(),
             data_path_port: port.unwrap_or(DATA_PATH_PORT_DEFAULT),
             has_ingress_network: ingress.is_some(),
             ingress_error: failure.cloned().unwrap_or_default(),
@@ -104,7 +104,7 @@ impl Connectivity for LeaderProbe {
             view.node(&caller.node_id).ok_or_else(|| Status::not_found("the caller is not a node of this swarm"))?;
         let (mut response, mut probed) = (self.describe(&view, node), to_probed(node));
         if let Some(leader) = response.leader.as_ref().filter(|_| marker != 0) {
-            // The caller reports a marker that could not be sent as one that did not arrive.
+            // Ignore a send failure. The calling node then reports that the marker datagram did not arrive.
             send_marker(marker, &leader.data_path_addr, &probed.data_path_addr, response.data_path_port);
         }
         if response.leader.is_some() {
@@ -126,8 +126,8 @@ fn to_probed(node: &Node) -> ProbedNode {
 }
 
 async fn probe_node_port(dialer: &NodeDialer, node: &mut ProbedNode, timeout_ms: u32) {
-    let connecting = dialer.connect(&node.id, &node.data_path_addr);
-    let result = dialer.clock.timeout(Duration::from_millis(timeout_ms.into()), connecting).await;
+    let connect_attempt = dialer.connect(&node.id, &node.data_path_addr);
+    let result = dialer.clock.timeout(Duration::from_millis(timeout_ms.into()), connect_attempt).await;
     node.node_port_error = match result {
         Ok(Ok(_)) => String::new(),
         Ok(Err(status)) => status.message().to_owned(),
@@ -135,7 +135,8 @@ async fn probe_node_port(dialer: &NodeDialer, node: &mut ProbedNode, timeout_ms:
     };
 }
 
-/// Sends from the tunnel's source address, unless that belongs to a NAT router. Eight bytes cannot carry a VXLAN frame.
+/// Sends the marker datagram from the tunnel's source address, unless that address belongs to a NAT router. The marker's eight bytes are
+/// too short to carry a VXLAN frame.
 fn send_marker(marker: u64, from: &str, to: &str, port: u32) -> Option<()> {
     let (from, to) = (from.parse::<Ipv4Addr>().ok()?, (to.parse::<Ipv4Addr>().ok()?, u16::try_from(port).ok()?));
     let socket = UdpSocket::bind((from, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).ok()?;

@@ -70,7 +70,7 @@ fn register_series<'a, const N: usize>(
     registry.register(name, help, family);
 }
 
-/// The encoder writes values as they are, and the format knows only these escapes.
+/// Escapes a Prometheus label value. The encoder does not escape values itself, and the text format has only these escape sequences.
 fn escape_label(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
@@ -91,8 +91,8 @@ fn register_problem_metrics(view: &View, evaluation: &Evaluation, registry: &mut
     });
     register_series(registry, ("skep_problem", "A problem that skep status lists"), problems);
     register_gauge(registry, ("skep_problems", "Number of skep_problem series"), evaluation.problems.len() as u64);
-    let unchecked = ("skep_status_incomplete", "Whether the leader could not check everything");
-    register_gauge(registry, unchecked, (!evaluation.unchecked.is_empty()).into());
+    let incomplete_metric = ("skep_status_incomplete", "Whether the leader could not check everything");
+    register_gauge(registry, incomplete_metric, (!evaluation.unchecked.is_empty()).into());
     let states = evaluation.services.iter().filter_map(|(id, summary)| {
         Some(([("service", view.services().get(id)?.name()), ("state", summary.state.name())], 1))
     });
@@ -107,8 +107,9 @@ fn register_disk_metrics(view: &View, reports: &NodeReports, registry: &mut Regi
     let reports = reports.snapshot();
     let mut register = |metric, value: fn(&FilesystemUsage) -> u64| {
         let disks = reports.iter().flat_map(|(id, report)| {
-            let measured = report.health.iter().flat_map(|health| &health.disks).filter(|disk| disk.error.is_empty());
-            measured.map(move |disk| {
+            let measured_disks =
+                report.health.iter().flat_map(|health| &health.disks).filter(|disk| disk.error.is_empty());
+            measured_disks.map(move |disk| {
                 let labels = [("host", view.node_name(id)), ("id", id.as_str()), ("path", disk.path.as_str())];
                 (labels, i64::try_from(value(disk)).unwrap_or(i64::MAX))
             })
@@ -131,10 +132,10 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
         let mut counts = count_service_tasks(view, service);
         if service.spec.mode.is_job() {
             // A job that has ended, or waits for its next run, should run nothing.
-            let active =
+            let active_tasks =
                 || view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
-            counts.desired = active().count() as u64;
-            counts.running = active().filter(|task| task.is_running_as_desired()).count() as u64;
+            counts.desired = active_tasks().count() as u64;
+            counts.running = active_tasks().filter(|task| task.is_running_as_desired()).count() as u64;
         }
         running.push((service.name().to_owned(), counts.running));
         desired.push((service.name().to_owned(), counts.desired));
@@ -152,7 +153,7 @@ fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
         let labels = [("volume", health.volume), ("series", health.series), ("target", health.target), ("data", data)]
             .map(|(name, value)| (name, escape_label(&value)));
         let age_seconds = now_ns.saturating_sub(health.last_good_ns) / SECOND_NS;
-        // A date in the future says nothing about the age.
+        // A backup that is dated in the future has an unknown age, so it counts as failed.
         failed.get_or_create(&labels).set((!health.problem.is_empty() || age_seconds < 0).into());
         if health.last_good_ns != 0 && age_seconds >= 0 {
             age.get_or_create(&labels).set(age_seconds);

@@ -16,7 +16,7 @@ impl ActiveNode {
             return None;
         }
         let state = self.state().clone();
-        let local = ManagerPeer { node_id: state.node_id, addr: state.advertise_addr };
+        let local_manager = ManagerPeer { node_id: state.node_id, addr: state.advertise_addr };
         let raft = self.manager.borrow().as_ref().map(|manager| manager.raft().clone());
         let (position, managers) = match &raft {
             Some(raft) => {
@@ -28,22 +28,22 @@ impl ActiveNode {
                 self.managers.known_managers(),
             ),
         };
-        let others = managers.into_iter().filter(|manager| manager.node_id != local.node_id);
-        let queries = others.map(|manager| async move {
+        let other_managers = managers.into_iter().filter(|manager| manager.node_id != local_manager.node_id);
+        let queries = other_managers.map(|manager| async move {
             let position = self.query_raft_log_position(&manager.addr).await;
             to_manager_position(manager, position)
         });
-        let others = join_all(queries).await;
-        let mut all = vec![to_manager_position(local, position)];
-        all.extend(others);
+        let other_managers = join_all(queries).await;
+        let mut positions = vec![to_manager_position(local_manager, position)];
+        positions.extend(other_managers);
         // A manager that restarted without a quorum has applied nothing since its snapshot.
         if let Some(view) = raft.map(|raft| raft.uncommitted_view()) {
-            for manager in &mut all {
+            for manager in &mut positions {
                 let node = view.nodes().get(manager.node_id.as_str());
                 manager.hostname = node.map(|node| Node::hostname(node).to_owned()).unwrap_or_default();
             }
         }
-        Some(all)
+        Some(positions)
     }
 
     async fn query_raft_log_position(&self, addr: &str) -> Result<PositionResponse, String> {
@@ -65,7 +65,7 @@ impl ActiveNode {
 }
 
 fn to_manager_position(manager: ManagerPeer, position: Result<PositionResponse, String>) -> ManagerPosition {
-    let (silence, PositionResponse { leads: is_leader, newest }) = match position {
+    let (query_error, PositionResponse { leads: is_leader, newest: last_position }) = match position {
         Ok(position) => (String::new(), position),
         Err(reason) => (reason, PositionResponse::default()),
     };
@@ -73,8 +73,8 @@ fn to_manager_position(manager: ManagerPeer, position: Result<PositionResponse, 
         node_id: manager.node_id,
         addr: manager.addr,
         hostname: String::new(),
-        silence,
+        silence: query_error,
         leads: is_leader,
-        newest,
+        newest: last_position,
     }
 }

@@ -32,7 +32,7 @@ impl ActiveNode {
 
     async fn probe_raft(&self, raft: &RaftNode) {
         let mut applied = std::pin::pin!(raft.wait_until_committed_is_applied());
-        // A full or hung disk is reported as such, and a restart would not cure it.
+        // Stop waiting after a storage error. A full or hung disk is reported separately, and a watchdog restart would not fix it.
         while raft.storage_error().is_none() && self.clock().timeout(PROBE_INTERVAL, &mut applied).await.is_err() {}
     }
 }

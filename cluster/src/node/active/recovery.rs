@@ -42,8 +42,10 @@ impl ActiveNode {
             let listener = bind_manager_port(&addresses.listen).await?;
             let view = self.build_recovery_state(request)?;
             let (id, key) = (self.identity().node_id, self.files.disk_key());
-            let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
-            self.files.reset_raft_log(|path| bootstrap::save_bootstrap_transaction(path, &key, &first))?;
+            let initial_transaction =
+                bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
+            self.files
+                .reset_raft_log(|path| bootstrap::save_bootstrap_transaction(path, &key, &initial_transaction))?;
             let sole_manager = KnownManager { node_id: id.to_string(), addr: addresses.advertise.clone() };
             self.switch_addresses(addresses, |managers| *managers = vec![sole_manager])?;
             self.start_manager(Some(listener)).await?;
@@ -79,27 +81,28 @@ impl ActiveNode {
             actions.push(create(ca::new_node(&local_node, NodeAvailability::Active)));
         }
         let changes = StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
-        let changed = view.apply_transaction(&changes, view.version() + 1);
-        changed.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
+        let apply_result = view.apply_transaction(&changes, view.version() + 1);
+        apply_result.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
         Ok(view)
     }
 
     fn requested_addresses(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
         let state = self.state().clone();
-        let or = |requested: &str, current: String| if requested.is_empty() { current } else { requested.to_owned() };
-        let listen = or(&request.listen_addr, state.listen_addr);
+        let or_current =
+            |requested: &str, current: String| if requested.is_empty() { current } else { requested.to_owned() };
+        let listen = or_current(&request.listen_addr, state.listen_addr);
         let data_path = match (request.advertise_addr.as_str(), request.data_path_addr.as_str()) {
             ("", "") => state.data_path_addr,
             // If empty, the data path address defaults to the new advertise address.
             (_, requested) => requested.to_owned(),
         };
-        parse_addresses(&listen, &or(&request.advertise_addr, state.advertise_addr), &data_path)
+        parse_addresses(&listen, &or_current(&request.advertise_addr, state.advertise_addr), &data_path)
     }
 
     /// Switches to new addresses. The worker reports them to the leader, as does the manager when it starts.
     ///
     /// # Errors
-    /// If they cannot be saved yet. They are in use nevertheless.
+    /// The addresses cannot be saved yet. The node uses them anyway.
     fn switch_addresses(
         &self,
         addresses: Addresses,
@@ -111,48 +114,48 @@ impl ActiveNode {
             change(&mut state.managers);
             state.clone()
         };
-        let saved = self.save_state();
+        let save_result = self.save_state();
         self.managers.set_managers(state.manager_peers());
         self.worker.lock().unwrap_or_else(PoisonError::into_inner).cancel();
-        saved
+        save_result
     }
 
     /// Detects a change of the host's address and switches to the new one: until other nodes know it, they send to the
     /// old one.
     pub(super) async fn watch_host_address_changes(self: Arc<Self>) {
-        let mut suspected = None;
+        let mut unconfirmed_addresses = None;
         loop {
             if self.has_unsaved_state.swap(false, Ordering::SeqCst) && self.save_state().is_ok() {
                 tracing::info!("saved the node's addresses, which had failed before");
             }
             let state = self.state().clone();
-            let found = addresses::detect_address_change(&state);
-            let message = found.error_message();
+            let detected_change = addresses::detect_address_change(&state);
+            let message = detected_change.error_message();
             if !message.is_empty() && message != get_locked_string(&self.address_error) {
                 tracing::warn!(error = message, "the node's swarm address is missing on this host; waiting for it");
             }
             set_locked_string(&self.address_error, message);
-            let followed = match found {
+            let apply_result = match detected_change {
                 AddressChange::Same | AddressChange::Lost(_) => {
-                    suspected = None;
+                    unconfirmed_addresses = None;
                     Ok(())
                 }
                 AddressChange::Seen(local_flags, other_addresses) => {
-                    suspected = None;
+                    unconfirmed_addresses = None;
                     self.state().own = local_flags;
                     self.state().beside = other_addresses;
                     self.save_state()
                 }
                 // Confirmed by two polls, since an address that is being reconfigured disappears briefly.
-                AddressChange::Moved(addresses) if suspected.as_ref() == Some(&addresses) => {
+                AddressChange::Moved(addresses) if unconfirmed_addresses.as_ref() == Some(&addresses) => {
                     self.restart_with_new_addresses(addresses).await
                 }
                 AddressChange::Moved(addresses) => {
-                    suspected = Some(addresses);
+                    unconfirmed_addresses = Some(addresses);
                     Ok(())
                 }
             };
-            if let Err(error) = followed {
+            if let Err(error) = apply_result {
                 tracing::warn!(error = %format_error_chain(&error), "cannot switch to the host's new IP address yet");
             }
             // Cancel safe: both arms only wait.
@@ -170,12 +173,12 @@ impl ActiveNode {
             "the machine has a new address"
         );
         let _replacing = self.replacing.lock().await;
-        let saved = self.switch_addresses(addresses, |_| {});
+        let save_result = self.switch_addresses(addresses, |_| {});
         let is_manager = self.manager.borrow().is_some();
         if is_manager {
             self.stop_manager().await;
             self.start_manager(None).await?;
         }
-        saved
+        save_result
     }
 }

@@ -21,7 +21,7 @@ impl ActiveNode {
         }
     }
 
-    /// Removes the snapshots of a worker, and encrypts the keys of an autolocked manager. `info` shows a failure.
+    /// Removes the upgrade snapshots on a worker, and encrypts their keys on an autolocked manager. A failure is reported by `info`.
     pub(super) async fn protect_upgrade_snapshots(self: &Arc<Self>) {
         let (node, snapshots, role) = (self.clone(), self.files.upgrade_snapshots(), self.role());
         let has_rule = role == NodeRole::Worker || self.files.keys().is_autolock_enabled();
@@ -44,8 +44,8 @@ impl ActiveNode {
         set_locked_string(&self.snapshot_error, error);
     }
 
-    /// Removes the snapshots, except during a forced leave: that demotes the node too, and may be the first step of restoring
-    /// one of them.
+    /// Removes the upgrade snapshots, except during a forced leave. A forced leave also demotes the node, but may be the first step of
+    /// restoring one of the snapshots.
     pub(super) fn remove_upgrade_snapshots(&self) -> Result<(), NodeError> {
         if self.is_leaving.load(Ordering::SeqCst) {
             return Ok(());

@@ -70,13 +70,13 @@ impl Upgrade for ActiveNode {
     ) -> Result<Response<InstallBinaryResponse>, Status> {
         let upgrader = self.authorize_upgrade_request(&request)?;
         let mut chunks = request.into_inner();
-        let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the binary is empty"))?;
+        let first_chunk = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the binary is empty"))?;
         // A broken stream ends early, and so fails the checksum.
-        let rest =
+        let remaining_chunks =
             stream::unfold(chunks, |mut chunks| async move { Some((chunks.message().await.ok()??.data, chunks)) });
-        let content = stream::iter([first.data]).chain(rest).map(Bytes::from).boxed();
-        upgrader.install(&first.sha256, content).await.map_err(executor_error_to_status)?;
-        tracing::info!(sha256 = first.sha256, "a manager has replaced this node's binary");
+        let content = stream::iter([first_chunk.data]).chain(remaining_chunks).map(Bytes::from).boxed();
+        upgrader.install(&first_chunk.sha256, content).await.map_err(executor_error_to_status)?;
+        tracing::info!(sha256 = first_chunk.sha256, "a manager has replaced this node's binary");
         Ok(Response::new(InstallBinaryResponse {}))
     }
 
@@ -86,11 +86,11 @@ impl Upgrade for ActiveNode {
     ) -> Result<Response<RestartAgentResponse>, Status> {
         let upgrader = self.authorize_upgrade_request(&request)?;
         let limit = request.metadata().get(Rollback::LIMIT_KEY).and_then(|limit| limit.to_str().ok()?.parse().ok());
-        let restarted = match limit {
+        let restart_result = match limit {
             Some(milliseconds) => upgrader.restart_within(Duration::from_millis(milliseconds)).await,
             None => upgrader.restart().await,
         };
-        restarted.map_err(executor_error_to_status)?;
+        restart_result.map_err(executor_error_to_status)?;
         tracing::info!("restarting the agent for an upgrade");
         Ok(Response::new(RestartAgentResponse {}))
     }

@@ -55,8 +55,8 @@ impl NodeVolumes for ActiveNode {
             async move {
                 let mut work = work?;
                 let result = clock.timeout(PROGRESS_INTERVAL, &mut work).await.ok();
-                let rest = result.is_none().then_some(work);
-                Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), rest))
+                let unfinished_work = result.is_none().then_some(work);
+                Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), unfinished_work))
             }
         });
         Ok(Response::new(events.take_until(self.stop.clone().cancelled_owned()).boxed()))
@@ -69,11 +69,13 @@ impl NodeVolumes for ActiveNode {
         let caller = request.extensions().get::<Peer>().and_then(|peer| peer.caller.clone());
         let caller = caller.ok_or_else(|| Status::unauthenticated("the caller has no certificate"))?;
         let mut chunks = request.into_inner();
-        let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the request names no volume"))?;
-        let opened = self.volume_host()?.open_transfer(&first.operation_id, &first.volume, &caller.node_id).await;
+        let first_chunk =
+            chunks.message().await?.ok_or_else(|| Status::invalid_argument("the request names no volume"))?;
+        let open_result =
+            self.volume_host()?.open_transfer(&first_chunk.operation_id, &first_chunk.volume, &caller.node_id).await;
         let (output, mut input) =
-            tokio::io::split(opened.map_err(|error| Status::failed_precondition(error.to_string()))?);
-        // A task of its own: the response is not polled while the peer's window is full.
+            tokio::io::split(open_result.map_err(|error| Status::failed_precondition(error.to_string()))?);
+        // Use a separate task, because the response stream is not polled while the peer's flow control window is full.
         self.tasks.spawn_finite(
             "volume step",
             self.stop.clone().run_until_cancelled_owned(async move {
@@ -103,31 +105,31 @@ struct SourceNode {
 #[tonic::async_trait]
 impl VolumeSource for SourceNode {
     async fn connect(&self, volume: &str) -> Result<Box<dyn Duplex>, ExecutorError> {
-        let failed = |status| {
+        let read_error = |status| {
             ExecutorError::Temporary(format!("cannot read from the source node: {}", describe_status(&status)))
         };
-        let channel = self.dialer.connect(&self.id, &self.addr).await.map_err(failed)?;
-        let first = TransferChunk {
+        let channel = self.dialer.connect(&self.id, &self.addr).await.map_err(read_error)?;
+        let first_chunk = TransferChunk {
             operation_id: self.operation_id.clone(),
             volume: volume.to_owned(),
             ..TransferChunk::default()
         };
         let (writer, reader) = tokio::io::duplex(CHUNK_BYTES);
-        let outgoing = stream::iter([first]).chain(chunk_stream(reader));
-        let incoming = NodeVolumesClient::new(channel).transfer(outgoing).await.map_err(failed)?.into_inner();
+        let outgoing = stream::iter([first_chunk]).chain(chunk_stream(reader));
+        let incoming = NodeVolumesClient::new(channel).transfer(outgoing).await.map_err(read_error)?.into_inner();
         Ok(Box::new(tokio::io::join(chunk_reader(incoming), writer)))
     }
 }
 
-/// An error ends the stream. The transfer's own protocol detects that.
+/// Streams the reader's data as chunks. A read error just ends the stream, and the transfer protocol detects the truncation.
 fn chunk_stream(reader: impl AsyncRead + Send + 'static) -> impl Stream<Item = TransferChunk> + Send {
-    let pieces = ReaderStream::with_capacity(reader, CHUNK_BYTES);
-    pieces.filter_map(|data| future::ready(data.ok().map(|data| TransferChunk { data, ..TransferChunk::default() })))
+    let buffers = ReaderStream::with_capacity(reader, CHUNK_BYTES);
+    buffers.filter_map(|data| future::ready(data.ok().map(|data| TransferChunk { data, ..TransferChunk::default() })))
 }
 
 fn chunk_reader(chunks: Streaming<TransferChunk>) -> impl AsyncRead + Send + Unpin {
-    let pieces = stream::unfold(chunks, |mut chunks| async move {
+    let buffers = stream::unfold(chunks, |mut chunks| async move {
         Some((io::Result::Ok(chunks.message().await.ok()??.data), chunks))
     });
-    StreamReader::new(pieces.fuse().boxed())
+    StreamReader::new(buffers.fuse().boxed())
 }
