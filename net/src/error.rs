@@ -47,7 +47,7 @@ pub enum Error {
     NetworkAmbiguous {
         /// The ambiguous id prefix.
         prefix: String,
-        /// How many ids start with it.
+        /// The number of network IDs that start with the prefix.
         count: usize,
     },
     /// A predefined network (bridge, host, none) can be neither created nor removed.
@@ -118,10 +118,10 @@ pub enum Error {
         mac: crate::model::ids::MacAddress,
         /// The network's name.
         network: String,
-        /// The name of the container that has it.
+        /// The name of the container that uses the MAC address.
         container: String,
     },
-    /// An intent contradicts itself.
+    /// The desired network state (intent) is inconsistent.
     #[error("invalid network configuration of {subject}: {reason}")]
     InvalidIntent {
         /// Sandbox, network or service the error is about.

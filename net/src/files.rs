@@ -44,8 +44,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time that a busy lock holder yields to waiters, as there may always be one.
 const YIELD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Containers start and stop by the hundred and wait in their own queues, so a balancer update waits for one container
-/// of each queue, not for all.
+/// A wait queue for the network lock. Hundreds of containers may start and stop at once, so they wait in separate queues. A load balancer
+/// update then waits for only one container from each queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Queue {
     Joining,
@@ -201,7 +201,7 @@ impl NetPaths {
         Ok(FileLock::try_exclusive(&path)?.inspect(|_| mark_lock_acquired(&path)))
     }
 
-    /// Whether the lock is held for longer than a caller that can do without it should wait.
+    /// Whether the network lock has been held for so long that a caller that can proceed without it should not wait.
     pub(crate) fn is_lock_stalled(&self) -> bool {
         self.acquire_lock_within(LOCK_TIMEOUT / 10).is_err()
     }
@@ -283,15 +283,15 @@ fn create_parent_directory(path: &Path) -> Result<()> {
 
 /// A directory's entry names, sorted; empty if it does not exist.
 pub(crate) fn list_directory(directory: &Path) -> Result<Vec<String>> {
-    let failed = || FileError::context("read", directory);
+    let read_error = || FileError::context("read", directory);
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(failure) if failure.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(source) => return Err(failed()(source).into()),
+        Err(source) => return Err(read_error()(source).into()),
     };
     let mut names = Vec::new();
     for entry in entries {
-        names.extend(entry.map_err(failed())?.file_name().into_string().ok());
+        names.extend(entry.map_err(read_error())?.file_name().into_string().ok());
     }
     names.sort();
     Ok(names)

@@ -142,22 +142,24 @@ fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Re
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = parse_reverse_lookup_name(name) {
-        let target = zones.reverse_lookup(address)?;
-        let target = Name::from_ascii(&target).ok()?;
+        let target_name = zones.reverse_lookup(address)?;
+        let target_name = Name::from_ascii(&target_name).ok()?;
         let matches_type = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
-        return Some(if matches_type { vec![build_record(query, RData::PTR(PTR(target)))] } else { Vec::new() });
+        return Some(if matches_type { vec![build_record(query, RData::PTR(PTR(target_name)))] } else { Vec::new() });
     }
     if let Some((port, host)) = parse_srv_name(name)
         && let Some(answer) = zones.lookup_name(host)
     {
-        let target = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
+        let target_name = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
         let matches_type = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
-        let mut targets: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target).collect();
+        let mut targets: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target_name).collect();
         // List a dual-stack host only once.
         targets.sort();
         targets.dedup();
-        let targets = targets.into_iter().filter_map(|target| Name::from_ascii(target).ok());
-        return Some(targets.map(|target| build_record(query, RData::SRV(SRV::new(0, 1, port, target)))).collect());
+        let targets = targets.into_iter().filter_map(|target_name| Name::from_ascii(target_name).ok());
+        return Some(
+            targets.map(|target_name| build_record(query, RData::SRV(SRV::new(0, 1, port, target_name)))).collect(),
+        );
     }
     let answer = zones.lookup_name(name)?;
     let matches_type = |address: &&IpAddr| match query.query_type() {
@@ -170,11 +172,11 @@ fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Re
         let length = addresses.len();
         addresses.rotate_left(rotation % length);
     }
-    let data = |address| match address {
+    let to_rdata = |address| match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
     };
-    Some(addresses.into_iter().map(|address| build_record(query, data(address))).collect())
+    Some(addresses.into_iter().map(|address| build_record(query, to_rdata(address))).collect())
 }
 
 fn build_record(query: &Query, data: RData) -> Record {
@@ -185,8 +187,9 @@ fn build_record(query: &Query, data: RData) -> Record {
 fn parse_srv_name(name: &str) -> Option<(u16, &str)> {
     let (port, rest) = name.strip_prefix('_')?.split_once('.')?;
     let (protocol, host) = rest.split_once('.')?;
-    let is_known = ["_tcp", "_udp", "_sctp"].iter().any(|supported| protocol.eq_ignore_ascii_case(supported));
-    Some((port.parse().ok().filter(|_| is_known)?, host))
+    let is_supported_protocol =
+        ["_tcp", "_udp", "_sctp"].iter().any(|supported| protocol.eq_ignore_ascii_case(supported));
+    Some((port.parse().ok().filter(|_| is_supported_protocol)?, host))
 }
 
 /// The SOA record that sets the negative caching time (RFC 2308, section 3).
@@ -201,10 +204,10 @@ fn parse_reverse_lookup_name(name: &str) -> Option<IpAddr> {
     let name = name.to_ascii_lowercase();
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         let digits: Vec<&str> = digits.rsplit('.').collect();
-        let is_whole = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
+        let is_complete = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
         return u128::from_str_radix(&digits.concat(), 16)
             .ok()
-            .filter(|_| is_whole)
+            .filter(|_| is_complete)
             .map(|bits| Ipv6Addr::from(bits).into());
     }
     let address: Ipv4Addr = name.strip_suffix(".in-addr.arpa")?.parse().ok()?;

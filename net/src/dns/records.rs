@@ -1,8 +1,8 @@
 //! DNS record files: which names a network knows, one file per network.
 //!
-//! Written by `connect`, `disconnect` and `apply_node`, below RUN_ROOT/dns; read by each container's resolver.
-//! Invariants: replaced by rename, so a reader sees a whole file always; names are lower case; answers outlive every
-//! agent, since they are a file. Changes to a large file go to a delta file next to it.
+//! Written by `connect`, `disconnect` and `apply_node` below `RUN_ROOT/dns`, and read by each container's resolver. A file is replaced by
+//! rename, so a reader always sees a complete file. Names are lower case. Because the records are in files, they outlive the agent. Changes
+//! to a large file go to a delta file next to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

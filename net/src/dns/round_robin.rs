@@ -23,8 +23,8 @@ impl RoundRobin {
         if self.0.len() > COUNTERS_MAX {
             self.0.clear();
         }
-        let turn = self.0.entry((answer::question_key(request), transport)).or_insert_with(first);
-        *turn = turn.wrapping_add(1);
-        *turn
+        let counter = self.0.entry((answer::question_key(request), transport)).or_insert_with(first);
+        *counter = counter.wrapping_add(1);
+        *counter
     }
 }

@@ -12,7 +12,7 @@ use crate::model::names;
 
 /// After this many timeouts for a question, a server is tried last for it. A single datagram may just be lost.
 const MISSES_MAX: u32 = 2;
-/// At this interval such a server is tried in its normal position again.
+/// The interval at which an unresponsive server is tried in its normal position again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of tracked questions; beyond it all are reset.
 const TRACKED_MAX: usize = 256;
@@ -53,8 +53,8 @@ impl UpstreamHealth {
         if self.0.len() > TRACKED_MAX {
             self.0.clear();
         }
-        let (misses, trial) = self.0.entry((server, answer::question_key(request))).or_insert((0, now));
-        (*misses, *trial) = (misses.saturating_add(1), now + PROBE_INTERVAL);
+        let (timeouts, next_probe) = self.0.entry((server, answer::question_key(request))).or_insert((0, now));
+        (*timeouts, *next_probe) = (timeouts.saturating_add(1), now + PROBE_INTERVAL);
     }
 
     /// Records that a server responded.
@@ -70,18 +70,18 @@ impl UpstreamHealth {
         request: &[u8],
         now: Instant,
     ) -> Vec<SocketAddr> {
-        let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::question_key(request))) {
-            Some((misses, _)) if *misses < MISSES_MAX => true,
-            Some((_, trial)) if now < *trial => false,
-            Some((_, trial)) => {
-                *trial = now + PROBE_INTERVAL;
+        let keeps_position = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::question_key(request))) {
+            Some((timeouts, _)) if *timeouts < MISSES_MAX => true,
+            Some((_, next_probe)) if now < *next_probe => false,
+            Some((_, next_probe)) => {
+                *next_probe = now + PROBE_INTERVAL;
                 true
             }
             None => true,
         };
-        let (mut first, last): (Vec<_>, Vec<_>) = servers.into_iter().partition(has_turn);
-        first.extend(last);
-        first
+        let (mut preferred, unresponsive): (Vec<_>, Vec<_>) = servers.into_iter().partition(keeps_position);
+        preferred.extend(unresponsive);
+        preferred
     }
 }
 

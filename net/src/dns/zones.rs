@@ -58,8 +58,8 @@ impl Zones {
 
     /// Looks up a name without final dot: first as a link alias, then as itself.
     pub(super) fn lookup_name(&self, name: &str) -> Option<&Answer> {
-        let linked = self.links.get(&name.to_ascii_lowercase());
-        linked.and_then(|name| self.find_record(name)).or_else(|| self.find_record(name))
+        let link_target = self.links.get(&name.to_ascii_lowercase());
+        link_target.and_then(|name| self.find_record(name)).or_else(|| self.find_record(name))
     }
 
     /// Looks up the name as is on every network, then as `NAME.NETWORK`.
@@ -67,25 +67,25 @@ impl Zones {
         let zones = || self.files.iter().filter_map(|f| f.records.as_ref());
         zones().find_map(|zone| zone.get(name)).or_else(|| {
             zones().find_map(|zone| {
-                let at = name.len().checked_sub(zone.network.len() + 1)?;
-                let (host, network) = (name.get(..at)?, name.get(at..)?.strip_prefix('.')?);
+                let dot_index = name.len().checked_sub(zone.network.len() + 1)?;
+                let (host, network) = (name.get(..dot_index)?, name.get(dot_index..)?.strip_prefix('.')?);
                 if network.eq_ignore_ascii_case(&zone.network) { zone.get(host) } else { None }
             })
         })
     }
 
-    /// Whether an unknown name can only be local, so that forwarding it would just leak it. A single label may be a
-    /// host of the user's, and a network may have the name of a public domain.
+    /// Whether an unknown name can only be local, so that forwarding it would just leak it. Note that a single label may name one of the
+    /// user's own hosts, and that a network may have the same name as a public domain.
     pub(super) fn is_local_name(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let has_tasks = zones.clone().any(|zone| zone.has_services);
         let name = name.to_ascii_lowercase();
-        let is_on = |network: &str| {
+        let has_network_suffix = |network: &str| {
             let host = name.strip_suffix(&network.to_ascii_lowercase());
             host.is_some_and(|host| host.ends_with('.')) && !may_be_public_domain(network)
         };
         has_tasks && name.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'))
-            || zones.any(|zone| is_on(&zone.network))
+            || zones.any(|zone| has_network_suffix(&zone.network))
     }
 
     /// Whether a local name may also be a public domain.
@@ -104,14 +104,14 @@ impl Zones {
 
     /// Resolves an address to `NAME.NETWORK`, using only names that have no other address of its family.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<String> {
-        let is_alone = |answer: &Answer| {
-            let mut family = answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
-            family.next() == Some(&address) && family.next().is_none()
+        let is_only_address = |answer: &Answer| {
+            let mut same_family = answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
+            same_family.next() == Some(&address) && same_family.next().is_none()
         };
         self.files.iter().filter_map(|f| f.records.as_ref()).find_map(|zone| {
             zone.records
                 .iter()
-                .filter(|(name, answer)| is_alone(answer) && !name.starts_with("tasks."))
+                .filter(|(name, answer)| is_only_address(answer) && !name.starts_with("tasks."))
                 // The file's writer may not have marked aliases; then the longest name is the most informative.
                 .max_by_key(|(name, answer)| (!answer.alias_of.contains(&address), name.len()))
                 .map(|(name, _)| format!("{name}.{}", zone.network))

@@ -31,11 +31,11 @@ pub(crate) fn trust_bridges(bridges: &[String]) {
         return;
     }
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return };
-    let unknown = foreign::links_absent_from_table(&socket, TABLE, bridges).unwrap_or_default();
-    if !unknown.is_empty()
-        && let Err(failure) = add_to_trusted_zone(&unknown)
+    let unzoned_bridges = foreign::links_absent_from_table(&socket, TABLE, bridges).unwrap_or_default();
+    if !unzoned_bridges.is_empty()
+        && let Err(failure) = add_to_trusted_zone(&unzoned_bridges)
     {
-        tracing::warn!(%failure, bridges = unknown.join(" "), "cannot add bridges to firewalld's trusted zone");
+        tracing::warn!(%failure, bridges = unzoned_bridges.join(" "), "cannot add bridges to firewalld's trusted zone");
     }
 }
 

@@ -7,10 +7,10 @@ use crate::model::results::Finding;
 /// One finding for each of the HTTP proxy's TCP `ports` that a default-deny nftables firewall has no rule for.
 pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return Vec::new() };
-    let finding = |port: &u16| {
-        let found = foreign_chains::find_input_chain_closing(&socket, *port).ok()??;
-        let chain = format!("{} {} {}", found.family, found.table, found.chain);
-        let remedy = match (found.table.as_str(), found.chain.as_str()) {
+    let diagnose_port = |port: &u16| {
+        let blocking_chain = foreign_chains::find_input_chain_closing(&socket, *port).ok()??;
+        let chain = format!("{} {} {}", blocking_chain.family, blocking_chain.table, blocking_chain.chain);
+        let remedy = match (blocking_chain.table.as_str(), blocking_chain.chain.as_str()) {
             (super::firewalld::TABLE, _) => {
                 format!(
                     "run `firewall-cmd --add-port={port}/tcp --zone=ZONE` with the zone of the clients' interface (usually \
@@ -28,5 +28,5 @@ pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
             format!("the firewall chain {chain} drops by default, and has no rule for the proxy's port {port}");
         Some(Finding::new(problem, remedy))
     };
-    ports.iter().filter_map(finding).collect()
+    ports.iter().filter_map(diagnose_port).collect()
 }

@@ -53,14 +53,15 @@ pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
 /// Switches forwarding off, if skep enabled it.
 pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     let marker = paths.ip_forwarding_marker(family);
-    let Ok(of_owner) = fs::read_to_string(&marker) else { return };
-    let present = of_owner.lines().find_map(|line| line.strip_prefix(PRESENT));
-    let of_new = present.map(|present| new_links_forwarding_sysctls(family, present)).unwrap_or_default();
-    let settings = of_owner.lines().filter(|line| !line.starts_with(PRESENT));
-    let ended = switch_forwarding_off(family);
+    let Ok(saved_settings) = fs::read_to_string(&marker) else { return };
+    let saved_indices = saved_settings.lines().find_map(|line| line.strip_prefix(PRESENT));
+    let new_link_sysctls =
+        saved_indices.map(|saved_indices| new_links_forwarding_sysctls(family, saved_indices)).unwrap_or_default();
+    let settings = saved_settings.lines().filter(|line| !line.starts_with(PRESENT));
+    let disable_result = switch_forwarding_off(family);
     // Ignore errors: a link may have been removed since.
-    settings.chain(of_new.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
-    if let Err(failure) = ended.and_then(|()| fs::remove_file(&marker)) {
+    settings.chain(new_link_sysctls.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
+    if let Err(failure) = disable_result.and_then(|()| fs::remove_file(&marker)) {
         tracing::warn!(%failure, "cannot restore the IP forwarding setting; forwarding may stay enabled");
     }
 }
@@ -73,25 +74,26 @@ fn enabled_link_forwarding_sysctls(family: Family) -> Vec<String> {
     links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
 }
 
-/// Formats the line of existing link indices, used to recognize later links on a host where those would forward without
-/// skep.
+/// Formats the marker file's line with the indices of the existing links. It is used to recognize links created later, on a host where new
+/// links would have forwarding enabled even without skep.
 fn format_existing_link_indices() -> Option<String> {
     let links = host_link_names().ok()?;
     let indices = links.iter().filter_map(|link| sys::link_index(link).ok()).map(|index| index.to_string());
     Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
 }
 
-/// The forwarding sysctls of links created since, except those whose forwarding the administrator has disabled.
-fn new_links_forwarding_sysctls(family: Family, present: &str) -> Vec<String> {
-    let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
+/// The forwarding sysctls of links created since the marker file was written, except those whose forwarding the administrator has disabled.
+fn new_links_forwarding_sysctls(family: Family, saved_indices: &str) -> Vec<String> {
+    let saved_indices: Vec<u32> = saved_indices.split(' ').filter_map(|index| index.parse().ok()).collect();
     let links = host_link_names().unwrap_or_default();
-    let new = links.iter().filter(|link| sys::link_index(link).is_ok_and(|index| !present.contains(&index)));
-    new.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
+    let new_links =
+        links.iter().filter(|link| sys::link_index(link).is_ok_and(|index| !saved_indices.contains(&index)));
+    new_links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
 }
 
 fn link_forwarding_sysctl(family: Family, link: &str) -> String {
-    let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
-    format!("net/{part}/conf/{link}/forwarding")
+    let family_name = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
+    format!("net/{family_name}/conf/{link}/forwarding")
 }
 
 fn is_sysctl_enabled(setting: &str) -> bool {
@@ -105,9 +107,9 @@ fn switch_forwarding_off(family: Family) -> io::Result<()> {
     if family == Family::Ipv6 {
         return sysctl::write(FORWARDING_IPV6, "0");
     }
-    let follows = sysctl::read(REDIRECTS)?;
+    let accept_redirects = sysctl::read(REDIRECTS)?;
     sysctl::write(FORWARDING, "0")?;
-    sysctl::write(REDIRECTS, follows.trim())
+    sysctl::write(REDIRECTS, accept_redirects.trim())
 }
 
 /// A host that enables forwarding ignores router advertisements and would lose a default route learned from one, unless

@@ -36,7 +36,7 @@ impl Net {
 
 /// Whether iptables-legacy drops all forwarded traffic.
 pub(crate) fn blocks_forwarding() -> bool {
-    // Querying a table that does not exist creates it.
+    // Check that the table exists first, because querying a missing table creates it.
     let tables = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter")
         && sys::read_legacy_filter_table().is_ok_and(|(policies, rules)| has_drop_policy(&rules, policies[FORWARD]))
@@ -44,7 +44,7 @@ pub(crate) fn blocks_forwarding() -> bool {
 
 /// Whether the policy at this offset is DROP and no rule mentions skep's bridges.
 fn has_drop_policy(rules: &[u8], policy: u32) -> bool {
-    let at = policy as usize + VERDICT_OFFSET;
-    rules.get(at..at + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())
+    let verdict_offset = policy as usize + VERDICT_OFFSET;
+    rules.get(verdict_offset..verdict_offset + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())
         && !rules.windows(BRIDGE_NAME_PREFIX.len()).any(|octets| octets == BRIDGE_NAME_PREFIX)
 }

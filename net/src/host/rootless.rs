@@ -121,8 +121,8 @@ impl Uplink {
 
     /// The PID of the uplink helper, if it is running.
     pub(crate) fn helper_pid(&self) -> Option<i32> {
-        let leader = load::<HelperProcess>(&self.record).ok()??;
-        leader.is_alive().then_some(leader.pid)
+        let helper = load::<HelperProcess>(&self.record).ok()??;
+        helper.is_alive().then_some(helper.pid)
     }
 
     /// Runs a closure inside the namespace.
@@ -136,9 +136,9 @@ impl Uplink {
 
     /// Moves this process, which must be single-threaded, into the namespace.
     pub(crate) fn enter_namespace(&self) -> Result<()> {
-        let failed = |source| Error::Namespace { operation: "enter", path: self.namespace.clone(), source };
-        let namespace = File::open(&self.namespace).map_err(failed)?;
-        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))
+        let enter_error = |source| Error::Namespace { operation: "enter", path: self.namespace.clone(), source };
+        let namespace = File::open(&self.namespace).map_err(enter_error)?;
+        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| enter_error(errno.into()))
     }
 
     /// Ensures that the namespace exists and has outbound connectivity.
@@ -165,8 +165,8 @@ impl Uplink {
     /// Stops the helper and removes the namespace, once no container uses it.
     pub(crate) fn tear_down(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
-        if let Some(leader) = load::<HelperProcess>(&self.record)? {
-            leader.terminate();
+        if let Some(helper) = load::<HelperProcess>(&self.record)? {
+            helper.terminate();
         }
         remove_replaced(&self.record)?;
         netns::remove(&self.namespace)
@@ -188,19 +188,19 @@ impl Uplink {
 
     /// Waits until the helper provides outbound connectivity.
     fn wait_until_ready(&self, program: &'static str, mut child: Child) -> Result<()> {
-        let failed = |reason: String| Error::Uplink { program, reason };
+        let uplink_error = |reason: String| Error::Uplink { program, reason };
         let pid = child.id().cast_signed();
         if let Some(start_ticks) = procfs::start_ticks(pid) {
             files::store_volatile(&self.record, &HelperProcess { pid, start_ticks })?;
         }
-        let end = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + START_TIMEOUT;
         while !self.has_default_route()? {
             if let Ok(Some(status)) = child.try_wait() {
-                return Err(failed(last_log_line(&self.log).unwrap_or_else(|| status.to_string())));
+                return Err(uplink_error(last_log_line(&self.log).unwrap_or_else(|| status.to_string())));
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 child.kill().and_then(|()| child.wait()).ok();
-                return Err(failed(format!("no default route after {} seconds", START_TIMEOUT.as_secs())));
+                return Err(uplink_error(format!("no default route after {} seconds", START_TIMEOUT.as_secs())));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

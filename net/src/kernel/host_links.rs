@@ -24,17 +24,23 @@ pub(crate) fn host_routes() -> Result<Vec<HostRoute>> {
 }
 
 pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
-    let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
-    let socket = RouteSocket::open().map_err(failed)?;
+    let observe_error = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
+    let socket = RouteSocket::open().map_err(observe_error)?;
     let links: BTreeMap<u32, KernelLink> =
-        route::list_links(&socket).map_err(failed)?.into_iter().map(|link| (link.index, link)).collect();
+        route::list_links(&socket).map_err(observe_error)?.into_iter().map(|link| (link.index, link)).collect();
     let has_neighbours = |link| links.get(&link).is_some_and(|link| link.mac.is_some());
-    let routes = route::list_main_table_routes(&socket, Family::Ipv4).map_err(failed)?.into_iter();
-    let addresses = route::list_link_addresses(&socket, Family::Ipv4).map_err(failed)?.into_iter();
+    let routes = route::list_main_table_routes(&socket, Family::Ipv4).map_err(observe_error)?.into_iter();
+    let addresses = route::list_link_addresses(&socket, Family::Ipv4).map_err(observe_error)?.into_iter();
     let local_addresses = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
     let device = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
     Ok(routes
-        .map(|found| (found.link, found.destination, found.gateway.is_none() && has_neighbours(found.link)))
+        .map(|kernel_route| {
+            (
+                kernel_route.link,
+                kernel_route.destination,
+                kernel_route.gateway.is_none() && has_neighbours(kernel_route.link),
+            )
+        })
         .chain(local_addresses)
         .filter_map(|(link, net, is_near)| {
             Some(HostRoute { destination: as_ipv4_net(net)?, device: device(link), is_near })
@@ -52,9 +58,9 @@ pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
 /// The link of that name in this thread's namespace.
 pub(crate) fn find_host_link(name: &str) -> Result<Option<KernelLink>> {
     outside_async_runtime(|| {
-        let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
-        let socket = RouteSocket::open().map_err(failed)?;
-        route::get_link_by_name(&socket, name).map_err(failed)
+        let observe_error = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
+        let socket = RouteSocket::open().map_err(observe_error)?;
+        route::get_link_by_name(&socket, name).map_err(observe_error)
     })
 }
 
@@ -64,7 +70,8 @@ pub(crate) fn as_ipv4_net(net: IpNet) -> Option<Ipv4Net> {
 
 /// The destinations of the IPv4 routes in this thread's namespace.
 pub(crate) fn host_route_destinations() -> Result<Vec<Ipv4Net>> {
-    let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
-    let routes = route::list_main_table_routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;
+    let observe_error = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
+    let routes = route::list_main_table_routes(&RouteSocket::open().map_err(observe_error)?, Family::Ipv4)
+        .map_err(observe_error)?;
     Ok(routes.into_iter().filter_map(|route| as_ipv4_net(route.destination)).map(|route| route.trunc()).collect())
 }

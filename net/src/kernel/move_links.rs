@@ -51,14 +51,14 @@ fn move_link(
     new_name: &str,
     namespace: BorrowedFd<'_>,
 ) -> io::Result<()> {
-    let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
-    let link = route::get_link_by_name(host_socket, name)?.ok_or_else(missing)?;
+    let no_device_error = || io::Error::from_raw_os_error(nix::libc::ENODEV);
+    let link = route::get_link_by_name(host_socket, name)?.ok_or_else(no_device_error)?;
     // The kernel drops the addresses when the link moves.
     let addresses = route::permanent_addresses(host_socket, link.index)?;
     let existing: Vec<String> = route::list_links(container_socket)?.into_iter().map(|link| link.name).collect();
     let new_name = expand_name_template(new_name, &existing);
     route::move_link(host_socket, link.index, &new_name, namespace)?;
-    let index = route::get_link_by_name(container_socket, &new_name)?.ok_or_else(missing)?.index;
+    let index = route::get_link_by_name(container_socket, &new_name)?.ok_or_else(no_device_error)?.index;
     addresses.into_iter().try_for_each(|address| route::add_address(container_socket, index, address))?;
     route::set_link(container_socket, index, LinkChange { up: Some(true), ..LinkChange::default() })
 }

@@ -26,15 +26,15 @@ const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 /// Sockets opened by `work` stay in that namespace, wherever they are used afterwards.
 ///
 /// # Errors
-/// [`Error::Namespace`] when it cannot be entered, [`Error::NamespaceThread`] when `work` panics.
+/// [`Error::Namespace`] if the namespace cannot be entered, [`Error::NamespaceThread`] if `work` panics.
 pub fn in_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T> {
-    let failed = |source| Error::Namespace { operation: "enter", path: path.to_owned(), source };
-    let file = File::open(path).map_err(failed)?;
-    if !is_namespace(path).map_err(failed)? {
-        return Err(failed(io::Error::from_raw_os_error(nix::libc::EINVAL)));
+    let namespace_error = |source| Error::Namespace { operation: "enter", path: path.to_owned(), source };
+    let file = File::open(path).map_err(namespace_error)?;
+    if !is_namespace(path).map_err(namespace_error)? {
+        return Err(namespace_error(io::Error::from_raw_os_error(nix::libc::EINVAL)));
     }
     run_and_restore_netns(path, move || {
-        nix::sched::setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        nix::sched::setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| namespace_error(errno.into()))?;
         Ok(work())
     })
 }
@@ -49,8 +49,8 @@ pub(crate) fn in_namespace_of_socket<T: Send>(
         nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         work()
     };
-    let ended = |_| io::Error::other("a thread in another network namespace panicked");
-    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter)?.join().map_err(ended)?)
+    let panic_error = |_| io::Error::other("a thread in another network namespace panicked");
+    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter)?.join().map_err(panic_error)?)
 }
 
 /// Runs work that blocks on its own event loops (the routing sockets'). If the caller is inside an async runtime, where
@@ -67,16 +67,16 @@ pub(crate) fn outside_async_runtime<T: Send>(work: impl FnOnce() -> Result<T> + 
 
 /// Creates a namespace at `path` unless one exists. Returns whether it was created.
 pub(crate) fn create(path: &Path) -> Result<bool> {
-    let failed = |source| Error::Namespace { operation: "create", path: path.to_owned(), source };
+    let namespace_error = |source| Error::Namespace { operation: "create", path: path.to_owned(), source };
     if exists(path) {
         return Ok(false);
     }
     // A kill between these two steps leaves a file without a mount; the next call mounts over it.
-    create_namespace_file(path).map_err(failed)?;
+    create_namespace_file(path).map_err(namespace_error)?;
     run_and_restore_netns(path, move || {
-        nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| namespace_error(errno.into()))?;
         mount(Some(CURRENT_NETNS_PATH), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-            .map_err(|errno| failed(errno.into()))
+            .map_err(|errno| namespace_error(errno.into()))
     })?;
     Ok(true)
 }
@@ -84,18 +84,18 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
 /// Bind-mounts an existing namespace at `path`.
 pub(crate) fn bind_mount_namespace(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
     create_namespace_file(path)?;
-    let opened = format!("/proc/self/fd/{}", namespace.as_raw_fd());
-    Ok(mount(Some(opened.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+    let fd_path = format!("/proc/self/fd/{}", namespace.as_raw_fd());
+    Ok(mount(Some(fd_path.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
 /// Removes the namespace's file. The kernel destroys the namespace when no process is left in it.
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    let failed = |source| Error::Namespace { operation: "remove", path: path.to_owned(), source };
+    let namespace_error = |source| Error::Namespace { operation: "remove", path: path.to_owned(), source };
     while exists(path) {
-        umount2(path, MntFlags::MNT_DETACH).map_err(|errno| failed(errno.into()))?;
+        umount2(path, MntFlags::MNT_DETACH).map_err(|errno| namespace_error(errno.into()))?;
     }
     match remove_namespace_file(path) {
-        Err(failure) if failure.kind() != io::ErrorKind::NotFound => Err(failed(failure)),
+        Err(failure) if failure.kind() != io::ErrorKind::NotFound => Err(namespace_error(failure)),
         _ => Ok(()),
     }
 }
@@ -110,8 +110,8 @@ fn create_namespace_file(path: &Path) -> io::Result<()> {
     let _lock = lock_directory(directory)?;
     if unmount_directory_if_empty(directory)? {
         mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        // First private, or a shared parent mount would get the namespace mounts too; then shared, so that an unmount
-        // here propagates to every copy.
+        // Make the mount private first, or a shared parent mount would receive the namespace mounts too. Then make it shared, so that an
+        // unmount here propagates to every copy.
         for propagation in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(None::<&str>, directory, None::<&str>, propagation, None::<&str>)?;
         }
@@ -180,10 +180,10 @@ fn run_and_restore_netns<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> 
     if let Some(_back) = NetnsGuard::try_new() {
         return work();
     }
-    let stranded = || Error::NamespaceThread { path: path.to_owned() };
+    let thread_error = || Error::NamespaceThread { path: path.to_owned() };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("skep-netns".to_owned()).spawn_scoped(scope, work);
-        thread.map_err(|_| stranded())?.join().map_err(|_| stranded())?
+        thread.map_err(|_| thread_error())?.join().map_err(|_| thread_error())?
     })
 }
 

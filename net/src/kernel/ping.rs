@@ -47,13 +47,15 @@ pub(crate) fn ping_targets_within(
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
     set_dont_fragment(&socket)?;
     let identity = std::process::id() as u16;
-    let large = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
+    let large_payload_len = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
     let mut replies: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
     for _ in 0..2 {
         for target in targets {
             let received = replies.get(target).copied().unwrap_or_default();
-            for (sequence, length, done) in [(SMALL, 0, received.small), (LARGE, large, received.large)] {
-                if !done {
+            for (sequence, length, has_reply) in
+                [(SMALL, 0, received.small), (LARGE, large_payload_len, received.large)]
+            {
+                if !has_reply {
                     // A send failure counts as no reply from the target.
                     let _ = socket.send_to(&echo_request(identity, sequence, length), (*target, 0));
                 }
@@ -87,7 +89,7 @@ pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>>
             let remaining = deadline.saturating_duration_since(Instant::now());
             socket.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
             match socket.recv(&mut [0]) {
-                Err(silence) if silence.kind() != io::ErrorKind::ConnectionRefused => {}
+                Err(recv_error) if recv_error.kind() != io::ErrorKind::ConnectionRefused => {}
                 _ => return Ok(Some(false)),
             }
         }
@@ -112,11 +114,11 @@ fn collect_replies(
             break;
         };
         socket.set_read_timeout(Some(remaining))?;
-        let Ok((length, from)) = socket.recv_from(&mut buffer) else { break };
-        let IpAddr::V4(from) = from.ip() else { continue };
+        let Ok((length, sender)) = socket.recv_from(&mut buffer) else { break };
+        let IpAddr::V4(sender) = sender.ip() else { continue };
         match parse_echo_reply(buffer.get(..length).unwrap_or_default(), identity) {
-            Some(SMALL) => replies.entry(from).or_default().small = true,
-            Some(LARGE) => replies.entry(from).or_default().large = true,
+            Some(SMALL) => replies.entry(sender).or_default().small = true,
+            Some(LARGE) => replies.entry(sender).or_default().large = true,
             _ => {}
         }
     }
@@ -124,22 +126,22 @@ fn collect_replies(
 }
 
 /// Builds an echo request with this many payload bytes.
-fn echo_request(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
+fn echo_request(identifier: u16, sequence: u16, length: usize) -> Vec<u8> {
     let mut octets = vec![0; ICMP_HEADER + length];
     octets[0] = ECHO;
-    octets[4..6].copy_from_slice(&identity.to_be_bytes());
+    octets[4..6].copy_from_slice(&identifier.to_be_bytes());
     octets[6..8].copy_from_slice(&sequence.to_be_bytes());
-    let sum = internet_checksum(&octets);
-    octets[2..4].copy_from_slice(&sum.to_be_bytes());
+    let checksum = internet_checksum(&octets);
+    octets[2..4].copy_from_slice(&checksum.to_be_bytes());
     octets
 }
 
 /// The sequence number of our echo request that a packet replies to. The packet starts with its IPv4 header.
-fn parse_echo_reply(packet: &[u8], identity: u16) -> Option<u16> {
+fn parse_echo_reply(packet: &[u8], identifier: u16) -> Option<u16> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let icmp = packet.get(header..header + ICMP_HEADER)?;
-    let ours = icmp[0] == ECHO_REPLY && icmp[4..6] == identity.to_be_bytes();
-    ours.then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
+    let is_our_reply = icmp[0] == ECHO_REPLY && icmp[4..6] == identifier.to_be_bytes();
+    is_our_reply.then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
 }
 
 /// The Internet checksum (RFC 1071).

@@ -95,12 +95,13 @@ pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
     };
     let mut info = [0; INFO_LENGTH];
     get_option(IPT_SO_GET_INFO, &mut info)?;
-    let number = |at: usize| u32::from_ne_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
-    let (policies, length) = ([56, 60, 64, 68, 72].map(number), number(80));
+    let u32_at =
+        |offset: usize| u32::from_ne_bytes([info[offset], info[offset + 1], info[offset + 2], info[offset + 3]]);
+    let (policy_offsets, length) = ([56, 60, 64, 68, 72].map(u32_at), u32_at(80));
     let mut table = vec![0; ENTRIES_LENGTH + length as usize];
     table[32..36].copy_from_slice(&length.to_ne_bytes());
     get_option(IPT_SO_GET_ENTRIES, &mut table)?;
-    Ok((policies, table.split_off(ENTRIES_LENGTH)))
+    Ok((policy_offsets, table.split_off(ENTRIES_LENGTH)))
 }
 
 /// `SIOCGIFFLAGS`, `SIOCGIFMTU` and `SIOCGIFINDEX` of linux/sockios.h.
@@ -126,7 +127,7 @@ pub(crate) fn is_link_up(socket: &UdpSocket, link: &str) -> bool {
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
 }
 
-/// Performs one of these interface ioctls and returns its result.
+/// Performs an interface ioctl such as `SIOCGIFMTU`, and returns its result.
 fn interface_ioctl(socket: &UdpSocket, link: &str, command: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
     /// `struct ifreq` from linux/if.h, with an integer payload.
     #[repr(C)]

@@ -40,8 +40,8 @@ pub(crate) fn write(path: &str, value: &str) -> io::Result<()> {
     Settings::default().write(path, value)
 }
 
-/// Caches the top-level sysctl directories, each of the namespace in which it was first opened. For callers that access
-/// many settings: the kernel finds a namespace's `ipv4` by a linear search among those of all namespaces.
+/// Caches the top-level sysctl directories, each of which belongs to the namespace in which it was first opened. This helps callers that
+/// access many settings, because the kernel finds a namespace's `ipv4` directory by a linear search across all namespaces.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     parts: RefCell<BTreeMap<String, OwnedFd>>,
@@ -64,17 +64,20 @@ impl Settings {
     fn open_sysctl_file(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
         let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
         let components = validated_path_components(path)?;
-        let [part, directories @ .., file] = &components[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let mut parts = self.parts.borrow_mut();
-        let found = match parts.entry((*part).to_owned()) {
+        let [top_level, directories @ .., file] = &components[..] else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        let mut cache = self.parts.borrow_mut();
+        let top_level_dir = match cache.entry((*top_level).to_owned()) {
             Entry::Occupied(cached) => cached.into_mut(),
-            Entry::Vacant(missing) => {
-                let all = open("/proc/sys/net", directory, Mode::empty())?;
-                missing.insert(openat(&all, *part, directory, Mode::empty())?)
+            Entry::Vacant(vacant) => {
+                let net_dir = open("/proc/sys/net", directory, Mode::empty())?;
+                vacant.insert(openat(&net_dir, *top_level, directory, Mode::empty())?)
             }
         };
-        let at = resolve(found.as_fd(), directories.join("/").as_bytes(), Links::Refuse, Missing::Fail)?;
-        Ok(openat(&at, *file, SAFE_OPEN_FLAGS | access, Mode::empty())?)
+        let parent_dir =
+            resolve(top_level_dir.as_fd(), directories.join("/").as_bytes(), Links::Refuse, Missing::Fail)?;
+        Ok(openat(&parent_dir, *file, SAFE_OPEN_FLAGS | access, Mode::empty())?)
     }
 }
 

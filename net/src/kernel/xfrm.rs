@@ -75,13 +75,13 @@ impl StructWriter {
 
     /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
     fn put_selector(&mut self, selector: IpsecSelector) -> &mut Self {
-        let length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
+        let prefix_length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
         let IpsecSelector { from, to, port } = selector;
         let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
         self.put_address(to).put_address(from);
         self.put_bytes(&port.to_be_bytes()).put_bytes(&port_mask.to_be_bytes()).put_zeros(4);
         self.put_bytes(&IPV4.to_ne_bytes())
-            .put_bytes(&[length(to), length(from), if port == 0 { 0 } else { UDP }])
+            .put_bytes(&[prefix_length(to), prefix_length(from), if port == 0 { 0 } else { UDP }])
             .put_zeros(3 + 8)
     }
 
@@ -112,8 +112,8 @@ pub(crate) fn add_association(socket: &NetlinkSocket, sa_id: SaId, esp_key: &Sea
     let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
     let mut algorithm = ALGORITHM.as_bytes().to_vec();
     algorithm.resize(NAME_LENGTH, 0);
-    let bits = u32::try_from(esp_key.0.len() * 8).unwrap_or(0);
-    algorithm.extend([bits.to_ne_bytes(), TAG_BITS.to_ne_bytes()].concat());
+    let key_bits = u32::try_from(esp_key.0.len() * 8).unwrap_or(0);
+    algorithm.extend([key_bits.to_ne_bytes(), TAG_BITS.to_ne_bytes()].concat());
     algorithm.extend(esp_key.0);
     request.put_bytes(XFRMA_ALG_AEAD, &algorithm);
     socket.request_with_ack(request)
@@ -184,8 +184,8 @@ fn parse_association(reply: &[u8]) -> Option<(SaId, Seal)> {
 
 fn parse_policy(reply: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
     let attributes = Attributes::after_header(reply, POLICY);
-    let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32_attribute()) == Some(MARK);
-    let out = reply.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
+    let has_mark = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32_attribute()) == Some(MARK);
+    let is_outbound = reply.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
     let selector = IpsecSelector {
         from: four_bytes_at(reply, 16)?.into(),
         to: four_bytes_at(reply, 0)?.into(),
@@ -193,13 +193,13 @@ fn parse_policy(reply: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
     };
     let spi = match attributes.get(XFRMA_TMPL) {
         Some(template) => {
-            let ours = four_bytes_at(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
-            Some(u32::from_be_bytes(four_bytes_at(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| ours)
+            let has_our_reqid = four_bytes_at(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
+            Some(u32::from_be_bytes(four_bytes_at(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| has_our_reqid)
         }
         None if reply.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
         None => return None,
     };
-    (marked && out).then_some((selector, spi))
+    (has_mark && is_outbound).then_some((selector, spi))
 }
 
 /// Whether this kernel can encrypt packets.
@@ -211,7 +211,7 @@ pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
     match add_association(socket, sa_id, &Seal::default()) {
         // Another process is probing at the same time.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
-        added => added.and_then(|()| remove_association(socket, sa_id)),
+        add_result => add_result.and_then(|()| remove_association(socket, sa_id)),
     }
 }
 
@@ -219,27 +219,27 @@ pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
 /// with them.
 pub(crate) fn reconcile_ipsec_state(
     socket: &NetlinkSocket,
-    before: &IpsecState,
+    current: &IpsecState,
     desired: &IpsecState,
 ) -> io::Result<()> {
-    let (replaced, unused) = outdated_associations(before, desired);
+    let (replaced, unused) = outdated_associations(current, desired);
     for sa_id in replaced {
         remove_association(socket, sa_id)?;
     }
     for (sa_id, esp_key) in
-        desired.associations.iter().filter(|(sa_id, esp_key)| !before.has_association(**sa_id, esp_key))
+        desired.associations.iter().filter(|(sa_id, esp_key)| !current.has_association(**sa_id, esp_key))
     {
-        if before.associations.contains_key(sa_id) {
+        if current.associations.contains_key(sa_id) {
             remove_association(socket, *sa_id)?;
         }
         add_association(socket, *sa_id, esp_key)?;
     }
-    for (selector, spi) in desired.policies.iter().filter(|(selector, spi)| before.policies.get(selector) != Some(spi))
+    for (selector, spi) in desired.policies.iter().filter(|(selector, spi)| current.policies.get(selector) != Some(spi))
     {
         set_policy(socket, *selector, *spi)?;
     }
     if desired.complete {
-        for selector in before.policies.keys().filter(|selector| !desired.policies.contains_key(selector)) {
+        for selector in current.policies.keys().filter(|selector| !desired.policies.contains_key(selector)) {
             remove_policy(socket, *selector)?;
         }
         for sa_id in unused {
@@ -251,10 +251,10 @@ pub(crate) fn reconcile_ipsec_state(
 
 /// The obsolete associations in two lists: those that collide with a desired one from another source address, since the
 /// kernel identifies them by destination and SPI alone, and the rest.
-fn outdated_associations(before: &IpsecState, desired: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
-    let needed: BTreeSet<_> = desired.associations.keys().map(|sa_id| (sa_id.to, sa_id.spi)).collect();
-    let outdated = before.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));
-    outdated.partition(|sa_id| needed.contains(&(sa_id.to, sa_id.spi)))
+fn outdated_associations(current: &IpsecState, desired: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
+    let desired_keys: BTreeSet<_> = desired.associations.keys().map(|sa_id| (sa_id.to, sa_id.spi)).collect();
+    let outdated = current.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));
+    outdated.partition(|sa_id| desired_keys.contains(&(sa_id.to, sa_id.spi)))
 }
 
 /// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
@@ -266,14 +266,17 @@ pub(crate) fn desired_ipsec_state(
     peers: Option<&[EncryptedPeer]>,
 ) -> IpsecState {
     // Block traffic that must be encrypted but cannot be.
-    let any = IpsecSelector { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
-    let mut state =
-        IpsecState { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
+    let any_selector = IpsecSelector { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
+    let mut state = IpsecState {
+        complete: peers.is_some(),
+        associations: BTreeMap::new(),
+        policies: [(any_selector, None)].into(),
+    };
     for peer in peers.unwrap_or_default() {
-        let out =
+        let outbound =
             SaId { from: local, to: peer.node, spi: security_parameter_index(node_address, peer.outgoing.number) };
-        state.associations.insert(out, peer.outgoing.seal);
-        state.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(out.spi));
+        state.associations.insert(outbound, peer.outgoing.seal);
+        state.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(outbound.spi));
         for key in &peer.incoming {
             let inbound = SaId { from: peer.node, to: local, spi: security_parameter_index(peer.node, key.number) };
             state.associations.insert(inbound, key.seal);

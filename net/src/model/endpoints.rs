@@ -28,11 +28,11 @@ impl Endpoints {
     /// Adds an endpoint, replacing any with the same address.
     pub fn insert(&mut self, endpoint: impl Into<Arc<OverlayEndpoint>>) {
         let endpoint = endpoint.into();
-        let new = service_key(&endpoint);
+        let new_key = service_key(&endpoint);
         if let Some(old) = self.all.insert(endpoint) {
             self.members.remove(&service_key(&old));
         }
-        self.members.insert(new);
+        self.members.insert(new_key);
     }
 
     /// Removes the endpoint with this network and address.
@@ -58,8 +58,8 @@ impl Endpoints {
         network: &NetworkId,
         service: Option<&ServiceId>,
     ) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
-        let at = |address| (network.clone(), service.cloned(), address);
-        let members = self.members.range(at(Ipv4Addr::UNSPECIFIED)..=at(Ipv4Addr::BROADCAST));
+        let key_for = |address| (network.clone(), service.cloned(), address);
+        let members = self.members.range(key_for(Ipv4Addr::UNSPECIFIED)..=key_for(Ipv4Addr::BROADCAST));
         members.filter_map(|(network, _, address)| self.all.get(&(network.clone(), *address)))
     }
 }

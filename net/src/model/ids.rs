@@ -101,13 +101,13 @@ impl fmt::Display for MacAddress {
 impl FromStr for MacAddress {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let invalid = || Error::InvalidMac { value: text.to_owned() };
+        let invalid_mac_error = || Error::InvalidMac { value: text.to_owned() };
         let octets = text.split([':', '-']).map(|octet| match octet.len() {
-            1 | 2 => u8::from_str_radix(octet, 16).map_err(|_| invalid()),
-            _ => Err(invalid()),
+            1 | 2 => u8::from_str_radix(octet, 16).map_err(|_| invalid_mac_error()),
+            _ => Err(invalid_mac_error()),
         });
         let octets = octets.collect::<Result<Vec<u8>>>()?;
-        <[u8; 6]>::try_from(octets).map(Self).map_err(|_| invalid())
+        <[u8; 6]>::try_from(octets).map(Self).map_err(|_| invalid_mac_error())
     }
 }
 

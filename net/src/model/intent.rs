@@ -72,7 +72,7 @@ pub struct EndpointIntent {
     /// Sysctls of the interface, in dotted form with `IFNAME` for its name (`net.ipv4.conf.IFNAME.forwarding`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
-    /// MAC address; `None` for 02:42 and the address's octets.
+    /// The MAC address. If `None`, it is 02:42 followed by the four octets of the IPv4 address.
     #[serde(default)]
     pub mac: Option<MacAddress>,
     /// The container's DNS names on this network (container name, short ID, aliases). Ignored on the default bridge
@@ -147,32 +147,32 @@ impl SandboxIntent {
     /// # Errors
     /// [`Error::InvalidIntent`].
     pub fn validate(&self) -> Result<()> {
-        let invalid =
+        let invalid_intent =
             |reason: String| Err(Error::InvalidIntent { subject: format!("container {}", self.name), reason });
         let mut seen = BTreeSet::new();
         for endpoint in &self.endpoints {
             if !seen.insert(&endpoint.network) {
-                return invalid(format!("network {} is listed twice", endpoint.network.id()));
+                return invalid_intent(format!("network {} is listed twice", endpoint.network.id()));
             }
             if matches!(endpoint.network, NetworkRef::Overlay(_)) && endpoint.address.is_none() {
-                return invalid(format!("the endpoint on overlay {} has no IP address", endpoint.network.id()));
+                return invalid_intent(format!("the endpoint on overlay {} has no IP address", endpoint.network.id()));
             }
         }
         let mut interfaces = self.endpoints.iter().filter_map(|endpoint| endpoint.interface.as_deref());
         if let Some(name) = interfaces.find(|name| *name == "lo" || !is_link_name(name, LINK_NAME_MAX)) {
-            return invalid(format!("invalid interface name {name:?}"));
+            return invalid_intent(format!("invalid interface name {name:?}"));
         }
-        let of_links = self.endpoints.iter().flat_map(|endpoint| endpoint.sysctls.keys());
+        let link_sysctls = self.endpoints.iter().flat_map(|endpoint| endpoint.sysctls.keys());
         if let Some(name) = self
             .sysctls
             .keys()
-            .chain(of_links)
+            .chain(link_sysctls)
             .find(|name| crate::model::sysctl_name::sysctl_name_to_path(name).is_none())
         {
-            return invalid(format!("sysctl {name:?} is not a network namespace sysctl (net.…)"));
+            return invalid_intent(format!("sysctl {name:?} is not a network namespace sysctl (net.…)"));
         }
         if self.ports.iter().any(|port| port.container_port == 0 || port.host_port == Some(0)) {
-            return invalid("port 0 cannot be published".to_owned());
+            return invalid_intent("port 0 cannot be published".to_owned());
         }
         Ok(())
     }
@@ -227,13 +227,13 @@ pub struct OverlayEndpoint {
     pub address: Ipv4Addr,
     /// Data-path address of the endpoint's node.
     pub node_address: Ipv4Addr,
-    /// The service it serves; `None` for attached containers and load balancers.
+    /// The service that the endpoint belongs to. `None` for attached containers and load balancers.
     #[serde(default)]
     pub service: Option<ServiceId>,
     /// Whether the endpoint accepts new connections and is listed in DNS.
     pub serving: bool,
-    /// Whether it keeps its existing connections while taking no new ones. An endpoint that neither serves nor drains
-    /// has none.
+    /// Whether the endpoint keeps its existing connections while taking no new ones. An endpoint that is neither serving nor draining has
+    /// no connections.
     #[serde(default)]
     pub draining: bool,
     /// The endpoint's DNS names (a task's container name, hostname, an attached container's aliases).
@@ -261,10 +261,10 @@ impl OverlayEndpoint {
 
     /// Validates the endpoint against its network.
     pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
-        let refuse = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
+        let invalid_endpoint = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
         match network.map(|network| network.subnet_containing(self.address)) {
-            None => refuse("its network is not listed"),
-            Some(None) => refuse("it is outside of its network's subnet"),
+            None => invalid_endpoint("its network is not listed"),
+            Some(None) => invalid_endpoint("it is outside of its network's subnet"),
             Some(Some(_)) => Ok(()),
         }
     }
@@ -370,9 +370,9 @@ pub struct NumberedEspKey {
 pub struct EncryptedPeer {
     /// The peer's data-path address.
     pub node: Ipv4Addr,
-    /// The key for packets to it.
+    /// The key for packets sent to this peer.
     pub outgoing: NumberedEspKey,
-    /// The keys accepted for packets from it: the last eight at most.
+    /// The keys accepted for packets from this peer, at most the last eight.
     pub incoming: Vec<NumberedEspKey>,
 }
 
@@ -431,15 +431,15 @@ impl NodeIntent {
         }
     }
 
-    /// Drops the endpoints and services of networks that are not listed. `baseline` is assumed to have none.
+    /// Drops the endpoints and services of networks that are not listed. `baseline` is assumed to have no such orphans.
     pub(crate) fn without_orphaned_members(&self, baseline: Option<&Self>) -> Self {
-        let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
+        let network_ids: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
         let (baseline, mut pruned) = (self.validated_baseline(baseline), self.clone());
-        for stray in self.endpoints.new_since(&baseline.endpoints).filter(|it| !listed.contains(&it.network)) {
-            pruned.endpoints.remove(&stray.key());
+        for orphan in self.endpoints.new_since(&baseline.endpoints).filter(|it| !network_ids.contains(&it.network)) {
+            pruned.endpoints.remove(&orphan.key());
         }
-        for stray in self.services.new_since(&baseline.services).filter(|it| !listed.contains(&it.network)) {
-            pruned.services.remove(&stray.key());
+        for orphan in self.services.new_since(&baseline.services).filter(|it| !network_ids.contains(&it.network)) {
+            pruned.services.remove(&orphan.key());
         }
         pruned
     }
@@ -478,9 +478,11 @@ impl NodeIntent {
         &'a self,
         after: &'a Self,
     ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-        after.endpoints.diff_against(&self.endpoints).filter_map(|(previous, now)| {
+        after.endpoints.diff_against(&self.endpoints).filter_map(|(previous, current)| {
             let previous = previous.filter(|previous| previous.is_reachable())?;
-            now.is_none_or(|now| !now.is_reachable() || previous.serving && !now.serving).then_some(previous.as_ref())
+            current
+                .is_none_or(|current| !current.is_reachable() || previous.serving && !current.serving)
+                .then_some(previous.as_ref())
         })
     }
 
@@ -494,13 +496,13 @@ impl NodeIntent {
 
     /// Like `validate`, but skips the members of `baseline`, an intent that is known to be valid.
     pub(crate) fn validate_changes_since(&self, baseline: Option<&Self>) -> Result<()> {
-        let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
+        let (mut networks, mut seen_vnis) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
             network.validate()?;
             if networks.insert(&network.id, network).is_some() {
                 return invalid_intent_error(&network.name, "the network is listed twice");
             }
-            if !identifiers.insert(network.vni) {
+            if !seen_vnis.insert(network.vni) {
                 return invalid_intent_error(&network.name, "its VXLAN identifier is used by another network");
             }
         }
@@ -517,9 +519,9 @@ impl NodeIntent {
         for endpoint in self.endpoints.new_since(&baseline.endpoints) {
             endpoint.validate(networks.get(&endpoint.network).copied())?;
         }
-        let is_taken = |number| self.services.times_published(number) > 1;
+        let is_published_twice = |number| self.services.times_published(number) > 1;
         for service in self.services.new_since(&baseline.services) {
-            service.validate(networks.get(&service.network).copied(), is_taken)?;
+            service.validate(networks.get(&service.network).copied(), is_published_twice)?;
         }
         Ok(())
     }
@@ -590,7 +592,7 @@ impl OverlayIntent {
             return invalid_intent_error(&subject, "the load balancer's address is outside of its subnet");
         }
         if self.ingress && !self.more_subnets.is_empty() {
-            // On that network, the low bits of an address identify the balancer through which a client arrived.
+            // On the ingress network, the low bits of an address identify the load balancer through which a client arrived.
             return invalid_intent_error(&subject, "the routing mesh's network has more than one subnet");
         }
         let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();

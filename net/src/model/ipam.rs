@@ -52,10 +52,10 @@ impl Pool {
 
 /// Docker's default address pools, used for local networks without an explicit subnet.
 pub(crate) fn default_pools() -> Vec<Pool> {
-    let sixteens = (17..=31).map(|second| (Ipv4Addr::new(172, second, 0, 0), 16, 16));
-    let twenties = std::iter::once((Ipv4Addr::new(192, 168, 0, 0), 16, 20));
-    sixteens
-        .chain(twenties)
+    let pools_172 = (17..=31).map(|second_octet| (Ipv4Addr::new(172, second_octet, 0, 0), 16, 16));
+    let pool_192 = std::iter::once((Ipv4Addr::new(192, 168, 0, 0), 16, 20));
+    pools_172
+        .chain(pool_192)
         .filter_map(|(base, prefix, block)| Pool::new(Ipv4Net::new(base, prefix).ok()?, block))
         .collect()
 }
@@ -85,15 +85,15 @@ pub(crate) fn lowest_free_address(
     let number = |address: Ipv4Addr| u128::from(address.to_bits());
     let address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
     let used = used.range(range.network()..).map(|address| number(*address));
-    let fits = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
-    lowest_unused_number(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
+    let is_assignable = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
+    lowest_unused_number(number(range.network())..=number(range.broadcast()), used, is_assignable).and_then(address)
 }
 
 /// The lowest acceptable number in `range` that is not in `used`, which must be sorted.
 pub(crate) fn lowest_unused_number(
     range: RangeInclusive<u128>,
     used: impl Iterator<Item = u128>,
-    fits: impl Fn(u128) -> bool,
+    is_acceptable: impl Fn(u128) -> bool,
 ) -> Option<u128> {
     // Candidates and used numbers are both sorted, so a single merge pass is enough.
     let mut used = used.peekable();
@@ -101,7 +101,7 @@ pub(crate) fn lowest_unused_number(
         while used.next_if(|number| *number < candidate).is_some() {}
         used.peek() == Some(&candidate)
     };
-    range.into_iter().find(|candidate| !is_used(*candidate) && fits(*candidate))
+    range.into_iter().find(|candidate| !is_used(*candidate) && is_acceptable(*candidate))
 }
 
 #[cfg(test)]

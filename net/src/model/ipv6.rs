@@ -1,6 +1,6 @@
 //! IPv6 address management for local networks: subnet selection and address allocation.
 //!
-//! Used by the network store and by `connect`. Invariants: those of [`crate::model::ipam`], in the other family.
+//! Used by the network store and by `connect`. The invariants of [`crate::model::ipam`] apply here to IPv6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -26,7 +26,7 @@ pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80,
 /// A network's IPv6 configuration: as requested, or fully resolved in a network definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ipv6Pool {
-    /// Its subnet; if the request has `None` or only a size (`::/N`), one of this host's own is chosen.
+    /// The network's subnet. If the request has `None` or only a size (`::/N`), a subnet of this host's unique local prefix is chosen.
     #[serde(default)]
     pub subnet: Option<Ipv6Net>,
     /// The bridge's own address in the subnet; if the request has `None`, the first address.
@@ -67,8 +67,8 @@ impl Ipv6Pool {
         if self.ip_range.is_some_and(|range| !subnet.contains(&range)) {
             return Err(format!("the address range is outside of {subnet}"));
         }
-        let is_stray = |address: Ipv6Addr| !is_host_address(&subnet, address) || address == gateway;
-        if let Some((name, address)) = self.reserved.iter().find(|(_, address)| is_stray(**address)) {
+        let is_unassignable = |address: Ipv6Addr| !is_host_address(&subnet, address) || address == gateway;
+        if let Some((name, address)) = self.reserved.iter().find(|(_, address)| is_unassignable(**address)) {
             return Err(format!("the auxiliary address {name}={address} is not a free host address of {subnet}"));
         }
         Ok(Self { subnet: Some(subnet), gateway: Some(gateway), ..self.clone() })
@@ -79,8 +79,8 @@ impl Ipv6Pool {
         let subnet = self.subnet?;
         let range = self.ip_range.unwrap_or(subnet);
         let used = used.range(range.network()..).map(|address| address.to_bits());
-        let fits = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
-        ipam::lowest_unused_number(range.network().to_bits()..=range.broadcast().to_bits(), used, fits)
+        let is_assignable = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
+        ipam::lowest_unused_number(range.network().to_bits()..=range.broadcast().to_bits(), used, is_assignable)
             .map(Ipv6Addr::from_bits)
     }
 }
@@ -104,8 +104,8 @@ pub(crate) fn embed_ipv4(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
 
 /// The IPv4 address embedded in an overlay's IPv6 address.
 pub(crate) fn extract_ipv4(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
-    let low = Ipv4Addr::from_bits(address.to_bits() as u32);
-    (embed_ipv4(subnet, low) == address).then_some(low)
+    let embedded = Ipv4Addr::from_bits(address.to_bits() as u32);
+    (embed_ipv4(subnet, embedded) == address).then_some(embedded)
 }
 
 /// Whether two networks have an address in common.
@@ -128,11 +128,12 @@ pub fn unique_local_subnet() -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), SUBNET_PREFIX_LEN)
 }
 
-/// A subnet smaller than a /64 starts a free /64, which bounds the search.
-fn first_free_subnet(site: Ipv6Net, length: u8, used: &[Ipv6Net]) -> Option<Ipv6Net> {
-    let mut blocks = site.subnets(length.min(SUBNET_PREFIX_LEN)).ok()?;
-    let free = blocks.find(|block| !used.iter().any(|other| subnets_overlap(block, other)))?;
-    Ipv6Net::new(free.network(), length).ok()
+/// The first free subnet of `site` with this prefix length. A subnet smaller than a /64 is placed at the start of a free /64, which bounds
+/// the search.
+fn first_free_subnet(site: Ipv6Net, prefix_len: u8, used: &[Ipv6Net]) -> Option<Ipv6Net> {
+    let mut blocks = site.subnets(prefix_len.min(SUBNET_PREFIX_LEN)).ok()?;
+    let free_block = blocks.find(|block| !used.iter().any(|other| subnets_overlap(block, other)))?;
+    Ipv6Net::new(free_block.network(), prefix_len).ok()
 }
 
 #[cfg(test)]

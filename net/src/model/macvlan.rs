@@ -88,7 +88,7 @@ impl Parent {
         driver: NetworkDriver,
         options: &BTreeMap<String, String>,
     ) -> Result<Option<Self>, String> {
-        let (name, option, modes): (_, _, &[(&str, Sharing)]) = match driver {
+        let (name, mode_option, modes): (_, _, &[(&str, Sharing)]) = match driver {
             NetworkDriver::Macvlan => (
                 "macvlan",
                 MACVLAN_OPTION,
@@ -112,16 +112,16 @@ impl Parent {
                          {PARENT_OPTION}=LINK"
             ));
         };
-        let unknown = options.keys().find(|key| ![PARENT_OPTION, option, MTU].contains(&key.as_str()));
-        if let Some(unknown) = unknown {
-            return Err(format!("option {unknown} is not supported for {name} networks"));
+        let unknown_option = options.keys().find(|key| ![PARENT_OPTION, mode_option, MTU].contains(&key.as_str()));
+        if let Some(unknown_option) = unknown_option {
+            return Err(format!("option {unknown_option} is not supported for {name} networks"));
         }
-        let requested = options.get(option).map_or(modes[0].0, String::as_str);
-        match modes.iter().find(|(mode, _)| *mode == requested) {
+        let requested_mode = options.get(mode_option).map_or(modes[0].0, String::as_str);
+        match modes.iter().find(|(mode, _)| *mode == requested_mode) {
             Some((_, sharing)) => Ok(Some(Self { link: link.clone(), sharing: *sharing })),
             None => {
                 let supported: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
-                Err(format!("option {option}={requested} must be one of {}", supported.join(", ")))
+                Err(format!("option {mode_option}={requested_mode} must be one of {}", supported.join(", ")))
             }
         }
     }

@@ -63,12 +63,12 @@ impl Plan {
 
     /// Fills in the rulesets of observed tables whose fingerprints match those in `cached`.
     pub(crate) fn adopt_known_rulesets(&mut self, cached: &Self) {
-        for (netns, space) in &mut self.namespaces {
+        for (netns, netns_state) in &mut self.namespaces {
             let Some(cached) = cached.namespaces.get(netns) else { continue };
             for (observed, cached) in [
-                (&mut space.firewall, &cached.firewall),
-                (&mut space.firewall_ipv6, &cached.firewall_ipv6),
-                (&mut space.guard, &cached.guard),
+                (&mut netns_state.firewall, &cached.firewall),
+                (&mut netns_state.firewall_ipv6, &cached.firewall_ipv6),
+                (&mut netns_state.guard, &cached.guard),
             ] {
                 if observed == cached {
                     observed.clone_from(cached);
@@ -130,7 +130,7 @@ pub(crate) struct NetnsState {
     pub(crate) neighbours: BTreeMap<(String, IpAddr), MacAddress>,
     /// VXLAN forwarding entries: link and MAC address to node.
     pub(crate) forwarding: BTreeMap<(String, MacAddress), Ipv4Addr>,
-    /// Paths below /proc/sys, with slashes. Observed: only those that the plan asks for.
+    /// Sysctl values, by path below `/proc/sys`. An observation contains only those that the plan sets.
     pub(crate) sysctls: BTreeMap<String, String>,
     pub(crate) firewall: Option<Firewall>,
     /// The nftables table for IPv6.
@@ -147,7 +147,7 @@ pub(crate) struct NetnsState {
 /// The IPsec security associations and policies that encrypt packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct IpsecState {
-    /// In a plan: whether other entries are removed. They stay while the keys are unknown.
+    /// In a plan, whether kernel entries that are not listed here are removed. They stay while the encryption keys are unknown.
     pub(crate) complete: bool,
     pub(crate) associations: BTreeMap<SaId, Seal>,
     /// The SPI that each policy encrypts with; a policy without one blocks its packets.
@@ -163,7 +163,7 @@ impl IpsecState {
         has_associations && has_policies && (!self.complete || lengths(self) == lengths(observed))
     }
 
-    /// Whether there is an association with this key. A kernel that is locked down shows zeros.
+    /// Whether there is an association with this key. An all-zero key also matches, because a kernel in lockdown mode hides keys.
     pub(crate) fn has_association(&self, sa_id: SaId, key: &Seal) -> bool {
         self.associations.get(&sa_id).is_some_and(|installed| installed == key || *installed == Seal::default())
     }
@@ -185,7 +185,7 @@ pub(crate) struct IpsecSelector {
     pub(crate) port: u16,
 }
 
-/// Our nftables table in a namespace. Equal if the fingerprints are.
+/// skep's nftables table in a namespace. Two tables are equal if their fingerprints are.
 #[derive(Debug, Clone)]
 pub(crate) struct Firewall {
     pub(crate) fingerprint: Fingerprint,
@@ -227,9 +227,9 @@ pub(crate) struct Link {
     pub(crate) mac: Option<MacAddress>,
     /// The link's MTU in octets.
     pub(crate) mtu: Option<u32>,
-    /// The bridge it is a port of.
+    /// The bridge that this link is a port of.
     pub(crate) master: Option<String>,
-    /// How it behaves as a bridge's port.
+    /// The link's settings as a bridge port.
     pub(crate) port: PortMode,
     /// Whether the bridge does not forward frames to this link. Observed only, never planned.
     pub(crate) shut: bool,
@@ -270,8 +270,8 @@ pub(crate) enum LinkKind {
         vni: u32,
         port: u16,
         local: Ipv4Addr,
-        /// It belongs to an encrypted overlay and sends no UDP checksums: they cover the addresses, and a NAT cannot
-        /// correct an encrypted one. ESP's integrity check is stronger anyway.
+        /// Whether the link belongs to an encrypted overlay. It then sends no UDP checksums, because they cover the addresses and a NAT
+        /// cannot correct an encrypted checksum. ESP's integrity check is stronger anyway.
         encrypted: bool,
     },
     /// Any other link type; observed only, never planned.
@@ -309,7 +309,7 @@ pub(crate) struct ReturnRoute {
 pub(crate) enum NetnsScope {
     /// The whole namespace: anything not in the plan is removed.
     Whole,
-    /// These links and the addresses on them; and our table if `firewall`.
+    /// Only these links and their addresses, plus skep's nftables table if `firewall` is set.
     Links { names: BTreeSet<String>, firewall: bool },
     /// In a container's namespace: these links, their default routes and skep's table. Covers only planned or listed
     /// addresses, since the container may have added its own.

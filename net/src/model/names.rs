@@ -125,9 +125,9 @@ pub(crate) const MTU: &str = "com.docker.network.driver.mtu";
 pub(crate) const LINK_NAME_MAX: usize = 15;
 
 /// Whether this is a valid link name. The kernel would treat a name with `%` as a template.
-pub(crate) fn is_link_name(name: &str, longest: usize) -> bool {
-    let is_fit = |octet: u8| octet.is_ascii_graphic() && !matches!(octet, b'/' | b':' | b'%');
-    (1..=longest).contains(&name.len()) && name.bytes().all(is_fit) && !matches!(name, "." | "..")
+pub(crate) fn is_link_name(name: &str, max_len: usize) -> bool {
+    let is_allowed = |octet: u8| octet.is_ascii_graphic() && !matches!(octet, b'/' | b':' | b'%');
+    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed) && !matches!(name, "." | "..")
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ pub struct NetworkDefinition {
     /// The parent link, for networks without a bridge.
     #[serde(default)]
     pub parent: Option<Parent>,
-    /// The parent's VLAN, if that link exists only for such networks.
+    /// The parent's VLAN, if the parent link was created only for macvlan or ipvlan networks.
     #[serde(default)]
     pub vlan: Option<Vlan>,
     /// A config-only network: a template for others, which containers cannot join.
@@ -147,8 +147,8 @@ impl NetworkDefinition {
 
     /// The MAC address of its bridge.
     pub(crate) fn bridge_mac(&self) -> Option<MacAddress> {
-        let ipv6 = || self.ipv6.as_ref()?.gateway.map(names::mac_of_ipv6);
-        self.gateway.map(names::mac_of).or_else(ipv6)
+        let mac_from_ipv6 = || self.ipv6.as_ref()?.gateway.map(names::mac_of_ipv6);
+        self.gateway.map(names::mac_of).or_else(mac_from_ipv6)
     }
 }
 

@@ -90,7 +90,7 @@ pub(crate) enum Op {
         mac: MacAddress,
         node: Ipv4Addr,
     },
-    /// Sysctls by name. They are one operation, because setting them in another namespace takes a thread.
+    /// Sets sysctls by name. They form one operation, because setting them in another namespace requires a thread.
     SetSysctls {
         netns: NetnsId,
         values: BTreeMap<String, String>,

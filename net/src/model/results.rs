@@ -52,7 +52,7 @@ pub struct Endpoint {
     pub overlay: bool,
     /// Interface in the container: eth0, eth1, …
     pub interface: String,
-    /// Its address, with the subnet's prefix length; unspecified where it has IPv6 alone ([`Endpoint::ipv4`]).
+    /// The endpoint's address, with the subnet's prefix length. It is 0.0.0.0 for an IPv6-only endpoint (see [`Endpoint::ipv4`]).
     pub address: Ipv4Net,
     /// The network's gateway.
     pub gateway: Option<Ipv4Addr>,

@@ -74,7 +74,7 @@ pub(crate) enum Data {
     Address,
     Ipv6Address,
     AddressAndPort,
-    /// Too long for older kernels: see [`Ruleset::with_split_port_maps`].
+    /// An IPv6 address and a port. This value is too long for older kernels: see [`Ruleset::with_split_port_maps`].
     Ipv6AddressAndPort,
     Mark,
     Verdict,
@@ -149,8 +149,8 @@ pub(crate) enum Expression {
     Immediate { register: u32, value: Vec<u8> },
     /// An incrementing counter modulo `modulus`, plus `offset`.
     NumberGenerator { modulus: u32, offset: u32 },
-    /// Replaces register 0 with the Jenkins hash of `words` registers, modulo `modulus`, plus `offset`. The hash is the
-    /// same on every host.
+    /// Replaces register 0 with the Jenkins hash of `registers` registers, modulo `modulus`, plus `offset`. The hash is the same on every
+    /// host.
     Hash { registers: u32, modulus: u32, offset: u32 },
     /// Ends the rule unless the key starting at register 0 is in the set.
     InSet { set: String },
@@ -261,10 +261,10 @@ impl Ruleset {
     /// A digest of everything except the elements of named maps. It is stored in the kernel as the name of an empty
     /// chain. It is a sum over chains and maps, so a partial update need not know the rest.
     pub(crate) fn digest(&self) -> u64 {
-        let of_map =
+        let map_digest =
             |map: &Map| digest_term(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
-        let parts = self.chains.iter().map(digest_term).chain(self.maps.iter().map(of_map));
-        parts.fold(digest_term(&self.layer), u64::wrapping_add)
+        let terms = self.chains.iter().map(digest_term).chain(self.maps.iter().map(map_digest));
+        terms.fold(digest_term(&self.layer), u64::wrapping_add)
     }
 
     /// The table's new digest when this replaces `before` in a table with the digest `table_digest`.
@@ -272,20 +272,24 @@ impl Ruleset {
         table_digest.wrapping_sub(before.digest()).wrapping_add(self.digest())
     }
 
-    /// Whether the two differ only in elements and in the chains that those jump to.
+    /// Whether the two rulesets differ only in map elements and in the chains that those elements jump to.
     pub(crate) fn has_same_structure(&self, other: &Self) -> bool {
         fn table_structure(table: &Ruleset) -> impl PartialEq {
-            let hooked: Vec<&Chain> = table.chains.iter().filter(|chain| chain.base.is_some()).collect();
-            let named = table.maps.iter().filter(|map| !map.is_anonymous());
-            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), table.idle_timeouts())
+            let base_chains: Vec<&Chain> = table.chains.iter().filter(|chain| chain.base.is_some()).collect();
+            let named_maps = table.maps.iter().filter(|map| !map.is_anonymous());
+            (
+                base_chains,
+                named_maps.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(),
+                table.idle_timeouts(),
+            )
         }
         table_structure(self) == table_structure(other)
     }
 
     /// An order-independent digest of the elements of its named maps.
     pub(crate) fn elements_digest(&self) -> u64 {
-        let named = self.maps.iter().filter(|map| !map.is_anonymous());
-        let elements = named.flat_map(|map| map.elements.iter().map(move |(key, value)| (map, key, value)));
+        let named_maps = self.maps.iter().filter(|map| !map.is_anonymous());
+        let elements = named_maps.flat_map(|map| map.elements.iter().map(move |(key, value)| (map, key, value)));
         elements.fold(0, |sum, (map, key, value)| sum.wrapping_add(element_digest(&map.name, key, &value.octets())))
     }
 
@@ -307,8 +311,9 @@ impl Ruleset {
     /// The ruleset with each IPv6 address-and-port map split in two. RHEL 8 kernels reject values longer than 16 bytes
     /// (`nft_add_set_elem` in `net/netfilter/nf_tables_api.c`).
     pub(crate) fn with_split_port_maps(mut self) -> Self {
-        let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
-        let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
+        let oversized_maps = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
+        let ports: BTreeMap<String, Map> =
+            oversized_maps.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
         let split_lookup = |expression: Expression| {
             let ports = expression.lookup_set_name().and_then(|name| ports.get(name));
             ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
@@ -569,8 +574,8 @@ pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
 
 /// `udp dport PORT @th,96,32 VNI`: a frame of an overlay on its way between nodes (RFC 7348, section 5).
 pub(crate) fn match_vxlan_packet(port: u16, vni: u32) -> Rule {
-    let identified = vec![load_vni(), Expression::Compare { equal: true, value: vni_bytes(vni).to_vec() }];
-    concat_rule([match_protocol(PortProtocol::Udp), match_destination_port(port), identified])
+    let vni_match = vec![load_vni(), Expression::Compare { equal: true, value: vni_bytes(vni).to_vec() }];
+    concat_rule([match_protocol(PortProtocol::Udp), match_destination_port(port), vni_match])
 }
 
 /// Loads the VNI of a VXLAN packet.

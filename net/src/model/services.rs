@@ -1,6 +1,6 @@
 //! The services on a node's overlays, indexed by published port and by name.
 //!
-//! Part of the node's intent. Invariant: each port and each name is counted as often as services list it.
+//! Part of the node's intent. Invariant: the reference count of each port and name equals the number of times that services list it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ impl Services {
 
     /// Keeps only the services that match the predicate.
     pub fn retain(&mut self, keep: impl FnMut(&ServiceIntent) -> bool) {
-        self.edit_and_recount(|all| all.retain(keep));
+        self.edit_and_recount(|services| services.retain(keep));
     }
 
     /// Applies `change` to the services that match `matches`.
     pub fn change(&mut self, matches: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
-        self.edit_and_recount(|all| all.change(matches, change));
+        self.edit_and_recount(|services| services.change(matches, change));
     }
 
     /// How often a port is published.
@@ -84,7 +84,7 @@ impl Services {
 fn adjust_count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, delta: isize) {
     match counts.get(&key).copied().unwrap_or(0).saturating_add_signed(delta) {
         0 => counts.remove(&key),
-        times => counts.insert(key, times),
+        new_count => counts.insert(key, new_count),
     };
 }
 
@@ -98,9 +98,9 @@ impl Deref for Services {
 
 impl From<KeyedSet<ServiceIntent>> for Services {
     fn from(all: KeyedSet<ServiceIntent>) -> Self {
-        let mut counted = Self::default();
-        all.iter().for_each(|service| counted.update_port_and_name_counts(service, 1));
-        Self { all, ..counted }
+        let mut indexed = Self::default();
+        all.iter().for_each(|service| indexed.update_port_and_name_counts(service, 1));
+        Self { all, ..indexed }
     }
 }
 

@@ -57,9 +57,10 @@ impl Net {
     /// When the node's record cannot be read.
     pub fn is_address_leased(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
         let Some(node) = self.load_node_record()? else { return Ok(false) };
-        let found = node.intent.endpoint(network, address);
-        let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|leased_name| leased_name == name));
-        Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
+        let leased_endpoint = node.intent.endpoint(network, address);
+        let leased_endpoint =
+            leased_endpoint.filter(|it| it.names.is_empty() || it.names.iter().any(|leased_name| leased_name == name));
+        Ok(leased_endpoint.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 
     /// Whether this kernel can carry the encrypted overlay `name`.
@@ -67,10 +68,10 @@ impl Net {
     /// # Errors
     /// Why encryption is unsupported.
     pub fn check_encryption_support(&self, name: &str) -> Result<()> {
-        // Otherwise an agent would treat the probe's objects as leftovers.
+        // Hold the lock, or an agent would treat the probe's kernel objects as leftovers.
         let _lock = self.paths.acquire_lock()?;
-        let tried = Linux::new(&self.paths).probe_ipsec();
-        tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
+        let probe_result = Linux::new(&self.paths).probe_ipsec();
+        probe_result.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
     }
 
     /// Reports host settings that block container traffic.
@@ -86,14 +87,14 @@ impl Net {
     }
 
     fn diagnose_current_netns(&self) -> Result<Vec<Finding>> {
-        let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
+        let observe_error = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let state = self.load_state()?;
         let mut findings = outside_async_runtime(|| super::taken_subnets::diagnose(&state))?;
-        let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
+        let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(observe_error)?;
         match foreign::list_table_names(&socket) {
             Ok(tables) => {
-                for chain in foreign_chains::find_blocking_chains(&socket).map_err(failed)? {
-                    if !admits_bridges(&socket, &chain, &state).map_err(failed)? {
+                for chain in foreign_chains::find_blocking_chains(&socket).map_err(observe_error)? {
+                    if !admits_bridges(&socket, &chain, &state).map_err(observe_error)? {
                         findings.extend(describe_blocking_chain(&chain));
                     }
                 }
@@ -146,10 +147,10 @@ impl Net {
     fn diagnose_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
         let state = self.load_state()?;
         let bridges = plan::bridges_in_use(&state);
-        let unknown = foreign::links_absent_from_table(socket, firewalld::TABLE, &bridges);
-        let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
-        let findings: Vec<Finding> = unknown
-            .map_err(failed)?
+        let absent_bridges = foreign::links_absent_from_table(socket, firewalld::TABLE, &bridges);
+        let observe_error = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
+        let findings: Vec<Finding> = absent_bridges
+            .map_err(observe_error)?
             .into_iter()
             .map(|bridge| {
                 Finding::new(
@@ -163,8 +164,8 @@ impl Net {
 
     /// The name of the link through which this host reaches `address`; `None` if there is no route.
     pub fn find_route_link(address: IpAddr) -> Option<String> {
-        let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
-        outside_async_runtime(|| route_lookup::find_route_link(address).map_err(failed)).ok()
+        let observe_error = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
+        outside_async_runtime(|| route_lookup::find_route_link(address).map_err(observe_error)).ok()
     }
 
     /// What other nodes need to know of this host's networks: its routes, and the MTU of the link with `data_path`.
@@ -176,17 +177,17 @@ impl Net {
     }
 
     fn read_underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
-        let (mtu, is_here) = underlay_link_mtu(&mut Linux::new(&self.paths), data_path)?;
+        let (mtu, is_local_link) = underlay_link_mtu(&mut Linux::new(&self.paths), data_path)?;
         let local_subnets: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
         let mut routes = crate::kernel::host_links::host_route_destinations()?;
-        // Routes to single hosts come and go with whatever else runs here.
+        // Omit routes to single hosts, which other software on this host adds and removes.
         routes.retain(|route| {
             (1..=REPORTED_PREFIX_LEN_MAX).contains(&route.prefix_len()) && !local_subnets.contains(route)
         });
         routes.sort();
         routes.dedup();
         routes.truncate(ROUTES_MAX);
-        Ok(Surroundings { underlay_mtu: is_here.then_some(mtu), routes })
+        Ok(Surroundings { underlay_mtu: is_local_link.then_some(mtu), routes })
     }
 
     /// The overlays in the node intent applied last, by name.
@@ -211,12 +212,12 @@ fn admits_bridges(socket: &NetlinkSocket, chain: &BlockingChain, state: &State) 
     foreign::has_accept_rules(socket, family, &bridges)
 }
 
-fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {
-    if barrier.table == firewalld::TABLE {
+fn describe_blocking_chain(blocking_chain: &BlockingChain) -> Option<Finding> {
+    if blocking_chain.table == firewalld::TABLE {
         return None;
     }
-    let BlockingChain { family, table, chain, by_policy } = barrier;
-    if foreign::is_forward_chain(barrier) {
+    let BlockingChain { family, table, chain, by_policy } = blocking_chain;
+    if foreign::is_forward_chain(blocking_chain) {
         let cause = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
         return Some(Finding::new(
             format!("the FORWARD chain of iptables' filter table {cause}, and lacks the rules for skep's bridges"),
@@ -255,8 +256,10 @@ fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
 
 fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkView {
     let mut endpoints = container_endpoints(state, &definition.id);
-    let mesh = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
-    if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) = (definition.name.as_str(), mesh, definition.subnet) {
+    let ingress_address = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
+    if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) =
+        (definition.name.as_str(), ingress_address, definition.subnet)
+    {
         endpoints.extend(balancer_endpoint_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
     }
     let (id, name) = (definition.id.clone(), definition.name.clone());

@@ -54,17 +54,17 @@ use crate::state::store::NetworkStore;
 use crate::state::{self, SandboxRecord, State};
 use crate::{plan, ports};
 
-/// How often a closed (orphaned) TCP connection retransmits while waiting for its peer (see the kernel's ip-sysctl).
-/// Meanwhile it holds its namespace and thus the links, by default for a hundred seconds, and a bridge has only 1,023
-/// ports. A program that exits right after closing leaves such a connection, as the peer delays its ACK for longer than
-/// it takes to remove the addresses.
+/// The sysctl for how many times a closed (orphaned) TCP connection retransmits while waiting for its peer (see the kernel's ip-sysctl).
+/// Meanwhile the connection keeps its namespace and links alive, by default for a hundred seconds, and a bridge has only 1,023 ports. A
+/// process that exits right after closing leaves such a connection, because the peer delays its ACK for longer than it takes to remove the
+/// addresses.
 const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 
 /// How the rules that containers share are updated while one connects or disconnects.
 enum SharedRules {
     /// The container's [`ContainerRules`] are added or removed incrementally.
     Amended,
-    /// They must be planned in full and compared with the kernel's. Holds the expected previous state.
+    /// The shared rules must be planned in full and compared with the kernel's. Holds the expected previous state.
     Known(Plan),
 }
 
@@ -74,7 +74,7 @@ pub struct Net {
     pub(crate) paths: NetPaths,
     pub(crate) networks: NetworkStore,
     pub(crate) chosen_balancer: Option<Backend>,
-    /// The rootless network namespace that stands in for the host's, if this process may not change that.
+    /// The rootless network namespace, used instead of the host's if this process may not change the host's network.
     pub(crate) uplink: Option<Uplink>,
     /// The state that the swarm agent applied last. Other processes change only containers.
     pub(crate) applied: Arc<Mutex<Option<AppliedNodeState>>>,
@@ -221,8 +221,8 @@ impl Net {
         if netns::exists(&path) {
             return Ok(());
         }
-        let placed = create().and_then(|namespace| netns::bind_mount_namespace(&path, &namespace));
-        placed.map_err(|source| Error::Namespace { operation: "create", path, source })
+        let mount_result = create().and_then(|namespace| netns::bind_mount_namespace(&path, &namespace));
+        mount_result.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
     fn connect_in_current_netns(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
@@ -233,16 +233,16 @@ impl Net {
         let namespace = self.paths.namespace_file(&names::sandbox_netns_name(&intent.id));
         // Create the namespace outside the lock: the kernel takes milliseconds, which would serialize concurrent container starts.
         let is_new = netns::create(&namespace)?;
-        let connected = self.connect_locked(intent, route_ports.to_vec());
+        let connect_result = self.connect_locked(intent, route_ports.to_vec());
         // Keep the namespace if the rollback restored an earlier connection.
         if is_new
-            && connected.is_err()
+            && connect_result.is_err()
             && matches!(self.sandbox(&intent.id), Ok(None))
             && let Err(cleanup_error) = netns::remove(&namespace)
         {
             tracing::warn!(sandbox = %intent.id, left = %cleanup_error, "cannot remove the network namespace after a failed connect");
         }
-        connected
+        connect_result
     }
 
     /// The part of connecting that runs under the lock.
@@ -251,9 +251,9 @@ impl Net {
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
         let was_alone = previous.as_ref().is_none_or(|record| record.alone);
-        let alone = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
-        let mut state = match alone {
-            true => State { alone, ..State::default() },
+        let is_isolated = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
+        let mut state = match is_isolated {
+            true => State { alone: is_isolated, ..State::default() },
             false => State { egress_mtu: observe::default_route_mtu(), ..self.load_state()? },
         };
         state.sandboxes.remove(&intent.id);
@@ -261,32 +261,35 @@ impl Net {
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
         let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous.as_ref())?;
         taken_subnets::check_new_bridges(&state, &sandbox)?;
-        let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
+        let (sandbox, is_first_connect) = (Arc::new(sandbox), previous.is_none());
         let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
         let record = SandboxRecord {
             version: state::VERSION,
             intent,
             sandbox,
             closed: false,
-            alone,
-            first,
+            alone: is_isolated,
+            first: is_first_connect,
             dns_redirect,
             route_ports,
         };
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox_file(&id), &record)?;
         let mut linux = Linux::new(&self.paths);
-        // Without an agent that reconciles everything, the next caller has to find external damage.
-        let is_trusted = !alone && self.is_agent_process();
-        let share = is_trusted
+        // Only the agent patches the shared rules incrementally, because it also reconciles everything periodically. Other callers must
+        // compare the rules in full to find external changes.
+        let can_patch_rules = !is_isolated && self.is_agent_process();
+        let container_rules = can_patch_rules
             .then(|| ContainerRules::for_container(&state, &record, state.sandboxes.values().cloned()))
             .flatten();
-        let shared = match share.filter(|share| try_patch_shared_rules(&mut linux, &share.ops_to_add_container())) {
+        let shared_rules = match container_rules
+            .filter(|container_rules| try_patch_shared_rules(&mut linux, &container_rules.ops_to_add_container()))
+        {
             Some(_) => SharedRules::Amended,
             None => self.expected_shared_rules(&state, previous.as_ref(), &record),
         };
         state.sandboxes.insert(id.clone(), Arc::clone(&record));
-        match self.apply_sandbox(&state, &record, previous.as_ref(), &shared, &mut linux) {
+        match self.apply_sandbox(&state, &record, previous.as_ref(), &shared_rules, &mut linux) {
             Ok(()) => {
                 self.write_local_dns_records(&state, previous.iter().chain([&*record]))?;
                 drop(locks);
@@ -310,9 +313,9 @@ impl Net {
         record: &SandboxRecord,
         previous: Option<SandboxRecord>,
     ) -> Result<()> {
-        let (unknown, mut linux) = (SharedRules::Known(Plan::default()), Linux::new(&self.paths));
+        let (unknown_rules, mut linux) = (SharedRules::Known(Plan::default()), Linux::new(&self.paths));
         let Some(previous) = previous else {
-            self.tear_down_sandbox(&state, record, &unknown, &mut linux)?;
+            self.tear_down_sandbox(&state, record, &unknown_rules, &mut linux)?;
             return self.write_local_dns_records(&state, std::iter::once(record));
         };
         // If this process is killed, the disconnect must look for what the change created outside the container's
@@ -321,7 +324,7 @@ impl Net {
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox_file(&id), &previous)?;
         state.sandboxes.insert(id, Arc::new(previous.clone()));
-        self.apply_sandbox(&state, &previous, Some(record), &unknown, &mut linux)
+        self.apply_sandbox(&state, &previous, Some(record), &unknown_rules, &mut linux)
     }
 
     /// Disconnects a container from its networks. Succeeds if it is not connected.
@@ -344,37 +347,40 @@ impl Net {
         self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox_file(id).exists())
     }
 
-    fn disconnect_in_current_netns(&self, id: &SandboxId, record: &Path) -> Result<()> {
+    fn disconnect_in_current_netns(&self, id: &SandboxId, record_path: &Path) -> Result<()> {
         let _locks = self.paths.acquire_lock_queued(Queue::Leaving)?;
-        let stored = match load::<SandboxRecord>(record)? {
+        let stored = match load::<SandboxRecord>(record_path)? {
             Some(stored) if stored.alone => return self.tear_down_isolated_sandbox(id),
             Some(stored) => Arc::new(stored),
             // A connect that was killed early may have left a namespace and a partial record.
             None if self.find_namespace_collision(id)?.is_none() => return self.tear_down_isolated_sandbox(id),
-            None => return Ok(remove_replaced(record)?),
+            None => return Ok(remove_replaced(record_path)?),
         };
-        let frame = self.node_summary_if_not_serving(&stored);
-        let is_brief = frame.is_some();
-        let node = if is_brief { frame } else { self.load_node_record()? };
-        let (bare, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
+        let node_summary = self.node_summary_if_not_serving(&stored);
+        let has_summary_only = node_summary.is_some();
+        let node = if has_summary_only { node_summary } else { self.load_node_record()? };
+        let (base_state, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
         let names = self.sandbox_record_file_names()?;
-        let others = names.iter().filter_map(|name| load(&self.paths.sandboxes_directory().join(name)).ok()?);
-        let all_others = || -> Result<State> {
-            let node = if is_brief { self.load_node_record()? } else { bare.node.clone() };
+        let other_records = names.iter().filter_map(|name| load(&self.paths.sandboxes_directory().join(name)).ok()?);
+        let load_full_state = || -> Result<State> {
+            let node = if has_summary_only { self.load_node_record()? } else { base_state.node.clone() };
             let mut state = State { node, ..self.load_state_without_node()? };
             state.sandboxes.remove(id);
             Ok(state)
         };
-        // Outside of a swarm there is no agent that reconciles everything.
-        let share = bare.node.as_ref().and_then(|_| ContainerRules::for_container(&bare, &stored, others));
-        if share.is_some_and(|share| try_patch_shared_rules(&mut linux, &share.ops_to_remove_container())) {
-            self.tear_down_sandbox(&bare, &stored, &SharedRules::Amended, &mut linux)?;
-            if !self.may_have_dns_records(&bare, &stored) {
+        // Patch the shared rules only in a swarm. Outside of one, there is no agent that reconciles everything.
+        let container_rules =
+            base_state.node.as_ref().and_then(|_| ContainerRules::for_container(&base_state, &stored, other_records));
+        if container_rules.is_some_and(|container_rules| {
+            try_patch_shared_rules(&mut linux, &container_rules.ops_to_remove_container())
+        }) {
+            self.tear_down_sandbox(&base_state, &stored, &SharedRules::Amended, &mut linux)?;
+            if !self.may_have_dns_records(&base_state, &stored) {
                 return Ok(());
             }
-            return self.write_local_dns_records(&all_others()?, std::iter::once(&*stored));
+            return self.write_local_dns_records(&load_full_state()?, std::iter::once(&*stored));
         }
-        let state = all_others()?;
+        let state = load_full_state()?;
         self.tear_down_sandbox(
             &state,
             &stored,
@@ -458,14 +464,14 @@ impl Net {
             .collect())
     }
 
-    /// Disconnects every container that is not `live`, and returns those disconnected.
+    /// Disconnects every container for which `is_live` is false, and returns their IDs.
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
-    pub fn disconnect_dead_sandboxes(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
+    pub fn disconnect_dead_sandboxes(&self, is_live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
         let mut removed = Vec::new();
         let mut failure = None;
-        for id in self.connected_sandbox_ids()?.iter().filter(|id| !live(id)) {
+        for id in self.connected_sandbox_ids()?.iter().filter(|id| !is_live(id)) {
             match self.disconnect(id) {
                 Ok(()) => removed.push(id.clone()),
                 Err(error) => failure = failure.or(Some(error)),
@@ -549,14 +555,14 @@ impl Net {
             // A namespace is empty until it has a record, so it need not be observed.
             scope.remove(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
         }
-        let joined: Vec<NetnsId> =
+        let overlay_namespaces: Vec<NetnsId> =
             desired.namespaces.keys().filter(|netns| is_overlay_namespace(netns)).cloned().collect();
         let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
         // A repeated request may follow one that was killed before it added the routes.
         if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
             preserve_default_routes(previous, &mut observed, &desired);
         }
-        if let Some(netns) = joined.iter().find(|netns| !observed.namespaces.contains_key(netns)) {
+        if let Some(netns) = overlay_namespaces.iter().find(|netns| !observed.namespaces.contains_key(netns)) {
             return Err(Error::OverlayNotHere { network: netns.to_string() });
         }
         desired.namespaces.retain(|netns, _| !is_overlay_namespace(netns) || observed.namespaces.contains_key(netns));
@@ -598,10 +604,10 @@ impl Net {
         desired.namespaces.retain(|netns_id, _| observed.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
-        // Its routes and rules go with the namespace. Its addresses may soon be reassigned, and only the new owner must
-        // answer.
-        if let Some(space) = observed.namespaces.get_mut(&sandbox_netns) {
-            let NetnsState { addresses, links, .. } = std::mem::take(space);
+        // The sandbox's routes and rules disappear with its namespace. Its addresses are removed now, because they may soon be reassigned
+        // and only the new owner must respond.
+        if let Some(netns_state) = observed.namespaces.get_mut(&sandbox_netns) {
+            let NetnsState { addresses, links, .. } = std::mem::take(netns_state);
             let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
             ops.push(Op::SetSysctls { netns: sandbox_netns.clone(), values });
             let remove = |(link, address)| Op::RemoveAddress { netns: sandbox_netns.clone(), link, address };
@@ -655,9 +661,9 @@ impl Net {
         // A network stays defined while it is in use, so no IPv6 rules are left over if no defined network has IPv6.
         let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
         for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
-            let has_it = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
+            let has_family = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
             let bridges: Vec<String> =
-                networks.iter().filter(has_it).map(|network| plan::bridge_name(network)).collect();
+                networks.iter().filter(has_family).map(|network| plan::bridge_name(network)).collect();
             if let Err(failure) = foreign::sync_accept_rules(socket, family, &bridges) {
                 tracing::warn!(%failure, ?family, "cannot allow container traffic in the FORWARD chain");
             }
@@ -679,9 +685,9 @@ impl Net {
         records: impl Iterator<Item = &'a SandboxRecord>,
     ) -> Result<()> {
         let all_endpoints = records.flat_map(|record| &record.sandbox.endpoints);
-        let touched: BTreeSet<(&NetworkId, bool)> =
+        let affected_networks: BTreeSet<(&NetworkId, bool)> =
             all_endpoints.map(|endpoint| (&endpoint.network, endpoint.overlay)).collect();
-        for (id, is_overlay) in touched {
+        for (id, is_overlay) in affected_networks {
             if is_overlay {
                 let path = self.paths.local_dns_records_file(id);
                 match plan::dns_records::standalone_container_records(state, id) {
@@ -710,7 +716,7 @@ fn is_host_firewall_missing(observed: &Plan) -> bool {
 
 /// Keeps the shared namespaces in the plan, so that they are observed but not removed.
 fn keep_shared_namespaces(scope: &Scope, desired: &mut Plan) {
-    for (netns, _) in scope.iter().filter(|(_, reach)| matches!(reach, NetnsScope::Links { .. })) {
+    for (netns, _) in scope.iter().filter(|(_, netns_scope)| matches!(netns_scope, NetnsScope::Links { .. })) {
         desired.namespace_mut(netns);
     }
 }
@@ -719,8 +725,8 @@ fn is_overlay_namespace(netns: &NetnsId) -> bool {
     matches!(netns, NetnsId::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
 }
 
-/// A container may have rerouted its traffic, through a VPN for example, so a default route that it once had is not
-/// restored unless its link is.
+/// Keeps a default route that the container has removed from being restored, unless its link is restored too. The container may have
+/// rerouted its traffic, for example through a VPN.
 fn preserve_default_routes(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
     let netns = NetnsId::Named(names::sandbox_netns_name(&previous.intent.id));
     let Some((actual, planned)) = observed.namespaces.get_mut(&netns).zip(desired.namespaces.get(&netns)) else {

@@ -28,9 +28,9 @@ impl Net {
         self.in_host_netns(|| {
             let _lock = self.paths.acquire_lock()?;
             let state = self.load_state()?;
-            self.networks.replace_default_bridge(spec, |before| {
-                require_network_unused(&state, before)?;
-                self.remove_host_link(&state, &plan::bridge_name(before))
+            self.networks.replace_default_bridge(spec, |previous| {
+                require_network_unused(&state, previous)?;
+                self.remove_host_link(&state, &plan::bridge_name(previous))
             })
         })
     }
@@ -62,7 +62,7 @@ impl Net {
         self.networks.delete_definition(&definition.id)?;
         remove_replaced(&self.paths.dns_records(&definition.id))?;
         drop(lock);
-        // A user-chosen bridge name may be reused, and the user may have chosen its zone too.
+        // Leave a bridge with a user-chosen name in its firewalld zone. The name may be reused, and the user may have chosen the zone too.
         if let Some(bridge) =
             definition.bridge.as_ref().filter(|name| **name == names::bridge_link_name(&definition.id))
         {
@@ -110,8 +110,9 @@ fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<
         return Ok(());
     }
     let records = state.sandbox_records();
-    let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network.id));
-    let mut users: Vec<&str> = on_it.map(|record| record.intent.name.as_str()).collect();
+    let connected_records =
+        records.filter(|record| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network.id));
+    let mut users: Vec<&str> = connected_records.map(|record| record.intent.name.as_str()).collect();
     if users.is_empty() {
         users.push(names::INGRESS_SANDBOX);
     }

@@ -38,7 +38,8 @@ impl Net {
         let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..before.clone() };
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
-        // A rejection takes the kernel some ten milliseconds, and rootless mode is always in a user namespace.
+        // Do not try the stateless redirect in rootless mode. The kernel always rejects it in a user namespace, and takes about ten
+        // milliseconds to do so.
         if self.uplink.is_some() || dns_redirect_needs_nat(id, self.set_sandbox_rules(&before, &record, &mut linux))? {
             record.dns_redirect = DnsRedirect::Translated;
             self.set_sandbox_rules(&before, &record, &mut linux)?;
@@ -101,27 +102,28 @@ impl Net {
         // These rules do not depend on other containers.
         let state = State { node: self.load_node_record()?, ..State::default() };
         let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
-        let set = |plan_firewall: fn(&State, &SandboxRecord) -> Option<Firewall>| {
+        let firewall_op = |plan_firewall: fn(&State, &SandboxRecord) -> Option<Firewall>| {
             let ruleset = plan_firewall(&state, record)?.ruleset?;
             let before =
                 plan_firewall(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
             Some(Op::SetFirewall { netns: netns.clone(), ruleset, before })
         };
-        let ops: Vec<Op> = set(plan::sandbox_firewall).into_iter().chain(set(plan::sandbox_firewall_ipv6)).collect();
+        let ops: Vec<Op> =
+            firewall_op(plan::sandbox_firewall).into_iter().chain(firewall_op(plan::sandbox_firewall_ipv6)).collect();
         apply::execute_until_error(linux, &ops)
     }
 }
 
 /// Whether the kernel rejects port rewriting, in a user namespace (`EPERM`) or altogether. Any other failure remains an
 /// error.
-fn dns_redirect_needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
-    match tried {
+fn dns_redirect_needs_nat(id: &SandboxId, result: Result<()>) -> Result<bool> {
+    match result {
         Err(Error::Firewall { source, .. }) if matches!(errno(&source), Some(EPERM | EOPNOTSUPP | EINVAL)) => {
             tracing::info!(container.id = %id, %source, "the kernel does not allow stateless port rewriting here: \
                          redirecting DNS with NAT");
             Ok(true)
         }
-        tried => tried.map(|()| false),
+        result => result.map(|()| false),
     }
 }
 
@@ -132,19 +134,19 @@ fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: 
         let published = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published);
         published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.target)).collect()
     };
-    let closed = &port_pairs(before) - &port_pairs(record);
-    if closed.is_empty() {
+    let unpublished = &port_pairs(before) - &port_pairs(record);
+    if unpublished.is_empty() {
         return;
     }
     let container_addresses: BTreeSet<IpAddr> =
         record.sandbox.endpoints.iter().flat_map(|endpoint| endpoint.addresses()).collect();
-    let is_misled = |connection: &Connection| {
+    let is_stale = |connection: &Connection| {
         connection.is_udp()
             && container_addresses.contains(&connection.reply_source)
-            && closed.contains(&(connection.destination_port, connection.reply_source_port))
+            && unpublished.contains(&(connection.destination_port, connection.reply_source_port))
     };
-    linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_misled);
-    linux.flush_conntrack(&NetnsId::Host, is_misled);
+    linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_stale);
+    linux.flush_conntrack(&NetnsId::Host, is_stale);
 }
 
 /// Deletes untranslated UDP conntrack entries for newly published ports. Otherwise a client that sends continuously
@@ -156,9 +158,9 @@ pub(crate) fn flush_untranslated_udp(ports: &[u16], linux: &mut Linux) {
     // Exclude outgoing traffic to a remote server with the same port, such as DNS.
     let mut host_addresses = BTreeSet::new();
     for family in Family::ALL {
-        let found =
+        let link_addresses =
             linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_link_addresses(socket, family).ok());
-        host_addresses.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
+        host_addresses.extend(link_addresses.into_iter().flatten().map(|(_, address)| address.addr()));
     }
     linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
@@ -181,8 +183,8 @@ pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linu
     });
 }
 
-/// The same for a container that has left the network through which its ports were published. If it is still on that
-/// network but its ports now use another, only UDP flows are reset: connections reply from the address they reached.
+/// Deletes the DNAT conntrack entries of a container that has left the network through which its ports were published. If it is still on
+/// that network but its ports now use another, only UDP flows are reset, because connections reply from the address they reached.
 pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let is_retained =
         |old: &Endpoint| record.sandbox.endpoints.iter().any(|endpoint| endpoint.addresses().eq(old.addresses()));
@@ -197,11 +199,12 @@ pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, recor
     if removed.any(|address| [ipv4, ipv6].contains(&Some(address))) {
         return flush_container_conntrack(before, linux);
     }
-    let now = [
+    let current_addresses = [
         ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
-    let released: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
+    let released: Vec<IpAddr> =
+        [ipv4, ipv6].into_iter().filter(|old| !current_addresses.contains(old)).flatten().collect();
     if !released.is_empty() && !udp_host_ports([before]).is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
             connection.is_udp() && connection.is_dnat() && released.contains(&connection.reply_source)

@@ -35,7 +35,8 @@ fn needs_host_route(network: &NetworkDefinition) -> bool {
     network.is_bridged() && !network.internal && network.host_has_gateway_address(Family::Ipv4)
 }
 
-/// A wider route yields to the bridge's, and one to a few other addresses leaves the network usable.
+/// Finds a host route that conflicts with the network's subnet. A less specific route is no conflict, because the bridge's route wins. Nor
+/// is a route to a few other addresses, which leaves the network usable.
 fn find_conflict(network: &NetworkDefinition, routes: &[HostRoute]) -> Option<Finding> {
     let (subnet, gateway, bridge, name) = (network.subnet?, network.gateway?, bridge_name(network), &network.name);
     let HostRoute { destination, device, .. } = routes.iter().find(|route| {

@@ -30,30 +30,30 @@ fn new_networks_and_services<'a>(
 
 /// The first batch of `desired`, if much of it is missing from `applied`. `None` if it can all be applied at once.
 pub(crate) fn first_batch(desired: &NodeIntent, applied: Option<&NodeIntent>) -> Option<NodeIntent> {
-    let nothing = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
-    let applied = applied.unwrap_or(&nothing);
-    let mut new: Vec<BatchItem<'_>> = new_networks_and_services(desired, applied).collect();
+    let empty_intent = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
+    let applied = applied.unwrap_or(&empty_intent);
+    let mut new_items: Vec<BatchItem<'_>> = new_networks_and_services(desired, applied).collect();
     // Each network comes before its services.
-    new.sort_unstable();
+    new_items.sort_unstable();
     let mut cost = 0;
-    let fits = |(_, service): &BatchItem<'_>| {
+    let fits_in_batch = |(_, service): &BatchItem<'_>| {
         cost += if service.is_some() { 1 } else { NETWORK_COST };
         cost <= BATCH_SIZE
     };
-    let deferred: HashSet<BatchItem<'_>> = new.into_iter().skip_while(fits).collect();
+    let deferred: HashSet<BatchItem<'_>> = new_items.into_iter().skip_while(fits_in_batch).collect();
     if deferred.is_empty() {
         return None;
     }
     let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred.contains(&(network, service));
-    let mut part = desired.clone();
-    part.networks.retain(|network| !is_deferred(&network.id, None));
-    part.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
-    part.endpoints.retain(|endpoint| {
+    let mut batch = desired.clone();
+    batch.networks.retain(|network| !is_deferred(&network.id, None));
+    batch.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
+    batch.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
         applied.endpoint(network, endpoint.address).is_some()
             || !is_deferred(network, None) && !is_deferred(network, service)
     });
-    Some(part)
+    Some(batch)
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub(super) fn ops_change_packet_rules(ops: &[Op], netns: &NetnsId) -> bool {
 #[derive(Debug)]
 pub(super) struct StaleConnections {
     state: State,
-    /// All backends that were removed or started draining since the last time, if known.
+    /// All backends that were removed or started draining since the last flush, if known.
     lost: Option<Vec<OverlayEndpoint>>,
     changed: BTreeSet<NetnsId>,
     /// The namespaces in which UDP flows may be misrouted, see [`udp_conntrack`].
@@ -76,30 +76,30 @@ impl StaleConnections {
         let intent = &self.state.node.as_ref()?.intent;
         let removed =
             self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
-        let (removed, misleading): (Vec<_>, _) = (removed.unwrap_or_default(), std::mem::take(&mut self.misleading));
+        let (removed, misrouted): (Vec<_>, _) = (removed.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
-        let is_any = !removed.is_empty() || !misleading.is_empty();
-        is_any.then(|| Self { state: self.state.clone(), lost: Some(removed), changed, misleading })
+        let has_work = !removed.is_empty() || !misrouted.is_empty();
+        has_work.then(|| Self { state: self.state.clone(), lost: Some(removed), changed, misleading: misrouted })
     }
 
     /// Deletes the stale entries.
     pub(super) fn flush(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&NetnsId::Host);
-        let udp = if at_host { node.intent.services.published_ports(PortProtocol::Udp) } else { Vec::new() };
-        let pass = |is_last, linux: &mut Linux| {
-            let moving = DrainPass { is_last, has_spared: Cell::new(false) };
-            flush_lost_backend_connections(node, linux, self.lost.as_deref(), &self.changed, &moving);
-            flush_local_udp_flows(&self.state, node, &udp, &moving, linux);
-            moving.has_spared.get()
+        let udp_ports = if at_host { node.intent.services.published_ports(PortProtocol::Udp) } else { Vec::new() };
+        let run_pass = |is_last, linux: &mut Linux| {
+            let drain_pass = DrainPass { is_last, has_spared: Cell::new(false) };
+            flush_lost_backend_connections(node, linux, self.lost.as_deref(), &self.changed, &drain_pass);
+            flush_local_udp_flows(&self.state, node, &udp_ports, &drain_pass, linux);
+            drain_pass.has_spared.get()
         };
-        let has_spared = pass(false, linux);
+        let has_spared = run_pass(false, linux);
         udp_conntrack::flush_misrouted_udp_flows(&self.state, node, &self.misleading, linux);
         // Make conntrack treat existing senders to the mesh's UDP ports as new flows.
-        flush_untranslated_udp(&udp, linux);
+        flush_untranslated_udp(&udp_ports, linux);
         if has_spared {
             thread::sleep(FIRST_REPLY_GRACE);
-            pass(true, linux);
+            run_pass(true, linux);
         }
     }
 }
@@ -114,9 +114,9 @@ struct DrainPass {
 impl DrainPass {
     /// Whether this connection should move to another backend now.
     fn should_move_connection(&self, connection: &Connection) -> bool {
-        let waits = connection.is_udp() && !connection.has_reply && !self.is_last;
-        self.has_spared.set(self.has_spared.get() || waits);
-        connection.is_udp() && !waits
+        let awaits_first_reply = connection.is_udp() && !connection.has_reply && !self.is_last;
+        self.has_spared.set(self.has_spared.get() || awaits_first_reply);
+        connection.is_udp() && !awaits_first_reply
     }
 }
 
@@ -144,9 +144,9 @@ impl ConntrackFlusher {
         let work = stale.take_background_work();
         stale.flush(linux);
         if work.is_some_and(|work| self.0.lock().enqueue_flush(work)) {
-            let (cuts, paths) = (Arc::clone(&self.0), paths.clone());
-            let cut = move || cuts.run_until_empty(|work| work.flush(&mut Linux::new(&paths)));
-            if thread::Builder::new().name("skep-cut".to_owned()).spawn(cut).is_err() {
+            let (queue, paths) = (Arc::clone(&self.0), paths.clone());
+            let run_queue = move || queue.run_until_empty(|work| work.flush(&mut Linux::new(&paths)));
+            if thread::Builder::new().name("skep-cut".to_owned()).spawn(run_queue).is_err() {
                 self.0.run_until_empty(|work| work.flush(linux));
             }
         }
@@ -207,9 +207,9 @@ impl FlushState {
 pub(super) fn flush_mesh_connections(before: &State, linux: &mut Linux) {
     let Some(ipv4) = before.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
     let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
-    let mesh = [Some(IpAddr::from(ipv4)), ipv6];
+    let mesh_addresses = [Some(IpAddr::from(ipv4)), ipv6];
     linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv6.is_none().then_some(ipv4), |connection| {
-        connection.is_dnat() && mesh.contains(&Some(connection.reply_source))
+        connection.is_dnat() && mesh_addresses.contains(&Some(connection.reply_source))
     });
 }
 
@@ -228,12 +228,18 @@ fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost
 
 /// Deletes the UDP flows that the host forwards directly, on these ports, to a draining local task, so that they move
 /// to another backend like those through the balancer.
-fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], moving: &DrainPass, linux: &mut Linux) {
+fn flush_local_udp_flows(
+    state: &State,
+    node: &NodeRecord,
+    published: &[u16],
+    drain_pass: &DrainPass,
+    linux: &mut Linux,
+) {
     let Some(ingress) = node.ingress_network().filter(|_| !published.is_empty()) else { return };
-    let is_passed_over = |endpoint: &Endpoint| endpoint.network == ingress.id && !node.is_endpoint_serving(endpoint);
+    let is_not_serving = |endpoint: &Endpoint| endpoint.network == ingress.id && !node.is_endpoint_serving(endpoint);
     let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
-    let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
-    let dnat_targets = passed_over.flat_map(|sandbox| {
+    let draining_sandboxes = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_not_serving));
+    let dnat_targets = draining_sandboxes.flat_map(|sandbox| {
         let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
         ports::published_ipv4_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
     });
@@ -243,48 +249,49 @@ fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], mo
             connection.is_dnat()
                 && published.contains(&connection.destination_port)
                 && dnat_targets.contains(&connection.reply_source)
-                && moving.should_move_connection(connection)
+                && drain_pass.should_move_connection(connection)
         });
     }
 }
 
-/// Deletes the connections to removed backends, so that they are refused instead of hanging, and the UDP flows of
-/// draining backends, which have no close and must be moved.
+/// Deletes the connections to removed backends, so that they are refused instead of hanging. Also deletes the UDP flows of draining
+/// backends, which never close by themselves and must be moved.
 fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
     lost: Option<&[OverlayEndpoint]>,
     changed: &BTreeSet<NetnsId>,
-    moving: &DrainPass,
+    drain_pass: &DrainPass,
 ) {
     if lost.is_some_and(<[_]>::is_empty) {
         return;
     }
-    let balanced =
+    let has_changed_balancer =
         |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_namespace(network));
-    for network in node.intent.networks.iter().filter(balanced) {
-        let on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+    for network in node.intent.networks.iter().filter(has_changed_balancer) {
+        let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
             lost.iter()
                 .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
                 .map(|lost| lost.address)
                 .collect()
         };
-        let lost = lost.map(on_network);
+        let lost = lost.map(addresses_on_network);
         let source_filter = match &lost {
             Some(lost) if lost.is_empty() => continue,
             Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
             _ => None,
         };
-        let serves = |backend| {
-            let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
-            present.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
+        let is_serving = |backend| {
+            let reachable = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
+            reachable.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
         };
         linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), source_filter, |connection| {
             let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
             connection.is_dnat()
                 && network.subnet_containing(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
-                && serves(backend).is_none_or(|serves| !serves && moving.should_move_connection(connection))
+                && is_serving(backend)
+                    .is_none_or(|is_serving| !is_serving && drain_pass.should_move_connection(connection))
         });
     }
 }

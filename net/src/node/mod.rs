@@ -85,15 +85,15 @@ pub(crate) struct KernelCache {
 }
 
 impl KernelCache {
-    fn new(plan: Plan, unsettled: BTreeSet<NetnsId>) -> Self {
+    fn new(plan: Plan, failed_namespaces: BTreeSet<NetnsId>) -> Self {
         let node_namespaces = plan
             .namespaces
             .iter()
             .filter(|(netns, _)| matches!(netns, NetnsId::Named(name) if is_node_namespace(name)));
-        let tables = node_namespaces.flat_map(|(netns, space)| {
-            Layer::ALL.map(|layer| Some(((netns.clone(), layer), space.table(layer)?.fingerprint.digest)))
+        let tables = node_namespaces.flat_map(|(netns, netns_state)| {
+            Layer::ALL.map(|layer| Some(((netns.clone(), layer), netns_state.table(layer)?.fingerprint.digest)))
         });
-        Self { digests: tables.flatten().collect(), plan: Some(plan), unsettled }
+        Self { digests: tables.flatten().collect(), plan: Some(plan), unsettled: failed_namespaces }
     }
 
     /// Fills the cached table digests into these operations, and updates the cache as if they had succeeded.
@@ -138,12 +138,12 @@ impl Net {
         let previous = self.last_requested_intent()?;
         let desired = intent.without_orphaned_members(previous.as_ref());
         let (mut operations, mut messages) = (0, 0);
-        let mut next = batching::first_batch(&desired, previous.as_ref());
-        while let Some(part) = next {
-            let batch_report = self.apply_intent_batch(part.clone())?;
+        let mut next_batch = batching::first_batch(&desired, previous.as_ref());
+        while let Some(batch) = next_batch {
+            let batch_report = self.apply_intent_batch(batch.clone())?;
             (operations, messages) = (operations + batch_report.operations, messages + batch_report.messages);
             self.paths.yield_to_waiters();
-            next = batching::first_batch(&desired, Some(&part));
+            next_batch = batching::first_batch(&desired, Some(&batch));
         }
         let report = self.apply_intent_batch(desired)?;
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
@@ -166,38 +166,39 @@ impl Net {
         self.cutter.wait_for_conflicting_flush(&desired);
         let verified_at = self.verify_kernel_matches_intent(&desired);
         let lock = self.paths.acquire_lock()?;
-        let before = self.load_node_record()?;
+        let previous_record = self.load_node_record()?;
         let applied = self
             .lock_applied_state()
             .take()
             .filter(|applied| applied.file.is_file_unchanged(&self.paths.node_intent_file()));
         let is_first = applied.is_none();
-        let (mut pass, requested) = self.start_reconcile_pass(desired, before.as_deref())?;
+        let (mut pass, requested) = self.start_reconcile_pass(desired, previous_record.as_deref())?;
         let is_fresh = |applied: &AppliedNodeState| {
             applied.record != pass.record && applied.last_scan.elapsed() < FULL_SCAN_INTERVAL
         };
-        let trusted = applied.filter(|applied| verified_at.is_some() || is_fresh(applied));
+        let usable_state = applied.filter(|applied| verified_at.is_some() || is_fresh(applied));
         let applied =
-            match trusted.map(|applied| self.reconcile_incrementally(applied, verified_at, &mut pass)).transpose() {
+            match usable_state.map(|applied| self.reconcile_incrementally(applied, verified_at, &mut pass)).transpose()
+            {
                 Ok(Some(applied)) => applied,
                 outcome => {
                     if let Err(failure) = outcome {
                         tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
                     }
-                    let is_unknown = is_first || before.as_ref() != Some(&pass.record);
-                    self.reconcile_from_scratch(is_unknown, &mut pass)?
+                    let is_conntrack_unknown = is_first || previous_record.as_ref() != Some(&pass.record);
+                    self.reconcile_from_scratch(is_conntrack_unknown, &mut pass)?
                 }
             };
         let ReconcilePass { state, record, mut linux, report, stale } = pass;
         let bridges = plan::bridges_in_use(&state);
-        let outdated = before
+        let stale_neighbours = previous_record
             .as_deref()
-            .map(|before| neighbours::stale_vip_neighbours(&state, before, &record))
+            .map(|previous_record| neighbours::stale_vip_neighbours(&state, previous_record, &record))
             .unwrap_or_default();
         self.write_node_summary(&record, &state);
         *self.lock_applied_state() = Some(AppliedNodeState { state, record, requested, ..applied });
         drop(lock);
-        neighbours::flush_stale_neighbours(&self.paths, &outdated);
+        neighbours::flush_stale_neighbours(&self.paths, &stale_neighbours);
         if let Some(stale) = stale {
             self.cutter.flush(stale, &self.paths, &mut linux);
         }
@@ -214,14 +215,14 @@ impl Net {
         let (state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
         let previous = before.map(|record| &record.intent);
         let (supported, unsupported) = without_unsupported_encryption(&desired, previous, &mut linux);
-        let possible = supported.as_ref().unwrap_or(&desired);
-        let (valid, mut failures, left_out) = match possible.validate_changes_since(previous) {
+        let candidate = supported.as_ref().unwrap_or(&desired);
+        let (valid, mut failures, omitted) = match candidate.validate_changes_since(previous) {
             Ok(()) => (supported, Vec::new(), Vec::new()),
             Err(_) => {
-                let (mut valid, failures) = failure_domains::without_conflicting_networks(possible, previous);
-                let left_out = failure_domains::remove_invalid_members(&mut valid, previous);
+                let (mut valid, failures) = failure_domains::without_conflicting_networks(candidate, previous);
+                let omitted = failure_domains::remove_invalid_members(&mut valid, previous);
                 valid.validate()?;
-                (Some(valid), failures, left_out)
+                (Some(valid), failures, omitted)
             }
         };
         failures.extend(unsupported);
@@ -231,8 +232,12 @@ impl Net {
         };
         let record = Arc::new(self.build_node_record(&state, before, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
-        let report =
-            NodeReport { displaced: plan::displaced_mesh_ports(&state), failures, left_out, ..NodeReport::default() };
+        let report = NodeReport {
+            displaced: plan::displaced_mesh_ports(&state),
+            failures,
+            left_out: omitted,
+            ..NodeReport::default()
+        };
         Ok((ReconcilePass { state, record, linux, report, stale: None }, requested))
     }
 
@@ -245,49 +250,50 @@ impl Net {
         pass: &mut ReconcilePass,
     ) -> Result<AppliedNodeState> {
         let (path, record) = (self.paths.node_intent_file(), Arc::clone(&pass.record));
-        let excerpt = PartialPlan::from_state_change(&applied.state, &pass.state);
+        let partial_plan = PartialPlan::from_state_change(&applied.state, &pass.state);
         // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
-        match &excerpt {
-            Some(excerpt)
-                if verified_at.is_none() && (excerpt.changes.others.is_empty() || pass.state.has_no_old_shim()) =>
+        match &partial_plan {
+            Some(partial_plan)
+                if verified_at.is_none()
+                    && (partial_plan.changes.others.is_empty() || pass.state.has_no_old_shim()) =>
             {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
-                applied.file.write_changes(&path, &record, length, excerpt.changes.clone())?;
+                applied.file.write_changes(&path, &record, length, partial_plan.changes.clone())?;
             }
             _ if applied.file.has_no_delta() && applied.record == record => {}
             _ => applied.file = RecordFile::write_full_file(&path, &record)?,
         }
-        let excerpt = excerpt.filter(|_| applied.cache.unsettled.is_empty());
-        let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
-        let excerpt = match excerpt {
-            Some((ops, excerpt)) => {
-                apply_partial_ops(&mut applied.cache, ops, &excerpt, pass)?;
-                Some(excerpt)
+        let partial_plan = partial_plan.filter(|_| applied.cache.unsettled.is_empty());
+        let partial_plan = partial_plan.and_then(|partial_plan| Some((partial_plan.operations()?, partial_plan)));
+        let partial_plan = match partial_plan {
+            Some((ops, partial_plan)) => {
+                apply_partial_ops(&mut applied.cache, ops, &partial_plan, pass)?;
+                Some(partial_plan)
             }
             None => {
                 applied.cache = self.apply_plan_diff(&mut applied, pass)?;
                 None
             }
         };
-        match (verified_at, excerpt) {
+        match (verified_at, partial_plan) {
             (Some(scanned_at), _) => {
                 neighbours::raise_table_limits();
                 self.allow_bridge_forwarding(&pass.state, &mut pass.linux);
                 applied.names.write_record_files(&self.paths, &pass.state, None)?;
                 applied.last_scan = scanned_at;
             }
-            (None, Some(excerpt)) => applied.names.write_changed_records(&self.paths, &record, &excerpt)?,
+            (None, Some(partial_plan)) => applied.names.write_changed_records(&self.paths, &record, &partial_plan)?,
             (None, None) => applied.names.write_record_files(&self.paths, &pass.state, Some(&applied.record))?,
         }
         Ok(applied)
     }
 
     /// Reconciles with a full scan, ignoring the cached state.
-    fn reconcile_from_scratch(&self, is_unknown: bool, pass: &mut ReconcilePass) -> Result<AppliedNodeState> {
+    fn reconcile_from_scratch(&self, is_conntrack_unknown: bool, pass: &mut ReconcilePass) -> Result<AppliedNodeState> {
         let file = RecordFile::write_full_file(&self.paths.node_intent_file(), &pass.record)?;
         let cache = self.repair_kernel_state(
             &pass.state,
-            is_unknown,
+            is_conntrack_unknown,
             self.change_tracker().subscribe_to_netlink(),
             &mut pass.linux,
             &mut pass.report,
@@ -303,8 +309,8 @@ impl Net {
     /// meanwhile, the scan is repeated.
     fn verify_kernel_matches_intent(&self, desired: &NodeIntent) -> Option<Instant> {
         let is_desired = |applied: &&AppliedNodeState| applied.requested_intent() == desired;
-        let of_applied = |applied: &AppliedNodeState| (applied.record.clone(), applied.cache.unsettled.clone());
-        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_desired).map(of_applied)?;
+        let snapshot = |applied: &AppliedNodeState| (applied.record.clone(), applied.cache.unsettled.clone());
+        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_desired).map(snapshot)?;
         let started = Instant::now();
         let state = State { node: Some(record), ..self.load_state_without_node().ok()? };
         let (_, ops) = self
@@ -326,26 +332,26 @@ impl Net {
     ) -> Result<(Plan, Vec<Op>)> {
         let (desired, mut scope) = self.desired_plan(state, linux)?;
         let scan = tracker.start_scan(&self.paths, &desired);
-        let rest = scan.plan_left_to_observe(&desired, &mut scope);
-        let mut observed = observe::observe_kernel_state(linux, &scope, &rest, Plan::default())?;
-        scan.fill_in_veth_peers(&mut observed, &rest);
-        preserve_container_routes(&mut observed, &rest);
+        let plan_to_observe = scan.plan_left_to_observe(&desired, &mut scope);
+        let mut observed = observe::observe_kernel_state(linux, &scope, &plan_to_observe, Plan::default())?;
+        scan.fill_in_veth_peers(&mut observed, &plan_to_observe);
+        preserve_container_routes(&mut observed, &plan_to_observe);
         // Repair implicit state first, because other routes may depend on the subnet routes.
         let mut ops = Vec::new();
-        for (netns, space) in observed.namespaces.iter().filter(|(netns, _)| !is_container_namespace(netns)) {
-            ops.extend(implicit_state::plan_implicit_state_repairs(linux, netns, space, &desired)?);
+        for (netns, netns_state) in observed.namespaces.iter().filter(|(netns, _)| !is_container_namespace(netns)) {
+            ops.extend(implicit_state::plan_implicit_state_repairs(linux, netns, netns_state, &desired)?);
         }
-        ops.extend(diff::diff(&observed, &rest));
+        ops.extend(diff::diff(&observed, &plan_to_observe));
         tracker.finish_scan(scan, &desired, &ops);
         Ok((desired, ops))
     }
 
-    /// Runs a full scan and applies what is missing. `is_unknown` is set after a start or a change of intent, when it
-    /// is unknown which conntrack entries were already deleted.
+    /// Runs a full scan and applies what is missing. `is_conntrack_unknown` is set after a start or a change of intent, when it is unknown
+    /// which conntrack entries were already deleted.
     pub(crate) fn repair_kernel_state(
         &self,
         state: &State,
-        is_unknown: bool,
+        is_conntrack_unknown: bool,
         tracker: &mut ChangeTracker,
         linux: &mut Linux,
         report: &mut NodeReport,
@@ -353,14 +359,14 @@ impl Net {
         neighbours::raise_table_limits();
         self.remove_dead_namespaces(linux)?;
         let (plan, ops) = self.diff_kernel_against_plan(state, tracker, linux)?;
-        let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
-        let failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
-        let unsettled = failed.keys().flat_map(|part| parts.namespaces_in_domain(part, &ops)).collect();
-        report.failures.extend(failed.into_iter().map(|(part, error)| to_node_failure(part, error)));
+        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
+        let failed = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
+        let unsettled = failed.keys().flat_map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
+        report.failures.extend(failed.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
         report.operations = ops.len();
-        // Delete synchronously: other processes than the agent repair too, and would otherwise cut connections to
-        // backends that it has added meanwhile.
-        StaleConnections::new(state, None, |netns| is_unknown || ops_change_packet_rules(&ops, netns))
+        // Delete synchronously. Processes other than the agent also run repairs, and a deferred deletion could cut connections to backends
+        // that the agent has added meanwhile.
+        StaleConnections::new(state, None, |netns| is_conntrack_unknown || ops_change_packet_rules(&ops, netns))
             .with_all_udp_flows()
             .flush(linux);
         if ops_change_packet_rules(&ops, &NetnsId::Host) {
@@ -378,7 +384,7 @@ impl Net {
         let plan = plan.map_or_else(|| self.desired_plan(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
         let lost =
             applied.record.intent.endpoints_that_stop_serving(&record.intent).filter(|lost| lost.service.is_some());
-        let losing: BTreeSet<NetnsId> =
+        let balancers_losing_backends: BTreeSet<NetnsId> =
             lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
         let is_unsettled = |(netns, _): &(NetnsId, NetnsState)| unsettled.contains(netns);
         let (planned, cached): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.namespaces.into_iter().partition(is_unsettled);
@@ -395,27 +401,27 @@ impl Net {
         observed
             .namespaces
             .iter_mut()
-            .for_each(|(netns, space)| observe::keep_known_veth_peers(planned.get(netns), space));
+            .for_each(|(netns, netns_state)| observe::keep_known_veth_peers(planned.get(netns), netns_state));
         preserve_container_routes(&mut observed, &touched);
         let ops = diff::diff(&observed, &touched);
-        let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
-        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
+        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
+        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
         // A drained backend is removed without a rule change. Where rule changes are applied late, the lost backends are no longer known.
-        let loses = |netns: &NetnsId| {
-            losing.contains(netns)
+        let needs_flush = |netns: &NetnsId| {
+            balancers_losing_backends.contains(netns)
                 || ops_change_packet_rules(&ops, netns) && (*netns == NetnsId::Host || unsettled.contains(netns))
         };
-        let mut misleading = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
-        misleading.extend(unsettled.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
-        *stale = Some(StaleConnections::new(state, None, loses).with_udp_flows(misleading));
+        let mut misrouted = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
+        misrouted.extend(unsettled.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
+        *stale = Some(StaleConnections::new(state, None, needs_flush).with_udp_flows(misrouted));
         let failing: Vec<BTreeSet<NetnsId>> =
-            failed.keys().map(|part| parts.namespaces_in_domain(part, &ops)).collect();
+            failed.keys().map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
         if failing.iter().any(|namespaces| namespaces.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
         {
             return Err(error);
         }
-        report.failures.extend(failed.into_iter().map(|(part, error)| to_node_failure(part, error)));
+        report.failures.extend(failed.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
         report.operations = ops.len();
         if scope.contains_key(&NetnsId::Host) {
             self.allow_bridge_forwarding(state, linux);
@@ -428,12 +434,12 @@ impl Net {
     /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
     pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
         let mut applied = self.lock_applied_state();
-        let is_it = |applied: &&mut AppliedNodeState| {
+        let is_current = |applied: &&mut AppliedNodeState| {
             applied.cache.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record)
         };
-        let Some(applied) = applied.as_mut().filter(is_it) else { return };
+        let Some(applied) = applied.as_mut().filter(is_current) else { return };
         let Some(mut ops) =
-            PartialPlan::from_state_change(&applied.state, &state).and_then(|excerpt| excerpt.operations())
+            PartialPlan::from_state_change(&applied.state, &state).and_then(|partial_plan| partial_plan.operations())
         else {
             return;
         };
@@ -448,7 +454,7 @@ impl Net {
     /// if it can be joined.
     pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
         let path = self.paths.network_outcomes_file();
-        // No file is better than an outdated one.
+        // If the write fails, remove the file, because a missing file is safer than an outdated one.
         if outcomes.is_empty() || files::store_if_changed(&path, outcomes).is_err() {
             std::fs::remove_file(path).ok();
         }
@@ -478,14 +484,15 @@ impl Net {
         let Ok(Some(mut intent)) = self.last_requested_intent() else { return };
         let on_mesh =
             intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on_network(&mesh.id));
-        let local =
+        let local_tasks =
             on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
-        let local: Vec<_> =
-            local.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
-        if local.is_empty() || self.paths.is_lock_stalled() {
+        let local_tasks: Vec<_> = local_tasks
+            .map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) })
+            .collect();
+        if local_tasks.is_empty() || self.paths.is_lock_stalled() {
             return;
         }
-        intent.endpoints.extend(local);
+        intent.endpoints.extend(local_tasks);
         if let Err(failure) = self.apply_node(&intent) {
             tracing::debug!(%failure, "cannot drain local tasks; they will leave the mesh one by one");
         }
@@ -533,9 +540,9 @@ impl Net {
         if let Some(bridge) = state.gateway_bridge() {
             plan::add_link_to_scope(&mut scope, &NetnsId::Host, &outer_veth_name("ingress", bridge.id.as_str()));
         }
-        let on_disk = |id: &&SandboxId| linux.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
-        let present: BTreeSet<SandboxId> = state.sandboxes.keys().filter(on_disk).cloned().collect();
-        plan::plan_node(state, &present, &mut desired, &mut scope)?;
+        let has_namespace = |id: &&SandboxId| linux.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
+        let existing_sandboxes: BTreeSet<SandboxId> = state.sandboxes.keys().filter(has_namespace).cloned().collect();
+        plan::plan_node(state, &existing_sandboxes, &mut desired, &mut scope)?;
         self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
         Ok((desired, scope))
     }
@@ -563,17 +570,17 @@ impl Net {
 fn apply_partial_ops(
     cache: &mut KernelCache,
     mut ops: Vec<Op>,
-    excerpt: &PartialPlan,
+    partial_plan: &PartialPlan,
     pass: &mut ReconcilePass,
 ) -> Result<()> {
     cache.apply_partial_ops(&mut ops);
     apply::execute_until_error(&mut pass.linux, &ops)?;
     let is_changed = |netns: &NetnsId| {
-        *netns != NetnsId::Host || excerpt.publishes_udp_port() && ops_change_packet_rules(&ops, netns)
+        *netns != NetnsId::Host || partial_plan.publishes_udp_port() && ops_change_packet_rules(&ops, netns)
     };
     pass.stale = Some(
-        StaleConnections::new(&pass.state, Some(excerpt.lost_endpoints()), is_changed)
-            .with_udp_flows(excerpt.misrouted_udp_namespaces()),
+        StaleConnections::new(&pass.state, Some(partial_plan.lost_endpoints()), is_changed)
+            .with_udp_flows(partial_plan.misrouted_udp_namespaces()),
     );
     pass.report.operations = ops.len();
     Ok(())
@@ -591,10 +598,10 @@ fn without_unsupported_encryption(
     if !desired.networks.iter().any(is_new) {
         return (None, Vec::new());
     }
-    let Err(refusal) = linux.probe_ipsec() else { return (None, Vec::new()) };
+    let Err(probe_error) = linux.probe_ipsec() else { return (None, Vec::new()) };
     let mut desired = desired.clone();
     let failures = desired.networks.extract_if(.., |network| is_new(network)).map(|network| {
-        let source = std::io::Error::new(refusal.kind(), refusal.to_string());
+        let source = std::io::Error::new(probe_error.kind(), probe_error.to_string());
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
     let failures = failures.collect();
@@ -605,11 +612,11 @@ fn without_unsupported_encryption(
 /// is recreated.
 fn preserve_container_routes(observed: &mut Plan, desired: &Plan) {
     for (netns, planned) in &desired.namespaces {
-        let Some(space) = observed.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns)) else {
+        let Some(netns_state) = observed.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns)) else {
             continue;
         };
-        if planned.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
-            space.routes.clone_from(&planned.routes);
+        if planned.routes.iter().all(|route| netns_state.links.get(&route.link).is_some_and(|link| link.up)) {
+            netns_state.routes.clone_from(&planned.routes);
         }
     }
 }

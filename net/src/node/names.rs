@@ -28,16 +28,17 @@ impl OverlayDnsFiles {
         state: &State,
         before: Option<&NodeRecord>,
     ) -> Result<()> {
-        let mut earlier = std::mem::take(&mut self.0);
+        let mut previous_files = std::mem::take(&mut self.0);
         if let Some(node) = &state.node {
-            let (now, then) =
+            let (new_index, old_index) =
                 (EndpointIndex::new(&node.intent), before.map(|record| EndpointIndex::new(&record.intent)));
             for network in &node.intent.networks {
-                let agrees = then.as_ref().is_some_and(|then| now.has_same_members(then, &network.id));
-                let written = match earlier.remove(&network.id).filter(|_| agrees) {
+                let is_unchanged =
+                    old_index.as_ref().is_some_and(|old_index| new_index.has_same_members(old_index, &network.id));
+                let written = match previous_files.remove(&network.id).filter(|_| is_unchanged) {
                     Some(written) => written,
                     None => {
-                        let names = overlay_records(state, &now, network);
+                        let names = overlay_records(state, &new_index, network);
                         let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &names)?;
                         (names, file)
                     }
@@ -45,38 +46,40 @@ impl OverlayDnsFiles {
                 self.0.insert(network.id.clone(), written);
             }
         }
-        let known: BTreeSet<&str> = state.networks.keys().chain(self.0.keys()).map(NetworkId::as_str).collect();
+        let known_networks: BTreeSet<&str> =
+            state.networks.keys().chain(self.0.keys()).map(NetworkId::as_str).collect();
         let directory = paths.run_root.join("dns");
         for name in files::list_directory(&directory)? {
             let network = name.strip_suffix(".json").filter(|network| !network.starts_with('.'));
-            if network.is_some_and(|network| !known.contains(network)) {
+            if network.is_some_and(|network| !known_networks.contains(network)) {
                 delta_file::remove_file_and_delta(&directory.join(&name))?;
             }
         }
         Ok(())
     }
 
-    /// Writes the records that changed in a partial plan of `whole`.
+    /// Writes the records that changed in a partial plan of `full_record`.
     ///
     /// # Errors
     /// A file cannot be written; all files must then be rewritten next time.
     pub(super) fn write_changed_records(
         &mut self,
         paths: &NetPaths,
-        whole: &NodeRecord,
-        excerpt: &PartialPlan,
+        full_record: &NodeRecord,
+        partial_plan: &PartialPlan,
     ) -> Result<()> {
-        let Some((before, after)) = excerpt.before.node.as_ref().zip(excerpt.after.node.as_ref()) else {
+        let Some((before, after)) = partial_plan.before.node.as_ref().zip(partial_plan.after.node.as_ref()) else {
             return Ok(());
         };
-        let (then, now) = (EndpointIndex::new(&before.intent), EndpointIndex::new(&after.intent));
-        for network in excerpt.networks.iter().filter_map(|id| whole.overlay_network(id)) {
+        let (old_index, new_index) = (EndpointIndex::new(&before.intent), EndpointIndex::new(&after.intent));
+        for network in partial_plan.networks.iter().filter_map(|id| full_record.overlay_network(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
-            let stays = |name: &str| dns_records::is_service_name(&whole.intent.services, &network.id, name);
+            let should_keep =
+                |name: &str| dns_records::is_service_name(&full_record.intent.services, &network.id, name);
             let changes = names.replace_records(
-                &overlay_records(&excerpt.before, &then, network),
-                &overlay_records(&excerpt.after, &now, network),
-                stays,
+                &overlay_records(&partial_plan.before, &old_index, network),
+                &overlay_records(&partial_plan.after, &new_index, network),
+                should_keep,
             );
             file.write_changes(&paths.dns_records(&network.id), names, names.records.len(), changes)?;
         }

@@ -45,34 +45,36 @@ impl PartialPlan {
         {
             return None;
         }
-        let changed: Vec<_> = new.intent.endpoints.diff_against(&old.intent.endpoints).collect();
-        let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
-        let listed: Vec<_> = new.intent.services.diff_against(&old.intent.services).collect();
-        let services: BTreeSet<ServiceKey> = either()
+        let endpoint_diffs: Vec<_> = new.intent.endpoints.diff_against(&old.intent.endpoints).collect();
+        let changed_endpoints =
+            || endpoint_diffs.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
+        let service_diffs: Vec<_> = new.intent.services.diff_against(&old.intent.services).collect();
+        let services: BTreeSet<ServiceKey> = changed_endpoints()
             .chain(changed_container_endpoints(before, after, &new.intent))
             .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
-            .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
+            .chain(service_diffs.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
             .collect();
-        let unchanged = unchanged_context_endpoints(&new.intent, &services, either());
-        let side = |state: &State, record: &NodeRecord, side_endpoints: Vec<&Arc<OverlayEndpoint>>| {
+        let unchanged = unchanged_context_endpoints(&new.intent, &services, changed_endpoints());
+        let restrict_state = |state: &State, record: &NodeRecord, side_endpoints: Vec<&Arc<OverlayEndpoint>>| {
             let mut endpoints = unchanged.clone();
             endpoints.extend(side_endpoints.into_iter().cloned());
             State { node: Some(Arc::new(restrict_record_to_services(record, &services, endpoints))), ..state.clone() }
         };
-        let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
-        let amendment =
+        let networks =
+            changed_endpoints().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
+        let endpoint_delta =
             |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
         let marked = |(before, now): &Difference<'_, ServiceIntent>| {
             let marked = now.and_then(|service| Some((Arc::clone(service), new.service_firewall_mark(service)?)));
             before.or(*now).map(|service| (service.key(), marked))
         };
         Some(Self {
-            before: side(before, old, changed.iter().filter_map(|(old, _)| *old).collect()),
-            after: side(after, new, changed.iter().filter_map(|(_, new)| *new).collect()),
+            before: restrict_state(before, old, endpoint_diffs.iter().filter_map(|(old, _)| *old).collect()),
+            after: restrict_state(after, new, endpoint_diffs.iter().filter_map(|(_, new)| *new).collect()),
             networks: networks.cloned().collect(),
             changes: RecordChanges {
-                entries: changed.iter().filter_map(amendment).collect(),
-                others: listed.iter().filter_map(marked).collect(),
+                entries: endpoint_diffs.iter().filter_map(endpoint_delta).collect(),
+                others: service_diffs.iter().filter_map(marked).collect(),
             },
         })
     }
@@ -98,8 +100,8 @@ impl PartialPlan {
 
     /// The removed or draining backends that may have connections.
     pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
-        let both = self.before.node.iter().zip(&self.after.node);
-        let lost = both.flat_map(|(before, after)| before.intent.endpoints_that_stop_serving(&after.intent));
+        let record_pair = self.before.node.iter().zip(&self.after.node);
+        let lost = record_pair.flat_map(|(before, after)| before.intent.endpoints_that_stop_serving(&after.intent));
         lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 
@@ -111,8 +113,10 @@ impl PartialPlan {
 
     /// The namespaces in which UDP flows may be misrouted afterwards.
     pub(super) fn misrouted_udp_namespaces(&self) -> BTreeSet<NetnsId> {
-        let both = self.before.node.iter().zip(&self.after.node);
-        both.flat_map(|(before, after)| udp_conntrack::misrouted_namespaces(&before.intent, &after.intent)).collect()
+        let record_pair = self.before.node.iter().zip(&self.after.node);
+        record_pair
+            .flat_map(|(before, after)| udp_conntrack::misrouted_namespaces(&before.intent, &after.intent))
+            .collect()
     }
 }
 
@@ -122,8 +126,9 @@ fn changed_container_endpoints<'a>(
     after: &'a State,
     intent: &'a NodeIntent,
 ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-    let only_in = |one: &'a State, other: &'a State| {
-        one.sandboxes
+    let only_in = |state: &'a State, other: &'a State| {
+        state
+            .sandboxes
             .iter()
             .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
             .map(|(_, record)| &**record)

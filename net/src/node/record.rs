@@ -58,8 +58,8 @@ impl Net {
 
     /// The balancer in use stays unless another is configured: switching drops all connections.
     fn select_balancer(&self, in_use: Option<Backend>) -> Backend {
-        let best = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
-        self.chosen_balancer.or(in_use).unwrap_or_else(best)
+        let detect_backend = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
+        self.chosen_balancer.or(in_use).unwrap_or_else(detect_backend)
     }
 
     /// Builds the record for an intent, keeping the choices made in `before`.
@@ -78,9 +78,9 @@ impl Net {
         {
             (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
         }
-        // Nor is a missing route a reason to encrypt with another source address.
-        let inner = || find_ipsec_source_address(&intent).or_else(|| before?.inner_address);
-        let inner_address = if tunnel_address.is_unspecified() { inner() } else { None };
+        // If there is no route at the moment, keep the previous IPsec source address.
+        let ipsec_source = || find_ipsec_source_address(&intent).or_else(|| before?.inner_address);
+        let inner_address = if tunnel_address.is_unspecified() { ipsec_source() } else { None };
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
         let current_address = before.and_then(|record| record.ingress_gateway_address);
         Ok(NodeRecord {
@@ -132,16 +132,18 @@ fn apply_record_delta(record: &mut NodeRecord, changes: RecordChanges) {
 /// The addresses of all nodes' balancers through which mesh clients arrive.
 fn ingress_balancer_addresses(intent: &NodeIntent) -> Vec<Ipv4Addr> {
     let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
-    let others = intent.endpoints.for_service(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
-    let all: BTreeSet<Ipv4Addr> = ingress.lb_address.into_iter().chain(others.map(|other| other.address)).collect();
-    all.into_iter().collect()
+    let balancer_endpoints =
+        intent.endpoints.for_service(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
+    let addresses: BTreeSet<Ipv4Addr> =
+        ingress.lb_address.into_iter().chain(balancer_endpoints.map(|other| other.address)).collect();
+    addresses.into_iter().collect()
 }
 
 /// The mesh's address on the gateway bridge.
 fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
-    let missing = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
-    let bridge = state.gateway_bridge().ok_or_else(missing)?;
-    let subnet = bridge.subnet.ok_or_else(missing)?;
+    let missing_bridge_error = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
+    let bridge = state.gateway_bridge().ok_or_else(missing_bridge_error)?;
+    let subnet = bridge.subnet.ok_or_else(missing_bridge_error)?;
     let free = ipam::lowest_free_address(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
     free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
 }
@@ -149,19 +151,19 @@ fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
 /// MTU of the link that holds an address, and whether one does. Without one, or on the loopback: the smallest of the
 /// links with a default route, over which its packets will leave.
 pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
-    let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
+    let observe_error = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
     let socket = linux.route_socket(&NetnsId::Host)?;
     let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
-    let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(failed)?;
-    let holder = addresses.iter().find(|(_, assigned)| assigned.addr() == address).map(|(index, _)| *index);
-    if let Some(mtu) = holder.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
+    let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(observe_error)?;
+    let link_index = addresses.iter().find(|(_, assigned)| assigned.addr() == address).map(|(index, _)| *index);
+    if let Some(mtu) = link_index.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
         return Ok((mtu, true));
     }
-    let routes = route::list_main_table_routes(socket, Family::Ipv4).map_err(failed)?;
-    let defaults = routes.iter().filter(|route| route.destination.prefix_len() == 0);
+    let routes = route::list_main_table_routes(socket, Family::Ipv4).map_err(observe_error)?;
+    let default_routes = routes.iter().filter(|route| route.destination.prefix_len() == 0);
     Ok((
-        defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(DEFAULT_UNDERLAY_MTU).min(MTU_MAX),
-        holder.is_some(),
+        default_routes.filter_map(|route| mtu_of(route.link)).min().unwrap_or(DEFAULT_UNDERLAY_MTU).min(MTU_MAX),
+        link_index.is_some(),
     ))
 }
 

@@ -1,8 +1,8 @@
 //! A summary of the node's record for processes other than the agent: the full record grows with the swarm, and every
 //! task's shim would read it under the lock.
 //!
-//! Invariant: a summary identifies the exact files that it summarizes. One left next to other files by a kill or an
-//! earlier release is ignored, and the full record is read.
+//! Invariant: a summary identifies the exact files that it summarizes. If it does not match the current files, because of a kill or an
+//! earlier release, it is ignored and the full record is read.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -34,34 +34,36 @@ impl Net {
             .filter(|endpoint| !node.is_endpoint_serving(endpoint))
             .map(|endpoint| endpoint.address.addr())
             .collect();
-        let brief = NodeSummary { of: self.node_file_stamps(), frame: Arc::new(node.without_members()), passed_over };
-        if let Err(failure) = files::store_if_changed(&self.paths.node_summary_file(), &brief) {
+        let summary = NodeSummary { of: self.node_file_stamps(), frame: Arc::new(node.without_members()), passed_over };
+        if let Err(failure) = files::store_if_changed(&self.paths.node_summary_file(), &summary) {
             tracing::debug!(%failure, "cannot write the node summary; other processes will read the full record");
         }
     }
 
     /// Like [`Self::load_node_record`], but the record may lack endpoints and services.
     pub(crate) fn node_without_members(&self) -> Result<Option<Arc<NodeRecord>>> {
-        self.read_node_summary().map_or_else(|| self.load_node_record(), |brief| Ok(Some(brief.frame)))
+        self.read_node_summary().map_or_else(|| self.load_node_record(), |summary| Ok(Some(summary.frame)))
     }
 
     /// The record without endpoints and services, if this container is known to serve no mesh clients.
     pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
-        let tells = |brief: &NodeSummary| {
-            brief
+        let shows_not_serving = |summary: &NodeSummary| {
+            summary
                 .frame
                 .ingress_endpoint(record)
-                .is_none_or(|endpoint| brief.passed_over.contains(&endpoint.address.addr()))
+                .is_none_or(|endpoint| summary.passed_over.contains(&endpoint.address.addr()))
         };
-        self.read_node_summary().filter(tells).map(|brief| brief.frame)
+        self.read_node_summary().filter(shows_not_serving).map(|summary| summary.frame)
     }
 
-    /// `None` in the agent too, which has the full record.
+    /// Reads the summary if it is current. Always `None` in the agent, which has the full record.
     fn read_node_summary(&self) -> Option<NodeSummary> {
         if self.is_agent_process() {
             return None;
         }
-        load::<NodeSummary>(&self.paths.node_summary_file()).ok()?.filter(|brief| brief.of == self.node_file_stamps())
+        load::<NodeSummary>(&self.paths.node_summary_file())
+            .ok()?
+            .filter(|summary| summary.of == self.node_file_stamps())
     }
 
     fn node_file_stamps(&self) -> [Option<FileStamp>; 2] {

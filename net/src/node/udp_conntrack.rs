@@ -45,9 +45,9 @@ pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> B
         let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
         let (old_ports, new_ports) = (published(before, service), published(after, service));
         let takes_any = !network.ingress || !new_ports.is_empty();
-        let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
+        let has_vip_changed = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
         if old_ports != new_ports
-            || moves
+            || has_vip_changed
             || takes_any && has_serving_task(after, service) && !has_serving_task(before, service)
         {
             namespaces.insert(plan::balancer_namespace(network));
@@ -73,11 +73,13 @@ pub(super) fn flush_misrouted_udp_flows(
             let masked = plan::masqueraded_sources(state, network);
             linux.flush_conntrack(&netns, |connection| {
                 let is_by_port = mesh.contains(&Some(connection.destination));
-                let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
+                let is_masqueraded =
+                    masked.as_ref().is_none_or(|subnets| subnets.iter().any(|it| it.contains(&connection.source)));
                 let can_forward = |service: &ServiceIntent| match is_by_port {
-                    true => published_udp_ports(service).any(|(port, _, masks)| {
-                        let appears_so = (masks || is_masked) == (connection.source != connection.reply_destination);
-                        port == connection.destination_port && appears_so
+                    true => published_udp_ports(service).any(|(port, _, port_masquerades)| {
+                        let snat_matches =
+                            (port_masquerades || is_masqueraded) == (connection.source != connection.reply_destination);
+                        port == connection.destination_port && snat_matches
                     }),
                     false => service.vip == network.canonical_ipv4(connection.destination),
                 };
@@ -93,10 +95,11 @@ pub(super) fn flush_misrouted_udp_flows(
         let published: BTreeSet<UdpPort> =
             node.intent.services.iter().flat_map(|service| published_udp_ports(service)).collect();
         linux.flush_conntrack(&NetnsId::Host, |connection| {
-            let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
+            let unspecified: IpAddr =
+                if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
             let is_open = |masked| {
-                let is_at = |address| published.contains(&(connection.destination_port, address, masked));
-                [None, Some(any), Some(connection.destination)].into_iter().any(is_at)
+                let is_published_at = |address| published.contains(&(connection.destination_port, address, masked));
+                [None, Some(unspecified), Some(connection.destination)].into_iter().any(is_published_at)
             };
             connection.is_udp()
                 && connection.is_dnat()

@@ -30,7 +30,7 @@ const ALLOWED_IPV4_SOURCES_SET: &str = "own";
 const ALLOWED_IPV6_SOURCES_SET: &str = "own-ipv6";
 /// The set keyed by bridge port and MAC address only.
 const SENDERS: &str = "senders";
-/// The chain of each port's network.
+/// The map from each bridge port to its network's chain.
 const NETWORKS: &str = "networks";
 /// The bridge ports on IPv6 networks whose containers are isolated from each other by rules.
 const ISOLATED_PORTS_SET: &str = "apart";
@@ -52,8 +52,8 @@ pub(crate) fn add_antispoof_rules(state: &State, plan: &mut Plan) {
         host.guard = host_antispoof_table(state);
     }
     for network in state.node.iter().flat_map(|node| &node.intent.networks) {
-        if let Some(space) = plan.namespaces.get_mut(&state.overlay_namespace(&network.id)) {
-            space.guard = Some(overlay_antispoof_table(state, network));
+        if let Some(netns_state) = plan.namespaces.get_mut(&state.overlay_namespace(&network.id)) {
+            netns_state.guard = Some(overlay_antispoof_table(state, network));
         }
     }
 }
@@ -112,18 +112,21 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
     let (mut chains, mut isolated_ports) = (Vec::new(), Vec::new());
     for network in state.bridge_networks_in_use() {
         let chain = format!("on-{}", bridge_name(network));
-        let unseen = drop_icc_bypass(state, network);
+        let icc_bypass_rule = drop_icc_bypass(state, network);
         let network_members = container_bridge_members(state, &network.id)
             .into_iter()
             .chain(mesh_bridge_member(state, network))
             .chain(gateway_bridge_member(network));
         for member in network_members {
             let port = member.port.as_deref().map(ruleset::link_key);
-            isolated_ports.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
+            isolated_ports.extend(port.clone().filter(|_| icc_bypass_rule.is_some() && network.ipv6.is_some()));
             networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
             members.push(member);
         }
-        chains.push(Chain::regular_chain(chain, unseen.into_iter().chain(drop_spoofed_on_bridge(network)).collect()));
+        chains.push(Chain::regular_chain(
+            chain,
+            icc_bypass_rule.into_iter().chain(drop_spoofed_on_bridge(network)).collect(),
+        ));
     }
     if members.is_empty() {
         return None;
@@ -185,12 +188,12 @@ fn drop_icc_bypass(state: &State, network: &NetworkDefinition) -> Option<Rule> {
 /// routed.
 fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
-    drop_spoofed_frames(|claim| {
-        let in_set = |set: &str| vec![claim.load_address_expression(0), E::InSet { set: set.to_owned() }];
+    drop_spoofed_frames(|field| {
+        let in_set = |set: &str| vec![field.load_address_expression(0), E::InSet { set: set.to_owned() }];
         let in_subnet = |subnet: IpNet, set| {
-            concat_rule([ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet), in_set(set)])
+            concat_rule([ruleset::match_address_in_subnet(field.load_address_expression(0), subnet), in_set(set)])
         };
-        match claim.family() {
+        match field.family() {
             Some(Family::Ipv4) => {
                 network.subnet.map(|subnet| in_subnet(subnet.into(), ADDRESSES)).into_iter().collect()
             }
@@ -207,21 +210,21 @@ fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
 /// An overlay's anti-spoofing rules, which exist as long as the network does.
 fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
     let ipv6_subnet = state.usable_ipv6_subnet(network);
-    let others = drop_spoofed_frames(|claim| {
+    let spoof_rules = drop_spoofed_frames(|field| {
         let subnets = network.subnets().map(|(subnet, _)| subnet);
-        match claim.family() {
+        match field.family() {
             Some(Family::Ipv4) => subnets
-                .map(|subnet| ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet.into()))
+                .map(|subnet| ruleset::match_address_in_subnet(field.load_address_expression(0), subnet.into()))
                 .collect(),
             Some(Family::Ipv6) => {
                 let ipv6_subnet = ipv6_subnet
-                    .map(|subnet| ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet.into()));
+                    .map(|subnet| ruleset::match_address_in_subnet(field.load_address_expression(0), subnet.into()));
                 let link_local =
-                    subnets.map(|subnet| ruleset::match_link_local_in_subnet(claim.load_address_expression(0), subnet));
+                    subnets.map(|subnet| ruleset::match_link_local_in_subnet(field.load_address_expression(0), subnet));
                 ipv6_subnet.into_iter().chain(link_local).collect()
             }
             None => {
-                subnets.map(|subnet| ruleset::match_mac_in_subnet(claim.load_address_expression(0), subnet)).collect()
+                subnets.map(|subnet| ruleset::match_mac_in_subnet(field.load_address_expression(0), subnet)).collect()
             }
         }
     });
@@ -229,7 +232,7 @@ fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
     let balancer = has_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(UNMATCHED_SOURCES_CHAIN.to_owned()))];
     let mut chains = vec![
-        Chain::regular_chain(UNMATCHED_SOURCES_CHAIN.to_owned(), others),
+        Chain::regular_chain(UNMATCHED_SOURCES_CHAIN.to_owned(), spoof_rules),
         antispoof_chain(balancer, None, &to_others),
     ];
     chains.extend(network.encrypted.then(ipsec_mark_chain));
@@ -280,17 +283,17 @@ fn load_port_and_source_mac() -> Rule {
 /// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `spoof_check`. A network's
 /// load balancer may send from any source address.
 fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, spoof_check: &Rule) -> Chain {
-    let accept_assigned = |frame_match: Rule, claim: SourceField| {
+    let accept_assigned = |frame_match: Rule, field: SourceField| {
         let allowed_set =
-            if claim.family() == Some(Family::Ipv6) { ALLOWED_IPV6_SOURCES_SET } else { ALLOWED_IPV4_SOURCES_SET };
+            if field.family() == Some(Family::Ipv6) { ALLOWED_IPV6_SOURCES_SET } else { ALLOWED_IPV4_SOURCES_SET };
         concat_rule([
             frame_match,
             load_port_and_source_mac(),
-            vec![claim.load_address_expression(6), E::InSet { set: allowed_set.to_owned() }],
+            vec![field.load_address_expression(6), E::InSet { set: allowed_set.to_owned() }],
             ruleset::accept_packet(),
         ])
     };
-    let accept_claim = |claim: SourceField| accept_assigned(claim.match_frames(), claim);
+    let accept_field = |field: SourceField| accept_assigned(field.match_frames(), field);
     let mut rules =
         vec![concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept_packet()])];
     rules.extend(
@@ -302,25 +305,27 @@ fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, spoof_chec
             .chain(forbidden)
             .map(|frame| concat_rule([frame, ruleset::drop_packet()])),
     );
-    rules.extend([SourceField::Arp, SourceField::Advertisement].map(accept_claim));
-    // Checked whatever its source, since it advertises another address.
+    rules.extend([SourceField::Arp, SourceField::Advertisement].map(accept_field));
+    // A neighbour advertisement is checked even if its source is legitimate, because it advertises another address.
     rules.push(concat_rule([SourceField::Advertisement.match_frames(), spoof_check.clone()]));
-    rules.extend([accept_claim(SourceField::Ipv6), spoof_check.clone()]);
+    rules.extend([accept_field(SourceField::Ipv6), spoof_check.clone()]);
     Chain::base_chain("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
 }
 
-/// Drops frames that claim an address for which `is_taken` matches.
-fn drop_spoofed_frames(is_taken: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
-    let claims = [SourceField::Ipv4, SourceField::Arp, SourceField::Ipv6, SourceField::Advertisement, SourceField::Mac];
-    let drop = |claim: SourceField| {
-        let is_strange = match claim {
+/// Drops frames that claim an address matched by the rules from `match_assigned`.
+fn drop_spoofed_frames(match_assigned: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
+    let fields = [SourceField::Ipv4, SourceField::Arp, SourceField::Ipv6, SourceField::Advertisement, SourceField::Mac];
+    let drop_rules = |field: SourceField| {
+        let frame_match = match field {
             SourceField::Mac => {
                 concat_rule([load_port_and_source_mac(), vec![E::NotInSet { set: SENDERS.to_owned() }]])
             }
-            _ => claim.match_frames(),
+            _ => field.match_frames(),
         };
-        let in_use = is_taken(claim).into_iter();
-        in_use.map(|in_use| concat_rule([is_strange.clone(), in_use, ruleset::drop_packet()])).collect::<Vec<Rule>>()
+        let address_match = match_assigned(field).into_iter();
+        address_match
+            .map(|address_match| concat_rule([frame_match.clone(), address_match, ruleset::drop_packet()]))
+            .collect::<Vec<Rule>>()
     };
-    claims.into_iter().flat_map(drop).collect()
+    fields.into_iter().flat_map(drop_rules).collect()
 }

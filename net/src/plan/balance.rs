@@ -70,7 +70,7 @@ pub(crate) struct BalancerConfig {
     pub(crate) snat_address: Ipv4Addr,
     /// The link on which traffic to published ports arrives, if any.
     pub(crate) entry: Option<String>,
-    /// The client networks that are SNATed to `own`; `None` means all.
+    /// The client networks that are SNATed to `snat_address`; `None` means all.
     pub(crate) masked: Option<Vec<IpNet>>,
     pub(crate) services: Vec<VirtualService>,
     /// Whether this kernel's IPVS delays a client that reuses a source port.
@@ -130,9 +130,9 @@ const TO_MARKS: ServiceMapNames = ServiceMapNames { addresses: "marked-addresses
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
-    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState) {
+    fn arrange(&self, balancing: &BalancerConfig, netns_state: &mut NetnsState) {
         let mark = |service: &VirtualService| Value::Octets(service.mark.to_ne_bytes().to_vec());
-        let is_marked = |service: &VirtualService| match service.balance {
+        let uses_ipvs = |service: &VirtualService| match service.balance {
             _ if service.idle_seconds.is_some() => false,
             Balance::Source => false,
             Balance::RoundRobin => !balancing.delays_reuse,
@@ -146,19 +146,20 @@ impl LoadBalancer for IpvsBalancer {
             AddressMapping::Ipv4,
             Data::Mark,
             mark,
-            is_marked,
+            uses_ipvs,
         ));
-        let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { register: 0 }];
+        let mark_from_map = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { register: 0 }];
         let mut rules = vec![concat_rule([ruleset::match_protocol(PortProtocol::Udp), ruleset::accept_packet()])];
-        rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, set));
+        rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, mark_from_map));
         ruleset.chains.push(Chain::base_chain("mark", "filter", Hook::Prerouting, -150, rules));
-        space.firewall = Some(Firewall::new(ruleset));
-        space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
-        let balance = |service: &VirtualService| if is_marked(service) { service.balance } else { Balance::RoundRobin };
-        space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
+        netns_state.firewall = Some(Firewall::new(ruleset));
+        netns_state.services =
+            balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
+        let balance = |service: &VirtualService| if uses_ipvs(service) { service.balance } else { Balance::RoundRobin };
+        netns_state.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
         // Without `conn_reuse_mode`, a client that reuses a port goes to its previous backend, even a draining one.
         for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
-            space.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
+            netns_state.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
         }
     }
 }
@@ -178,14 +179,14 @@ pub(crate) fn add_ipv6_balancing(balancing: &BalancerConfig, subnet: Ipv6Net, sp
 }
 
 /// The rules that choose a backend for each connection not matched by `by_ipvs`, with DNAT and SNAT.
-fn nat_ruleset(balancing: &BalancerConfig, notation: AddressMapping, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
+fn nat_ruleset(balancing: &BalancerConfig, mapping: AddressMapping, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
     let mut maps = vec![transport_protocols_set()];
-    let mut chains = dnat_chains(balancing, notation, by_ipvs, &mut maps);
+    let mut chains = dnat_chains(balancing, mapping, by_ipvs, &mut maps);
     let mut balanced = Vec::from_iter(by_ipvs);
     balanced.push(ruleset::is_dnat);
-    let leave = snat_rules(balancing, notation, &balanced, &mut maps);
-    chains.push(Chain::base_chain("leave", "nat", Hook::Postrouting, 100, leave));
-    Ruleset { layer: notation.family().into(), maps, chains }
+    let postrouting_rules = snat_rules(balancing, mapping, &balanced, &mut maps);
+    chains.push(Chain::base_chain("leave", "nat", Hook::Postrouting, 100, postrouting_rules));
+    Ruleset { layer: mapping.family().into(), maps, chains }
 }
 
 /// The prerouting chains that choose a backend for each connection and DNAT to it.
@@ -195,22 +196,22 @@ fn nat_ruleset(balancing: &BalancerConfig, notation: AddressMapping, by_ipvs: Op
 /// net/netfilter/nf_tables_api.c does so for any rule with a lookup or NAT).
 fn dnat_chains(
     balancing: &BalancerConfig,
-    notation: AddressMapping,
+    mapping: AddressMapping,
     by_ipvs: Option<fn() -> Rule>,
     maps: &mut Vec<Map>,
 ) -> Vec<Chain> {
-    let family = notation.family();
+    let family = mapping.family();
     let jump = |service: &VirtualService| Value::Verdict(Verdict::Goto(service_chain_name(service)));
-    let is_served = |service: &VirtualService| !serving_backends(service).is_empty();
-    maps.extend(build_service_lookup_maps(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
-    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.nft_data_type()));
-    for service in balancing.services.iter().filter(|service| is_served(service)) {
+    let has_backends = |service: &VirtualService| !serving_backends(service).is_empty();
+    maps.extend(build_service_lookup_maps(balancing, TO_CHAINS, mapping, Data::Verdict, jump, has_backends));
+    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], mapping.nft_data_type()));
+    for service in balancing.services.iter().filter(|service| has_backends(service)) {
         let by_source = service.balance == Balance::Source;
         let backends =
             if by_source { rendezvous_buckets(&serving_backends(service)) } else { serving_backends(service) };
         let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
         for (slot, backend) in (0..modulus).zip(&backends) {
-            let backend = Value::Octets(ruleset::octets(notation.map_address(*backend)));
+            let backend = Value::Octets(ruleset::octets(mapping.map_address(*backend)));
             slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
         }
         let choose = match by_source {
@@ -233,11 +234,12 @@ fn dnat_chains(
     let slot = || vec![ruleset::load_connection_mark()];
     let dnat_to_backend = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // A packet may see the rules from before a change and the map from after it. If its slot is gone, it uses the service's first slot.
-    let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
-    let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| concat_rule([by_ipvs(), ruleset::accept_packet()])));
-    enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
-    enter.extend([concat_rule([slot(), dnat_to_backend()]), concat_rule([slot(), first, dnat_to_backend()])]);
-    chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, enter));
+    let first_slot_mask = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
+    let mut entry_rules = Vec::from_iter(by_ipvs.map(|by_ipvs| concat_rule([by_ipvs(), ruleset::accept_packet()])));
+    entry_rules.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
+    entry_rules
+        .extend([concat_rule([slot(), dnat_to_backend()]), concat_rule([slot(), first_slot_mask, dnat_to_backend()])]);
+    chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, entry_rules));
     chains
 }
 
@@ -245,37 +247,39 @@ fn dnat_chains(
 fn idle_timeout_rules(service: &VirtualService) -> Vec<Rule> {
     let timeouts_for =
         |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| IdleTimeout { protocol, seconds });
-    let all = service.idle_seconds.into_iter().flat_map(timeouts_for);
-    all.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
+    let timeouts = service.idle_seconds.into_iter().flat_map(timeouts_for);
+    timeouts.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
 }
 
 /// The postrouting rules that SNAT balanced connections to the balancer's own address.
 fn snat_rules(
     balancing: &BalancerConfig,
-    notation: AddressMapping,
+    mapping: AddressMapping,
     balanced: &[fn() -> Rule],
     maps: &mut Vec<Map>,
 ) -> Vec<Rule> {
-    let subnets: Vec<IpNet> = match notation {
+    let subnets: Vec<IpNet> = match mapping {
         AddressMapping::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
         AddressMapping::Ipv6(subnet) => vec![subnet.into()],
     };
-    let snat_address = notation.map_address(balancing.snat_address);
-    let masked = |client_match: Rule| {
-        let each = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
-        each.map(|(subnet, balanced)| {
-            concat_rule([
-                ruleset::match_destination_subnet(subnet),
-                client_match.clone(),
-                balanced,
-                ruleset::snat(snat_address),
-            ])
-        })
-        .collect::<Vec<Rule>>()
+    let snat_address = mapping.map_address(balancing.snat_address);
+    let snat_matching = |client_match: Rule| {
+        let combinations = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
+        combinations
+            .map(|(subnet, balanced)| {
+                concat_rule([
+                    ruleset::match_destination_subnet(subnet),
+                    client_match.clone(),
+                    balanced,
+                    ruleset::snat(snat_address),
+                ])
+            })
+            .collect::<Vec<Rule>>()
     };
-    let Some(networks) = &balancing.masked else { return masked(Vec::new()) };
-    let networks = networks.iter().filter(|network| Family::from_address(network.network()) == notation.family());
-    let mut rules: Vec<Rule> = networks.flat_map(|network| masked(ruleset::match_source_subnet(*network))).collect();
+    let Some(networks) = &balancing.masked else { return snat_matching(Vec::new()) };
+    let networks = networks.iter().filter(|network| Family::from_address(network.network()) == mapping.family());
+    let mut rules: Vec<Rule> =
+        networks.flat_map(|network| snat_matching(ruleset::match_source_subnet(*network))).collect();
     let mut ports = Map::new(MASQUERADED_PORTS_SET, &[Key::Protocol, Key::Port], Data::None);
     for (protocol, port) in balancing.services.iter().flat_map(|service| &service.masked) {
         ports.elements.push((ruleset::port_key(*protocol, *port), Value::None));
@@ -287,7 +291,7 @@ fn snat_rules(
             ruleset::load_destination_port(1),
             E::InSet { set: MASQUERADED_PORTS_SET.to_owned() },
         ];
-        rules.extend(masked(by_port));
+        rules.extend(snat_matching(by_port));
     }
     rules
 }
@@ -315,15 +319,15 @@ fn service_chain_name(service: &VirtualService) -> String {
 fn build_service_lookup_maps(
     balancing: &BalancerConfig,
     names: ServiceMapNames,
-    notation: AddressMapping,
+    mapping: AddressMapping,
     data: Data,
     value: impl Fn(&VirtualService) -> Value,
     included: impl Fn(&VirtualService) -> bool,
 ) -> Vec<Map> {
-    let mut addresses = Map::new(names.addresses, &[notation.nft_key_type()], data);
+    let mut addresses = Map::new(names.addresses, &[mapping.nft_key_type()], data);
     let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
     for service in balancing.services.iter().filter(|service| included(service)) {
-        addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.map_address(vip)), value(service))));
+        addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(mapping.map_address(vip)), value(service))));
         for (protocol, port) in &service.ports {
             ports.elements.push((ruleset::port_key(*protocol, *port), value(service)));
         }

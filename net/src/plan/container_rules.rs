@@ -31,21 +31,21 @@ impl ContainerRules {
         if !record.first || !record.intent.ports.is_empty() || has_custom_mac || serves_mesh_clients(state, record) {
             return None;
         }
-        let mut few = state.without_containers();
+        let mut minimal_state = state.without_containers();
         let mut others = others.filter(|other| other.intent.id != record.intent.id);
         for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| !endpoint.overlay) {
             // A bridge's rules are created with its first container.
             let network = state.networks.get(&endpoint.network).filter(|network| network.is_bridged())?;
-            while !few.is_network_in_use(network) {
+            while !minimal_state.is_network_in_use(network) {
                 let other = others.next()?;
-                if other.sandbox.endpoints.iter().any(|theirs| theirs.network == endpoint.network) {
-                    few.sandboxes.insert(other.intent.id.clone(), other);
+                if other.sandbox.endpoints.iter().any(|other_endpoint| other_endpoint.network == endpoint.network) {
+                    minimal_state.sandboxes.insert(other.intent.id.clone(), other);
                 }
             }
         }
-        let without = antispoof_plan(&few, record);
-        few.sandboxes.insert(record.intent.id.clone(), Arc::clone(record));
-        Some(Self { without, with: antispoof_plan(&few, record) })
+        let without = antispoof_plan(&minimal_state, record);
+        minimal_state.sandboxes.insert(record.intent.id.clone(), Arc::clone(record));
+        Some(Self { without, with: antispoof_plan(&minimal_state, record) })
     }
 
     /// The operations that add the container's rules.
@@ -59,7 +59,7 @@ impl ContainerRules {
     }
 }
 
-/// Whether the host may forward mesh clients to it directly.
+/// Whether the host may forward mesh clients directly to this container.
 fn serves_mesh_clients(state: &State, record: &SandboxRecord) -> bool {
     state
         .node

@@ -80,10 +80,10 @@ pub(crate) fn overlay_records(
     }
     for service in endpoint_index.services(&network.id) {
         let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
-        let of_tasks: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
-        names.iter().chain(&of_tasks).for_each(|name| file.add_name_without_address(name));
+        let task_names: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
+        names.iter().chain(&task_names).for_each(|name| file.add_name_without_address(name));
         for task in endpoint_index.tasks(service).iter().filter(|task| task.serving) {
-            of_tasks.chunks(1).for_each(|name| add(&mut file, name, task.address));
+            task_names.chunks(1).for_each(|name| add(&mut file, name, task.address));
             if service.vip.is_none() {
                 add(&mut file, &names, task.address);
             }

@@ -57,22 +57,28 @@ fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     if encrypted.is_empty() {
         return Vec::new();
     }
-    let each = |end: &dyn Fn() -> Rule| -> Vec<Rule> {
+    let rules_per_network = |action: &dyn Fn() -> Rule| -> Vec<Rule> {
         encrypted
             .iter()
-            .map(|network| concat_rule([ruleset::match_vxlan_packet(intent.data_path_port, network.vni), end()]))
+            .map(|network| concat_rule([ruleset::match_vxlan_packet(intent.data_path_port, network.vni), action()]))
             .collect()
     };
-    let drop_unsealed = || concat_rule([ruleset::arrived_unencrypted(), ruleset::drop_packet()]);
+    let drop_unencrypted_input = || concat_rule([ruleset::arrived_unencrypted(), ruleset::drop_packet()]);
     let mut chains = vec![
         // A `route` chain makes the kernel repeat the route lookup, and with it the IPsec policy lookup.
-        Chain::base_chain("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
-        Chain::base_chain("unsealed", "filter", Hook::Input, 0, each(&drop_unsealed)),
+        Chain::base_chain("seal", "route", Hook::Output, -150, rules_per_network(&|| ruleset::set_mark(xfrm::MARK))),
+        Chain::base_chain("unsealed", "filter", Hook::Input, 0, rules_per_network(&drop_unencrypted_input)),
     ];
     if state.kernel.foresees_sealing {
         // Another program may have flushed the policies, or its rules, which run before these, may change the mark.
-        let keep_in = || concat_rule([ruleset::leaves_unencrypted(), ruleset::drop_packet()]);
-        chains.push(Chain::base_chain("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
+        let drop_unencrypted_output = || concat_rule([ruleset::leaves_unencrypted(), ruleset::drop_packet()]);
+        chains.push(Chain::base_chain(
+            "keep-in",
+            "filter",
+            Hook::Output,
+            1000,
+            rules_per_network(&drop_unencrypted_output),
+        ));
     }
     chains
 }
@@ -99,17 +105,18 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     let local_services = endpoint_index
         .map(|endpoint_index| local_ingress::services_with_local_tasks(state, &endpoint_index, family))
         .unwrap_or_default();
-    let [mut any, mut one] = published_port_maps(state, family);
+    let [mut wildcard_ports, mut address_ports] = published_port_maps(state, family);
     let mut chains = Vec::new();
-    // Added even while there is no local task, so that the first one changes only its own entries.
+    // These chains are added even while there is no local task, so that the first local task changes only its own entries.
     if let Some(mesh) = mesh {
-        let (leading, choosing) = local_ingress::build_local_dnat_chains(&local_services, family, mesh, &any);
-        maps.extend(leading);
-        chains = choosing;
-        add_mesh_ports(state, mesh, &mut any, &mut one);
+        let (local_maps, local_chains) =
+            local_ingress::build_local_dnat_chains(&local_services, family, mesh, &wildcard_ports);
+        maps.extend(local_maps);
+        chains = local_chains;
+        add_mesh_ports(state, mesh, &mut wildcard_ports, &mut address_ports);
     }
-    maps.extend([set_of_map_keys(&any, PUBLISHED), set_of_map_keys(&one, ADDRESS_PUBLISHED)]);
-    maps.extend([any, one].into_iter().chain(direct_access_ports(state, networks, family)));
+    maps.extend([set_of_map_keys(&wildcard_ports, PUBLISHED), set_of_map_keys(&address_ports, ADDRESS_PUBLISHED)]);
+    maps.extend([wildcard_ports, address_ports].into_iter().chain(direct_access_ports(state, networks, family)));
     let publish = dnat_rules(family, mesh.is_some(), None);
     // Exempt the stub resolver: a service may publish port 53 before it has a task, and the node needs DNS to pull that task's image.
     let to_stub =
@@ -126,11 +133,11 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
             concat_rule([ruleset::match_destination_subnet(loopback_subnet(family)), ruleset::accept_packet()]),
         );
     }
-    let leaving = networks.iter().flat_map(|network| snat_rules(network, family)).collect();
+    let outbound_rules = networks.iter().flat_map(|network| snat_rules(network, family)).collect();
     chains.extend([
         Chain::base_chain("publish", "nat", Hook::Prerouting, -100, publish),
         Chain::base_chain("publish-local", "nat", Hook::Output, -100, publish_local),
-        Chain::base_chain("masquerade", "nat", Hook::Postrouting, 100, leaving),
+        Chain::base_chain("masquerade", "nat", Hook::Postrouting, 100, outbound_rules),
         Chain::base_chain(
             "forward",
             "filter",
@@ -154,18 +161,19 @@ fn set_of_map_keys(map: &Map, name: &str) -> Map {
 /// connection: a client's at the published port, or a container's to a client that appears as the gateway. Forwarded
 /// traffic is not dropped for this, since its replies may take another route.
 fn drop_invalid_segments(family: Family) -> Vec<Rule> {
-    let among = |set: &str| vec![E::InSet { set: set.to_owned() }];
-    let ours = [
-        concat_rule([load_port_key(0), among(PUBLISHED)]),
+    let in_set = |set: &str| vec![E::InSet { set: set.to_owned() }];
+    let traffic_matches = [
+        concat_rule([load_port_key(0), in_set(PUBLISHED)]),
         concat_rule([
             vec![ruleset::load_destination(family)],
             load_port_key(ruleset::address_word_count(family)),
-            among(ADDRESS_PUBLISHED),
+            in_set(ADDRESS_PUBLISHED),
         ]),
         ruleset::match_incoming_link_in_set(BRIDGES),
     ];
-    ours.into_iter()
-        .map(|is_ours| concat_rule([ruleset::match_invalid_tcp_segment(), is_ours, ruleset::drop_packet()]))
+    traffic_matches
+        .into_iter()
+        .map(|traffic_match| concat_rule([ruleset::match_invalid_tcp_segment(), traffic_match, ruleset::drop_packet()]))
         .collect()
 }
 
@@ -188,17 +196,17 @@ fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
 /// therefore the fallback for all mesh ports, whatever the state of their tasks.
 fn dnat_rules(family: Family, has_mesh: bool, exempt: Option<Rule>) -> Vec<Rule> {
-    let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
+    let dnat_via_map = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
         concat_rule([ruleset::destination_is_local(false), ruleset::accept_packet()]),
-        concat_rule([address, load_port_key(ruleset::address_word_count(family)), into(ADDRESS_PORTS)]),
+        concat_rule([address, load_port_key(ruleset::address_word_count(family)), dnat_via_map(ADDRESS_PORTS)]),
     ];
     rules.extend(exempt.map(|exempt| concat_rule([exempt, ruleset::accept_packet()])));
     rules.extend(has_mesh.then(|| {
         concat_rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])
     }));
-    rules.push(concat_rule([load_port_key(0), into(PORTS)]));
+    rules.push(concat_rule([load_port_key(0), dnat_via_map(PORTS)]));
     rules
 }
 
@@ -207,7 +215,7 @@ fn dnat_rules(family: Family, has_mesh: bool, exempt: Option<Rule>) -> Vec<Rule>
 /// accepts from our bridges (`route_localnet`). Containers on an isolated network reach none of the host's addresses.
 fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     let loopback = loopback_subnet(Family::Ipv4);
-    let from_outside = |loopback_match| {
+    let drop_from_outside = |loopback_match| {
         concat_rule([loopback_match, ruleset::match_incoming_link("lo", false), ruleset::drop_packet()])
     };
     let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
@@ -221,9 +229,9 @@ fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     // Frames to the addresses that bridges never forward (IEEE 802.1D, table 7-10) are delivered locally at the bridge port, bypassing all
     // bridge rules.
     let by_port = concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, true), ruleset::drop_packet()]);
-    let of_loopback =
-        [ruleset::match_destination_subnet(loopback), ruleset::match_source_subnet(loopback)].map(from_outside);
-    of_loopback.into_iter().chain([by_port]).chain(isolated).collect()
+    let loopback_rules =
+        [ruleset::match_destination_subnet(loopback), ruleset::match_source_subnet(loopback)].map(drop_from_outside);
+    loopback_rules.into_iter().chain([by_port]).chain(isolated).collect()
 }
 
 fn loopback_subnet(family: Family) -> IpNet {
@@ -239,8 +247,8 @@ fn published_port_maps(state: &State, family: Family) -> [Map; 2] {
         Family::Ipv4 => (Key::Address, Data::AddressAndPort),
         Family::Ipv6 => (Key::Ipv6Address, Data::Ipv6AddressAndPort),
     };
-    let mut any = Map::new(PORTS, &[Key::Protocol, Key::Port], data);
-    let mut one = Map::new(ADDRESS_PORTS, &[address, Key::Protocol, Key::Port], data);
+    let mut wildcard_ports = Map::new(PORTS, &[Key::Protocol, Key::Port], data);
+    let mut address_ports = Map::new(ADDRESS_PORTS, &[address, Key::Protocol, Key::Port], data);
     for record in state.sandbox_records().filter(|record| !record.closed) {
         let address = match family {
             Family::Ipv4 => ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
@@ -251,13 +259,13 @@ fn published_port_maps(state: &State, family: Family) -> [Map; 2] {
             let key = ruleset::port_key(port.protocol, port.host_port);
             let value = ruleset::address_and_port(address, port.container_port);
             if port.host_ip.is_unspecified() {
-                any.elements.push((key, value));
+                wildcard_ports.elements.push((key, value));
             } else {
-                one.elements.push(([ruleset::octets(port.host_ip), key].concat(), value));
+                address_ports.elements.push(([ruleset::octets(port.host_ip), key].concat(), value));
             }
         }
     }
-    [any, one]
+    [wildcard_ports, address_ports]
 }
 
 /// Whether a network's published ports are directly reachable at the containers' own addresses.
@@ -267,11 +275,11 @@ fn allows_direct_access(network: &NetworkDefinition, family: Family) -> bool {
 
 /// The published ports of the networks that allow direct access, if any.
 fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: Family) -> Option<Map> {
-    let open: BTreeSet<&NetworkId> =
+    let direct_networks: BTreeSet<&NetworkId> =
         networks.iter().filter(|network| allows_direct_access(network, family)).map(|network| &network.id).collect();
     let address = if family == Family::Ipv4 { Key::Address } else { Key::Ipv6Address };
-    let of_record = |record: &SandboxRecord| {
-        let endpoints = record.sandbox.endpoints.iter().filter(|endpoint| open.contains(&endpoint.network));
+    let sandbox_elements = |record: &SandboxRecord| {
+        let endpoints = record.sandbox.endpoints.iter().filter(|endpoint| direct_networks.contains(&endpoint.network));
         let addresses: Vec<IpAddr> = endpoints
             .flat_map(Endpoint::addresses)
             .filter(|address| Family::from_address(*address) == family)
@@ -284,22 +292,24 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
         });
         keys.collect::<Vec<_>>()
     };
-    let keys = state.sandbox_records().filter(|record| !record.closed).flat_map(of_record);
-    (!open.is_empty())
+    let keys = state.sandbox_records().filter(|record| !record.closed).flat_map(sandbox_elements);
+    (!direct_networks.is_empty())
         .then(|| antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], keys))
 }
 
 /// Adds the routing mesh ports that no container has published, forwarding them to `mesh`.
-fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
+fn add_mesh_ports(state: &State, mesh: IpAddr, wildcard_ports: &mut Map, address_ports: &mut Map) {
     let mut used_keys: BTreeSet<Vec<u8>> =
-        any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
+        wildcard_ports.elements.iter().chain(&address_ports.elements).map(|(key, _)| key.clone()).collect();
     let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     for port in services.flat_map(|service| &service.ports) {
         let number = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {
             Some(address) if address.is_ipv6() != mesh.is_ipv6() => continue,
-            Some(address) if !address.is_unspecified() => (&mut *one, [ruleset::octets(address), number].concat()),
-            _ => (&mut *any, number),
+            Some(address) if !address.is_unspecified() => {
+                (&mut *address_ports, [ruleset::octets(address), number].concat())
+            }
+            _ => (&mut *wildcard_ports, number),
         };
         if used_keys.insert(key.clone()) {
             map.elements.push((key, ruleset::address_and_port(mesh, port.published)));
@@ -311,9 +321,9 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
 /// service's traffic.
 pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
-    let is_of_mesh = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
+    let is_mesh_port = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
     let holders: Vec<&SandboxRecord> =
-        state.sandbox_records().filter(|it| it.sandbox.ports.iter().any(is_of_mesh)).collect();
+        state.sandbox_records().filter(|it| it.sandbox.ports.iter().any(is_mesh_port)).collect();
     let mut displaced = Vec::new();
     if holders.is_empty() {
         return displaced;
@@ -321,9 +331,9 @@ pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     for (service, port) in services.iter().flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
         let holder = holders.iter().find(|record| {
             record.sandbox.ports.iter().any(|bound| {
-                let at = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                let covers_family = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == at.is_ipv6();
-                (covers_family || bound.host_ip == at)
+                let bind_address = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                let covers_family = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == bind_address.is_ipv6();
+                (covers_family || bound.host_ip == bind_address)
                     && (bound.host_port, bound.protocol) == (port.published, port.protocol)
             })
         });

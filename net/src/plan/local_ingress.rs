@@ -66,8 +66,8 @@ pub(super) fn tasks_served_by_host(
 /// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
 /// need the load balancer.
 fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
-    let is_everywhere = |at: IpAddr| at.is_unspecified() && Family::from_address(at) == family;
-    let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_everywhere) && !port.masquerade;
+    let is_wildcard = |address: IpAddr| address.is_unspecified() && Family::from_address(address) == family;
+    let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_wildcard) && !port.masquerade;
     let goes_round = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
     goes_round && !service.ports.is_empty() && service.ports.iter().all(is_plain)
 }
@@ -87,8 +87,8 @@ fn collect_local_service_tasks<'a>(
         }
         let record = *local_records.get(&task.address)?;
         // A task created with different ports is reachable only at those, which only its own rules know.
-        let is_open = |port| dnat_target(record, port, family).is_some();
-        if !service.ports.iter().all(is_open) {
+        let has_dnat_target = |port| dnat_target(record, port, family).is_some();
+        if !service.ports.iter().all(has_dnat_target) {
             return None;
         }
         local.tasks.insert(task.address, record);
@@ -111,8 +111,12 @@ fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> 
 /// The subnets of the tasks' own overlays. Replies to an external client with such an address would be routed into the
 /// overlay, so that client goes through the load balancer, whose return route works for any source.
 fn task_overlay_subnets(local: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
-    let endpoints = local.tasks.iter().flat_map(|(on_mesh, record)| {
-        record.sandbox.endpoints.iter().filter(move |endpoint| endpoint.overlay && endpoint.address.addr() != *on_mesh)
+    let endpoints = local.tasks.iter().flat_map(|(ingress_address, record)| {
+        record
+            .sandbox
+            .endpoints
+            .iter()
+            .filter(move |endpoint| endpoint.overlay && endpoint.address.addr() != *ingress_address)
     });
     endpoints
         .flat_map(mesh::endpoint_subnets)
@@ -121,18 +125,18 @@ fn task_overlay_subnets(local: &LocalService<'_>, family: Family) -> BTreeSet<Ip
         .collect()
 }
 
-/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh` is the
-/// balancer. Ports in `of_containers` are skipped.
+/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh` is the balancer. Ports in
+/// `container_ports` are skipped.
 pub(super) fn build_local_dnat_chains(
     local: &[LocalService<'_>],
     family: Family,
     mesh: IpAddr,
-    of_containers: &Map,
+    container_ports: &Map,
 ) -> (Vec<Map>, Vec<Chain>) {
     let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
     let (mut maps, mut chains) =
         (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
-    let used_keys: BTreeSet<&Vec<u8>> = of_containers.elements.iter().map(|(key, _)| key).collect();
+    let used_keys: BTreeSet<&Vec<u8>> = container_ports.elements.iter().map(|(key, _)| key).collect();
     for (local, port) in local.iter().flat_map(|local| local.service.ports.iter().map(move |port| (local, port))) {
         let key = ruleset::port_key(port.protocol, port.published);
         if used_keys.contains(&key) {
@@ -140,16 +144,16 @@ pub(super) fn build_local_dnat_chains(
         }
         let name = format!("{}-{}", port.protocol, port.published);
         let task_targets = local.tasks.values().filter_map(|record| dnat_target(record, port, family));
-        let others = std::iter::repeat_n((mesh, port.published), local.remote_tasks);
-        let mut numbered = Map::new(format!("__{name}"), &[Key::Number], data);
-        for (number, (address, port)) in (0_u32..).zip(task_targets.chain(others)) {
-            numbered.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
+        let balancer_targets = std::iter::repeat_n((mesh, port.published), local.remote_tasks);
+        let mut target_map = Map::new(format!("__{name}"), &[Key::Number], data);
+        for (number, (address, port)) in (0_u32..).zip(task_targets.chain(balancer_targets)) {
+            target_map.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
         }
-        let modulus = u32::try_from(numbered.elements.len()).unwrap_or(u32::MAX);
-        let map = numbered.name.clone();
+        let modulus = u32::try_from(target_map.elements.len()).unwrap_or(u32::MAX);
+        let map = target_map.name.clone();
         let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
-        maps.push(numbered);
+        maps.push(target_map);
         let via_mesh =
             |subnet| ruleset::concat_rule([ruleset::match_source_subnet(subnet), ruleset::dnat(mesh, port.published)]);
         chains.push(Chain::regular_chain(

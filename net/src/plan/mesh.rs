@@ -6,10 +6,10 @@
 //! client ← node ← balancer ← [ingress leg] rule for the mark         ← answer
 //! ```
 //!
-//! The task's own routes do not know where a client entered. So the load balancer's address, which its frames carry,
-//! becomes the connection mark, and each mark has a return route. Two nodes may forward the same client address and
-//! port: that gives two connections, separated by conntrack zones, and the second gets another port. Connections that
-//! the host forwards here itself are therefore tracked too, although they are not translated.
+//! A task's own routes do not show through which node a client entered. The load balancer's address, which the load balancer's frames
+//! carry, therefore becomes the connection mark, and each mark has a return route. Two nodes may forward the same client address and port.
+//! That gives two connections in separate conntrack zones, and the second connection gets another port. Connections that the host itself
+//! forwards to the task are therefore tracked too, although they are not translated.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -45,7 +45,7 @@ pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> 
 }
 
 /// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
-pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, space: &mut NetnsState) {
+pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, netns_state: &mut NetnsState) {
     let (Some(endpoint), Some(node)) = (ingress_endpoint(state, record), &state.node) else { return };
     let subnet = node
         .ingress_network()
@@ -53,10 +53,10 @@ pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, space: &
         .filter(|_| endpoint.ipv6.is_some());
     let ipv6_entry = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(ipv6_entry(entry)));
-    space.return_routes = entries.map(|entry| ReturnRoute { link: endpoint.interface.clone(), entry }).collect();
-    space.sysctls.extend(MESH_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    netns_state.return_routes = entries.map(|entry| ReturnRoute { link: endpoint.interface.clone(), entry }).collect();
+    netns_state.sysctls.extend(MESH_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
     // Use loose reverse path filtering: clients can have any address, which the task's own routes reach through another link.
-    space.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", endpoint.interface), "2".to_owned());
+    netns_state.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", endpoint.interface), "2".to_owned());
 }
 
 /// Whether a setting of a sandbox is one that the mesh needs.
@@ -85,9 +85,9 @@ pub(super) fn add_task_ingress_rules(
         return;
     };
     let ingress_address = subnet.addr();
-    let incoming = || ruleset::match_incoming_link(&attached.interface, true);
-    let outgoing = || ruleset::match_outgoing_link(&attached.interface, true);
-    let transports = || vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }];
+    let match_incoming = || ruleset::match_incoming_link(&attached.interface, true);
+    let match_outgoing = || ruleset::match_outgoing_link(&attached.interface, true);
+    let match_transports = || vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }];
     // A UDP server that does not set a source address replies from the address that its routes select.
     let target_address = record
         .sandbox
@@ -98,59 +98,62 @@ pub(super) fn add_task_ingress_rules(
         .unwrap_or(ingress_address);
     let requested = record.intent.endpoints.iter().find(|endpoint| *endpoint.network.id() == attached.network);
     let published = || requested.iter().flat_map(|endpoint| &endpoint.published);
-    let over_udp = || published().filter(|port| port.protocol == PortProtocol::Udp);
-    let to = |port: &PublishedPort| {
+    let udp_ports = || published().filter(|port| port.protocol == PortProtocol::Udp);
+    let match_port = |port: &PublishedPort| {
         let number = ruleset::match_destination_port(port.published);
         concat_rule([
-            incoming(),
+            match_incoming(),
             ruleset::match_destination_subnet(ingress_address),
             ruleset::match_protocol(port.protocol),
             number,
         ])
     };
     // For clients that are SNATed to a balancer's address, the routes select the ingress endpoint's address.
-    let masked = over_udp().map(|port| {
+    let masked = udp_ports().map(|port| {
         concat_rule([
             ruleset::match_source_subnet(subnet.trunc()),
-            to(port),
+            match_port(port),
             ruleset::dnat(ingress_address, port.target),
         ])
     });
-    let redirects =
-        masked.chain(published().map(|port| concat_rule([to(port), ruleset::dnat(target_address, port.target)])));
+    let redirects = masked
+        .chain(published().map(|port| concat_rule([match_port(port), ruleset::dnat(target_address, port.target)])));
     let redirects = routes.redirects.into_iter().chain(redirects).collect();
     // A DNAT to the original destination does not count as translated.
-    let unchanged = over_udp().filter(|port| port.published == port.target).map(to);
-    let zone = concat_rule([incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { register: 0 }]]);
-    let mark = concat_rule([
-        incoming(),
+    let untranslated_rules = udp_ports().filter(|port| port.published == port.target).map(match_port);
+    let zone_rule =
+        concat_rule([match_incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { register: 0 }]]);
+    let mark_rule = concat_rule([
+        match_incoming(),
         vec![ruleset::load_ipv4_from_source_mac(0), E::SetMark { register: 0 }, E::SetConnectionMark { register: 0 }],
     ]);
     // The socket's mark is not enough: a socket in TIME_WAIT replies to the next client with the same port, which may
     // have come through another node and is stuck until it gets that reply.
-    let restore = vec![
+    let restore_mark_rule = vec![
         ruleset::restore_mark_from_conntrack(),
-        concat_rule([outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { register: 0 }]]),
+        concat_rule([match_outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { register: 0 }]]),
     ];
     let accept_only = |accepted: Vec<Rule>| -> Vec<Rule> {
         let accepted = accepted.into_iter().map(|it| concat_rule([it, ruleset::accept_packet()]));
-        accepted.chain([concat_rule([transports(), ruleset::drop_packet()])]).collect()
+        accepted.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
     };
     let let_in = [ruleset::match_incoming_link(&attached.interface, false), ruleset::is_dnat()];
-    let let_in = accept_only(let_in.into_iter().chain(unchanged).collect());
+    let let_in = accept_only(let_in.into_iter().chain(untranslated_rules).collect());
     let let_out =
         accept_only(vec![ruleset::match_outgoing_link(&attached.interface, false), ruleset::match_established()]);
-    let drop_forwarded =
-        vec![concat_rule([incoming(), ruleset::drop_packet()]), concat_rule([outgoing(), ruleset::drop_packet()])];
+    let drop_forwarded = vec![
+        concat_rule([match_incoming(), ruleset::drop_packet()]),
+        concat_rule([match_outgoing(), ruleset::drop_packet()]),
+    ];
     ruleset.maps.push(transport_protocols_set());
     ruleset.maps.extend(routes.proxies);
     ruleset.chains.extend([
-        Chain::base_chain("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone]),
-        Chain::base_chain("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark]),
+        Chain::base_chain("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone_rule]),
+        Chain::base_chain("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark_rule]),
         Chain::base_chain("mesh", "nat", Hook::Prerouting, -100, redirects),
         Chain::base_chain("mesh-in", "filter", Hook::Input, 0, let_in),
         Chain::base_chain("mesh-through", "filter", Hook::Forward, 0, drop_forwarded),
-        Chain::base_chain("mesh-back", "route", Hook::Output, -150, restore),
+        Chain::base_chain("mesh-back", "route", Hook::Output, -150, restore_mark_rule),
         Chain::base_chain("mesh-out", "filter", Hook::Output, 0, let_out),
     ]);
 }

@@ -67,29 +67,29 @@ fn plan_veth_pair(
 
 /// Plans the loopback, and disables IPv6 unless a link needs it: unplanned addresses would bypass the rules.
 fn plan_namespace_defaults(plan: &mut Plan, netns: &NetnsId) {
-    let space = plan.namespace_mut(netns);
-    space.links.insert("lo".to_owned(), Link::new(LinkKind::Loopback));
-    space.sysctls.insert("net/ipv6/conf/default/disable_ipv6".to_owned(), "1".to_owned());
+    let netns_state = plan.namespace_mut(netns);
+    netns_state.links.insert("lo".to_owned(), Link::new(LinkKind::Loopback));
+    netns_state.sysctls.insert("net/ipv6/conf/default/disable_ipv6".to_owned(), "1".to_owned());
 }
 
 /// On-link routes to an overlay's other subnets: all are reached over the same link.
 fn routes_to_other_subnets(network: &OverlayIntent, address: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
-    let others = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&address));
-    others.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
+    let other_subnets = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&address));
+    other_subnets.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
 }
 
 /// Adds a link of a shared namespace to the scope.
 pub(crate) fn add_link_to_scope(scope: &mut Scope, netns: &NetnsId, link: &str) {
-    let fresh = || NetnsScope::Links { names: BTreeSet::new(), firewall: false };
-    if let NetnsScope::Links { names, .. } = scope.entry(netns.clone()).or_insert_with(fresh) {
+    let new_scope = || NetnsScope::Links { names: BTreeSet::new(), firewall: false };
+    if let NetnsScope::Links { names, .. } = scope.entry(netns.clone()).or_insert_with(new_scope) {
         names.insert(link.to_owned());
     }
 }
 
 /// Adds skep's table on the host to the scope.
 pub(crate) fn add_host_firewall_to_scope(scope: &mut Scope) {
-    let fresh = || NetnsScope::Links { names: BTreeSet::new(), firewall: true };
-    if let NetnsScope::Links { firewall, .. } = scope.entry(NetnsId::Host).or_insert_with(fresh) {
+    let new_scope = || NetnsScope::Links { names: BTreeSet::new(), firewall: true };
+    if let NetnsScope::Links { firewall, .. } = scope.entry(NetnsId::Host).or_insert_with(new_scope) {
         *firewall = true;
     }
 }

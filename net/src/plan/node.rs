@@ -38,8 +38,10 @@ pub(crate) fn plan_node(
         {
             plan_sandbox(state, record, plan, scope)?;
             // Other sysctls are set only once, at connect: the container may have changed them since.
-            let space = plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
-            space.sysctls.retain(|name, _| mesh::is_sysctl_required_by_mesh(name) || name.ends_with("/disable_ipv6"));
+            let netns_state = plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
+            netns_state
+                .sysctls
+                .retain(|name, _| mesh::is_sysctl_required_by_mesh(name) || name.ends_with("/disable_ipv6"));
         }
     }
     Ok(())
@@ -66,8 +68,8 @@ fn add_overlays_to_plan(state: &State, include: impl Fn(&NetworkId) -> bool, pla
 
 /// The IPsec state for the node's peers; empty without an encrypted overlay.
 fn desired_ipsec_state(node: Option<&NodeRecord>) -> IpsecState {
-    let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
-    match node.filter(encrypts) {
+    let has_encrypted_overlay = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
+    match node.filter(has_encrypted_overlay) {
         Some(NodeRecord { intent, inner_address, .. }) => {
             let local_address = intent.data_path_address;
             xfrm::desired_ipsec_state(
@@ -94,7 +96,7 @@ fn plan_overlay(
     scope.insert(netns.clone(), NetnsScope::Whole);
     plan_namespace_defaults(plan, &netns);
     let mtu = node.overlay_mtu(network);
-    let space = plan.namespace_mut(&netns);
+    let netns_state = plan.namespace_mut(&netns);
     // The source MAC address tells a mesh task through which balancer a client came in.
     let bridge_address = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
     let bridge = Link { mac: Some(names::mac_of(bridge_address)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
@@ -105,21 +107,21 @@ fn plan_overlay(
         encrypted: network.encrypted,
     };
     let tunnel = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(tunnel) };
-    space.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);
-    space.links.insert(names::OVERLAY_VXLAN.to_owned(), tunnel);
+    netns_state.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);
+    netns_state.links.insert(names::OVERLAY_VXLAN.to_owned(), tunnel);
     let gateways = Ipv4Net::new(bridge_address, network.subnet.prefix_len())
         .into_iter()
         .chain(network.more_subnets.iter().copied());
-    space.addresses.extend(gateways.map(|address| (names::OVERLAY_BRIDGE.to_owned(), address.into())));
+    netns_state.addresses.extend(gateways.map(|address| (names::OVERLAY_BRIDGE.to_owned(), address.into())));
     // This namespace has no rules for bridged frames, and calling netfilter for them costs 5% of the mesh's throughput.
     for family in ["ip", "ip6", "arp"] {
-        space.sysctls.insert(format!("net/bridge/bridge-nf-call-{family}tables"), "0".to_owned());
+        netns_state.sysctls.insert(format!("net/bridge/bridge-nf-call-{family}tables"), "0".to_owned());
     }
     let ipv6_subnet = state.usable_ipv6_subnet(network);
     if ipv6_subnet.is_some() {
         // The VXLAN link proxies neighbour discovery and has no address itself, not even a link-local one (1: none).
         for (setting, value) in [("disable_ipv6", "0"), ("addr_gen_mode", "1")] {
-            space.sysctls.insert(format!("net/ipv6/conf/{}/{setting}", names::OVERLAY_VXLAN), value.to_owned());
+            netns_state.sysctls.insert(format!("net/ipv6/conf/{}/{setting}", names::OVERLAY_VXLAN), value.to_owned());
         }
     }
     for endpoint in endpoint_index.endpoints(&network.id) {
@@ -129,9 +131,9 @@ fn plan_overlay(
         let mac = names::mac_of(endpoint.address);
         let ipv6 = ipv6_subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, endpoint.address)));
         for address in std::iter::once(IpAddr::from(endpoint.address)).chain(ipv6) {
-            space.neighbours.insert((names::OVERLAY_VXLAN.to_owned(), address), mac);
+            netns_state.neighbours.insert((names::OVERLAY_VXLAN.to_owned(), address), mac);
         }
-        space.forwarding.insert((names::OVERLAY_VXLAN.to_owned(), mac), endpoint.node_address);
+        netns_state.forwarding.insert((names::OVERLAY_VXLAN.to_owned(), mac), endpoint.node_address);
     }
 }
 
@@ -172,47 +174,49 @@ fn plan_balancer(
         let length =
             network.subnet_containing(balancer_address).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
         let address = Ipv4Net::new(balancer_address, length).map(|address| (link.to_owned(), address.into()));
-        let space = plan.namespace_mut(&netns);
-        space.addresses.extend(address);
-        space.routes.extend(routes_to_other_subnets(network, balancer_address, link));
+        let netns_state = plan.namespace_mut(&netns);
+        netns_state.addresses.extend(address);
+        netns_state.routes.extend(routes_to_other_subnets(network, balancer_address, link));
     }
-    let space = plan.namespace_mut(&netns);
-    let balance = |family| balancer_config(state, node, endpoint_index, network, family);
-    let balancing = balance(Family::Ipv4);
-    for service in &balancing.services {
-        space.addresses.extend(service.vip.map(|vip| (link.to_owned(), Ipv4Net::from(vip).into())));
+    let netns_state = plan.namespace_mut(&netns);
+    let config_for_family = |family| balancer_config(state, node, endpoint_index, network, family);
+    let ipv4_config = config_for_family(Family::Ipv4);
+    for service in &ipv4_config.services {
+        netns_state.addresses.extend(service.vip.map(|vip| (link.to_owned(), Ipv4Net::from(vip).into())));
     }
     // Packets enter and leave on the same link, and this namespace responds only for its own addresses.
-    space.sysctls.insert(format!("net/ipv4/conf/{link}/send_redirects"), "0".to_owned());
+    netns_state.sysctls.insert(format!("net/ipv4/conf/{link}/send_redirects"), "0".to_owned());
     for (name, value) in [
         ("net/ipv4/ip_forward", "1"),
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/default/send_redirects", "0"),
         ("net/ipv4/conf/all/arp_ignore", "1"),
-        // Other nodes test their checksums by the ICMP errors sent from here, and treat silence as a fault.
+        // Other nodes test their tunnel checksums through the ICMP errors that this namespace sends, and treat a missing reply as a fault.
+        // ICMP is therefore not rate limited.
         ("net/ipv4/icmp_ratelimit", "0"),
         // A task often rejects a new client on a port that it has in TIME_WAIT, which lasts a minute plus timer slack. Wait no longer than
         // that, since each closed connection holds a port meanwhile.
         ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "66"),
-        // A segment outside of the window would not be translated, and this namespace would answer it with a reset.
+        // Without this setting, conntrack would not translate a TCP segment outside the window, and this namespace would reply to it with a
+        // reset.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
     ] {
-        space.sysctls.insert(name.to_owned(), value.to_owned());
+        netns_state.sysctls.insert(name.to_owned(), value.to_owned());
     }
-    load_balancer_for_backend(node.backend).arrange(&balancing, space);
+    load_balancer_for_backend(node.backend).arrange(&ipv4_config, netns_state);
     if let Some(subnet) =
         state.usable_ipv6_subnet(network).filter(|_| !network.ingress || state.mesh_ipv6_address().is_some())
     {
-        for address in balancing.services.iter().filter_map(|service| service.vip).chain([balancer_address]) {
+        for address in ipv4_config.services.iter().filter_map(|service| service.vip).chain([balancer_address]) {
             let length = if address == balancer_address { subnet.prefix_len() } else { 128 };
             let address = Ipv6Net::new(ipv6::embed_ipv4(subnet, address), length).unwrap_or_default();
-            space.addresses.insert((link.to_owned(), address.into()));
+            netns_state.addresses.insert((link.to_owned(), address.into()));
         }
-        space.sysctls.insert("net/ipv6/conf/all/forwarding".to_owned(), "1".to_owned());
+        netns_state.sysctls.insert("net/ipv6/conf/all/forwarding".to_owned(), "1".to_owned());
         for setting in ["disable_ipv6", "accept_ra"] {
-            space.sysctls.insert(format!("net/ipv6/conf/{link}/{setting}"), "0".to_owned());
+            netns_state.sysctls.insert(format!("net/ipv6/conf/{link}/{setting}"), "0".to_owned());
         }
-        add_ipv6_balancing(&balance(Family::Ipv6), subnet, space);
+        add_ipv6_balancing(&config_for_family(Family::Ipv6), subnet, netns_state);
     }
     if network.ingress {
         plan_mesh_gateway_endpoint(state, node, &netns, plan, scope);
@@ -237,22 +241,22 @@ fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, netns: &NetnsId,
         mtu,
         bridge_port_mode(state, gateway_bridge),
     );
-    let space = plan.namespace_mut(netns);
+    let netns_state = plan.namespace_mut(netns);
     if let Some(subnet) = gateway_bridge.subnet
         && let Ok(address) = Ipv4Net::new(address, subnet.prefix_len())
     {
-        space.addresses.insert((MESH_ENTRY.to_owned(), address.into()));
+        netns_state.addresses.insert((MESH_ENTRY.to_owned(), address.into()));
     }
     if let Some(gateway) = gateway_bridge.gateway {
-        space.routes.insert(Route::default(gateway, MESH_ENTRY));
+        netns_state.routes.insert(Route::default(gateway, MESH_ENTRY));
     }
     let pool = gateway_bridge.ipv6.as_ref().and_then(|pool| Some((pool.subnet?, pool.gateway?)));
     if let Some((address, (subnet, gateway))) = state.mesh_ipv6_address().zip(pool) {
         let address = Ipv6Net::new(address, subnet.prefix_len()).unwrap_or_default();
-        space.addresses.insert((MESH_ENTRY.to_owned(), address.into()));
-        space.routes.insert(Route::default(gateway, MESH_ENTRY));
+        netns_state.addresses.insert((MESH_ENTRY.to_owned(), address.into()));
+        netns_state.routes.insert(Route::default(gateway, MESH_ENTRY));
         for setting in ["disable_ipv6", "accept_ra"] {
-            space.sysctls.insert(format!("net/ipv6/conf/{MESH_ENTRY}/{setting}"), "0".to_owned());
+            netns_state.sysctls.insert(format!("net/ipv6/conf/{MESH_ENTRY}/{setting}"), "0".to_owned());
         }
     }
 }
@@ -314,8 +318,8 @@ pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Opt
     network.keeps_source.then(|| {
         let bridge = state.gateway_bridge();
         let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
-        let of_bridge = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
-        let ipv6 = state.usable_ipv6_subnet(network).into_iter().chain(of_bridge);
+        let bridge_ipv6_subnet = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
+        let ipv6 = state.usable_ipv6_subnet(network).into_iter().chain(bridge_ipv6_subnet);
         ipv4.map(IpNet::from).chain(ipv6.map(IpNet::from)).collect()
     })
 }

@@ -54,29 +54,29 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
     let mut intent = NodeIntent::new("node", HERE);
     intent.data_path_port = 4789 + u16::from(choices.next() % 2);
     intent.untranslated = choices.mostly(3);
-    for (third, name) in (0..).zip(OVERLAYS) {
+    for (third_octet, name) in (0..).zip(OVERLAYS) {
         if !choices.mostly(4) {
             continue;
         }
-        let mut network = overlay(name, third, name == "ingress");
+        let mut network = overlay(name, third_octet, name == "ingress");
         network.internal = name != "ingress" && !choices.mostly(3);
         network.mtu = choices.some(1400);
-        network.lb_address = choices.some(Ipv4Addr::new(10, 0, third, 2));
+        network.lb_address = choices.some(Ipv4Addr::new(10, 0, third_octet, 2));
         if !network.ingress && choices.mostly(2) {
-            network.more_subnets = vec![format!("10.1.{third}.1/24").parse().unwrap()];
+            network.more_subnets = vec![format!("10.1.{third_octet}.1/24").parse().unwrap()];
         }
-        for last in 4..10 {
+        for last_octet in 4..10 {
             let node_address = [HERE, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
             let service = SERVICES.get(usize::from(choices.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
             if choices.mostly(3) {
                 intent.endpoints.insert(OverlayEndpoint {
                     network: network.id.clone(),
-                    address: Ipv4Addr::new(10, 0, third, last),
+                    address: Ipv4Addr::new(10, 0, third_octet, last_octet),
                     node_address,
                     service,
                     serving: choices.mostly(3),
                     draining: choices.mostly(2),
-                    names: vec![format!("task.{last}"), ["shared", "db"][usize::from(last % 2)].to_owned()],
+                    names: vec![format!("task.{last_octet}"), ["shared", "db"][usize::from(last_octet % 2)].to_owned()],
                 });
             }
         }
@@ -90,7 +90,7 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
                     name: name.to_owned(),
                     aliases: choices.some("shared".to_owned()).into_iter().collect(),
                     network: network.id.clone(),
-                    vip: choices.some(Ipv4Addr::new(10, 0, third, 20 + index as u8)),
+                    vip: choices.some(Ipv4Addr::new(10, 0, third_octet, 20 + index as u8)),
                     balance: Balance::default(),
                     idle_seconds: (!choices.mostly(4)).then_some(600),
                     ports: if network.ingress && choices.mostly(2) { vec![port] } else { Vec::new() },
@@ -106,8 +106,8 @@ fn treatment(choices: &mut Choices<'_>) -> FamilySettings {
     FamilySettings { filters_bridged: choices.mostly(2), forwards_for_us: choices.mostly(2) }
 }
 
-/// Generates a valid node state; `before` is the preceding state.
-fn state_of(octets: &[u8], before: Option<&State>) -> State {
+/// Generates a valid node state; `previous_state` is the preceding state.
+fn state_of(octets: &[u8], previous_state: Option<&State>) -> State {
     let mut choices = Choices(octets.iter());
     let mut networks = [local("one", "172.17.0.0/16"), local(names::GATEWAY_BRIDGE, "172.18.0.0/16")];
     networks[0].ipv6 = Some(Ipv6Pool::default().with_defaults("0123456789", &[]).unwrap());
@@ -124,26 +124,26 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     };
     let intent = intent_of(&mut choices);
     intent.validate().unwrap();
-    let ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
+    let has_ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
     state.node = Some(Arc::new(NodeRecord {
         version: state::VERSION,
-        marks: state::assign_service_marks(before.and_then(|state| state.node.as_deref()), &intent.services),
+        marks: state::assign_service_marks(previous_state.and_then(|state| state.node.as_deref()), &intent.services),
         intent,
         inner_address: None,
         tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
-        ingress_gateway_address: ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),
+        ingress_gateway_address: has_ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),
         backend: if choices.mostly(2) { Backend::Ipvs } else { Backend::Nftables },
         mesh_entries: vec![Ipv4Addr::new(10, 0, 0, 2)],
     }));
     for number in 0..3_u8 {
         let mut sandbox = SandboxIntent::new(SandboxId::new(format!("{number:012}")).unwrap(), format!("c{number}"));
-        for (third, name) in (0..).zip(OVERLAYS) {
+        for (third_octet, name) in (0..).zip(OVERLAYS) {
             if choices.mostly(2) && state.overlay_network(&network_id(name)).is_ok() {
                 let mut endpoint = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
                 let has_more =
                     state.overlay_network(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
-                endpoint.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 4 + number));
+                endpoint.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third_octet, 4 + number));
                 let (target, protocol) = (80, PortProtocol::Tcp);
                 let port = |published| PublishedPort { host_ip: None, published, target, protocol, masquerade: false };
                 endpoint.published = (8080..8083).map(port).collect();
@@ -157,7 +157,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             sandbox.ports.extend(choices.some(port));
         }
         sandbox.validate().unwrap();
-        let previous = before.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
+        let previous = previous_state.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
         let resolved =
             resolve::resolve_sandbox(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous).unwrap();
         let record = SandboxRecord {
@@ -178,8 +178,8 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
 /// The full plan for a state.
 fn plan_of(state: &State) -> Plan {
     let (mut plan, mut scope) = (Plan::default(), Scope::new());
-    let present = state.sandboxes.keys().cloned().collect();
-    plan_node(state, &present, &mut plan, &mut scope).unwrap();
+    let sandbox_ids = state.sandboxes.keys().cloned().collect();
+    plan_node(state, &sandbox_ids, &mut plan, &mut scope).unwrap();
     add_host_firewall_to_scope(&mut scope);
     plan.namespace_mut(&NetnsId::Host).firewall = host_firewall(state);
     plan.namespace_mut(&NetnsId::Host).firewall_ipv6 = host_firewall_ipv6(state);
@@ -191,71 +191,76 @@ fn plan_of(state: &State) -> Plan {
 
 /// A plan's references to missing links, and its duplicate entries for existing ones.
 fn contradictions(plan: &Plan) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut identifiers = BTreeMap::new();
-    for (netns, space) in &plan.namespaces {
-        let mut check = |holds: bool, message: String| {
-            if !holds {
-                found.push(format!("{netns}: {message}"));
+    let mut problems = Vec::new();
+    let mut seen_vnis = BTreeMap::new();
+    for (netns, netns_state) in &plan.namespaces {
+        let mut check = |condition: bool, message: String| {
+            if !condition {
+                problems.push(format!("{netns}: {message}"));
             }
         };
-        let exists = |link: &String| space.links.contains_key(link);
-        for (name, link) in &space.links {
-            check(link.master.as_ref().is_none_or(exists), format!("{name} is a port of nothing"));
+        let link_exists = |link: &String| netns_state.links.contains_key(link);
+        for (name, link) in &netns_state.links {
+            check(link.master.as_ref().is_none_or(link_exists), format!("{name} is a port of nothing"));
             match &link.kind {
                 LinkKind::Veth { peer: Some((other, peer)), outer } => {
-                    let end = plan.namespaces.get(other).and_then(|space| space.links.get(peer));
+                    let peer_link = plan.namespaces.get(other).and_then(|netns_state| netns_state.links.get(peer));
                     let expected_peer = Some((netns.clone(), name.clone()));
-                    let fits = end.is_some_and(|end| end.kind == LinkKind::Veth { peer: expected_peer, outer: !outer });
-                    check(fits, format!("{name} has no other end"));
-                    check(end.is_none_or(|end| end.mtu == link.mtu), format!("{name} has two MTUs"));
+                    let is_matching_peer = peer_link.is_some_and(|peer_link| {
+                        peer_link.kind == LinkKind::Veth { peer: expected_peer, outer: !outer }
+                    });
+                    check(is_matching_peer, format!("{name} has no other end"));
+                    check(peer_link.is_none_or(|peer_link| peer_link.mtu == link.mtu), format!("{name} has two MTUs"));
                 }
                 LinkKind::Vxlan { vni, .. } => {
-                    check(identifiers.insert(*vni, ()).is_none(), format!("{vni} is the identifier of two networks"));
+                    check(seen_vnis.insert(*vni, ()).is_none(), format!("{vni} is the identifier of two networks"));
                 }
                 _ => {}
             }
         }
-        let used_links =
-            space.addresses.iter().map(|(link, _)| link).chain(space.routes.iter().map(|route| &route.link));
-        let used_links = used_links.chain(space.neighbours.keys().map(|(link, _)| link));
-        for link in used_links.chain(space.forwarding.keys().map(|(link, _)| link)) {
-            check(exists(link), format!("something is on {link}"));
+        let used_links = netns_state
+            .addresses
+            .iter()
+            .map(|(link, _)| link)
+            .chain(netns_state.routes.iter().map(|route| &route.link));
+        let used_links = used_links.chain(netns_state.neighbours.keys().map(|(link, _)| link));
+        for link in used_links.chain(netns_state.forwarding.keys().map(|(link, _)| link)) {
+            check(link_exists(link), format!("something is on {link}"));
         }
-        let mut assigned: Vec<IpAddr> = space.addresses.iter().map(|(_, address)| address.addr()).collect();
+        let mut assigned: Vec<IpAddr> = netns_state.addresses.iter().map(|(_, address)| address.addr()).collect();
         assigned.sort();
         assigned.dedup();
-        check(assigned.len() == space.addresses.len(), "an address is there twice".to_owned());
-        for map in space.firewall_ipv6.iter().flat_map(|table| &table.ruleset).flat_map(|ruleset| &ruleset.maps) {
+        check(assigned.len() == netns_state.addresses.len(), "an address is there twice".to_owned());
+        for map in netns_state.firewall_ipv6.iter().flat_map(|table| &table.ruleset).flat_map(|ruleset| &ruleset.maps) {
             check(map.data != Data::Ipv6AddressAndPort, format!("the values of {} are too long for RHEL 8", map.name));
         }
         for family in Family::ALL {
             let is_default_route = |route: &&Route| {
                 route.destination.prefix_len() == 0 && Family::from_address(route.destination.addr()) == family
             };
-            check(space.routes.iter().filter(is_default_route).count() <= 1, "there are two ways out".to_owned());
+            check(netns_state.routes.iter().filter(is_default_route).count() <= 1, "there are two ways out".to_owned());
         }
     }
-    found
+    problems
 }
 
 /// Two states of one node that differ in some endpoints, services and containers, which are taken from `other`.
 fn neighbouring(octets: &[u8], other: &[u8], retention: &[u8]) -> (State, State) {
-    let (full, mut retention) = (state_of(octets, None), Choices(retention.iter()));
-    let (record, other) = (full.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
+    let (full_state, mut retention) = (state_of(octets, None), Choices(retention.iter()));
+    let (record, other) = (full_state.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
     let mut intent = NodeIntent::clone(&record.intent);
     intent.endpoints.retain(|_| retention.mostly(6));
     intent.endpoints.extend(other.endpoints.iter().filter(|_| !retention.mostly(6)).cloned());
     intent.services.retain(|_| retention.mostly(6));
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
-    let new: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
-    intent.services.extend(new);
+    let new_services: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
+    intent.services.extend(new_services);
     let intent = intent.without_orphaned_members(Some(&record.intent));
     assert_eq!(intent, intent.without_orphaned_members(None));
     assert_eq!(intent.validate_changes_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
     let marks = state::assign_service_marks(Some(&record), &intent.services);
     let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
-    let mut states = (full.clone(), State { node, ..full });
+    let mut states = (full_state.clone(), State { node, ..full_state });
     // Keep these containers: a network that appears with its first container is not a backend change.
     let must_keep =
         |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"));
@@ -268,7 +273,7 @@ fn neighbouring(octets: &[u8], other: &[u8], retention: &[u8]) -> (State, State)
 /// Asserts that a partial plan yields the same state and DNS records as the full plan. Returns whether it had any
 /// operations.
 fn follows_its_excerpt(before: &State, after: &State) -> bool {
-    let excerpt = PartialPlan::from_state_change(before, after).unwrap();
+    let partial_plan = PartialPlan::from_state_change(before, after).unwrap();
     for network in &after.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
             let endpoint_index = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
@@ -277,15 +282,15 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
         let services = &after.node.as_ref().unwrap().intent.services;
         let should_keep = |name: &str| dns_records::is_service_name(services, &network.id, name);
         let mut file = names(before);
-        file.replace_records(&names(&excerpt.before), &names(&excerpt.after), should_keep);
+        file.replace_records(&names(&partial_plan.before), &names(&partial_plan.after), should_keep);
         assert_eq!(file, names(after));
     }
-    let Some(ops) = excerpt.operations() else { return false };
+    let Some(ops) = partial_plan.operations() else { return false };
     // The containers were connected and disconnected separately.
     let mut model = Model(plan_of(&State { node: before.node.clone(), ..after.clone() }));
     let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
-    if let Some((now, previous)) = model.0.namespaces.get_mut(&mesh).zip(plan_of(before).namespaces.remove(&mesh)) {
-        (now.firewall, now.firewall_ipv6, now.services) =
+    if let Some((current, previous)) = model.0.namespaces.get_mut(&mesh).zip(plan_of(before).namespaces.remove(&mesh)) {
+        (current.firewall, current.firewall_ipv6, current.services) =
             (previous.firewall, previous.firewall_ipv6, previous.services);
     }
     apply::execute_until_error(&mut model, &ops).unwrap();
@@ -295,18 +300,18 @@ fn follows_its_excerpt(before: &State, after: &State) -> bool {
 
 #[test]
 fn incremental_node_update_matches_full_network_plan() {
-    let followed = std::cell::Cell::new(0);
-    let many = || proptest::collection::vec(any::<u8>(), 320);
-    proptest!(ProptestConfig::with_cases(512), |(octets in many(), other in many(), kept in many())| {
+    let checked_count = std::cell::Cell::new(0);
+    let random_bytes = || proptest::collection::vec(any::<u8>(), 320);
+    proptest!(ProptestConfig::with_cases(512), |(octets in random_bytes(), other in random_bytes(), kept in random_bytes())| {
         let (before, after) = neighbouring(&octets, &other, &kept);
-        followed.set(followed.get() + usize::from(follows_its_excerpt(&before, &after)));
+        checked_count.set(checked_count.get() + usize::from(follows_its_excerpt(&before, &after)));
     });
-    assert!(followed.get() > 64, "only {} changes were little enough", followed.get());
+    assert!(checked_count.get() > 64, "only {} changes were little enough", checked_count.get());
 }
 
 /// Asserts that adding and removing a container's own rules matches the full plan. Returns whether it has such rules.
 fn comes_and_goes_by_its_share(connected: &State, record: &Arc<SandboxRecord>) -> bool {
-    let shared = |state: &State| {
+    let shared_plan = |state: &State| {
         let mut plan = Plan::default();
         for network in &state.node.as_ref().unwrap().intent.networks {
             plan.namespace_mut(&state.overlay_namespace(&network.id));
@@ -316,30 +321,33 @@ fn comes_and_goes_by_its_share(connected: &State, record: &Arc<SandboxRecord>) -
         add_antispoof_rules(state, &mut plan);
         plan
     };
-    let Some(share) = ContainerRules::for_container(connected, record, connected.sandboxes.values().cloned()) else {
+    let Some(container_rules) = ContainerRules::for_container(connected, record, connected.sandboxes.values().cloned())
+    else {
         return false;
     };
     let mut disconnected = connected.clone();
     disconnected.sandboxes.remove(&record.intent.id);
-    let mut model = Model(shared(&disconnected));
-    for (ops, reached) in [(share.ops_to_add_container(), connected), (share.ops_to_remove_container(), &disconnected)]
-    {
+    let mut model = Model(shared_plan(&disconnected));
+    for (ops, expected_state) in [
+        (container_rules.ops_to_add_container(), connected),
+        (container_rules.ops_to_remove_container(), &disconnected),
+    ] {
         apply::execute_until_error(&mut model, &ops).unwrap();
-        assert_eq!(diff(&model.0, &shared(reached)), vec![]);
+        assert_eq!(diff(&model.0, &shared_plan(expected_state)), vec![]);
     }
-    !share.ops_to_add_container().is_empty()
+    !container_rules.ops_to_add_container().is_empty()
 }
 
 #[test]
 fn per_container_firewall_delta_matches_full_network_plan() {
-    let followed = std::cell::Cell::new(0);
+    let checked_count = std::cell::Cell::new(0);
     proptest!(ProptestConfig::with_cases(256), |(octets in proptest::collection::vec(any::<u8>(), 320))| {
         let mut state = state_of(&octets, None);
         state.kernel.guards_bridges = true;
-        let shares = state.sandboxes.values().filter(|record| comes_and_goes_by_its_share(&state, record));
-        followed.set(followed.get() + shares.count());
+        let checked_sandboxes = state.sandboxes.values().filter(|record| comes_and_goes_by_its_share(&state, record));
+        checked_count.set(checked_count.get() + checked_sandboxes.count());
     });
-    assert!(followed.get() > 64, "only {} containers had a share of their own", followed.get());
+    assert!(checked_count.get() > 64, "only {} containers had a share of their own", checked_count.get());
 }
 
 fn octets() -> impl Strategy<Value = Vec<u8>> {

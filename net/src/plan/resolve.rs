@@ -20,9 +20,9 @@ use crate::ports;
 use crate::state::options::{GatewayMode, interface_prefix};
 use crate::state::{SandboxRecord, State};
 
-/// Whether the sandbox needs an endpoint on the gateway bridge: it is on an overlay that is not internal, and no other
-/// network gives it external access. Beside other networks, the ingress network counts only with published ports: a route
-/// gives no external access.
+/// Whether the sandbox needs an endpoint on the gateway bridge. It does if it is on an overlay that is not internal, and no other network
+/// gives it external access. If the sandbox has other networks, the ingress network counts only with published ports, because an HTTP route
+/// alone gives no external access.
 pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
     let mut needed = false;
     for endpoint in &intent.endpoints {
@@ -57,10 +57,10 @@ pub(crate) fn resolve_sandbox(
     desired.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
     let mut endpoints: Vec<Endpoint> = Vec::new();
     for endpoint in &desired {
-        let before = previous.and_then(|record| {
+        let previous_endpoint = previous.and_then(|record| {
             record.sandbox.endpoints.iter().find(|attached| attached.network == *endpoint.network.id())
         });
-        endpoints.push(resolve_endpoint(state, endpoint, before)?);
+        endpoints.push(resolve_endpoint(state, endpoint, previous_endpoint)?);
     }
     reject_overlapping_subnets(state, &endpoints)?;
     reject_duplicate_interfaces(intent, &endpoints)?;
@@ -128,7 +128,7 @@ fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<P
 
 /// Rejects endpoints with overlapping subnets: the kernel would route the traffic of one through the other.
 fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<()> {
-    let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
+    let mut seen_subnets: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
     for endpoint in endpoints {
         let subnets: Vec<Ipv4Net> = match state.overlay_network(&endpoint.network) {
             Ok(network) if endpoint.overlay => network.subnets().map(|(subnet, _)| subnet).collect(),
@@ -136,7 +136,7 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
         };
         for subnet in subnets {
             let current = (endpoint, subnet);
-            if let Some(other) = reached.iter().find(|(_, other)| ipam::subnets_overlap(&subnet, other)).copied() {
+            if let Some(other) = seen_subnets.iter().find(|(_, other)| ipam::subnets_overlap(&subnet, other)).copied() {
                 // Name the swarm network's subnet as the one to change: that takes one command, while the local network may be in use.
                 let swarms_first = other.0.overlay && !endpoint.overlay;
                 let ((_, subnet), (other, other_subnet)) =
@@ -144,7 +144,7 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
                 let description = format!("network {} ({other_subnet})", other.network_name);
                 return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: description });
             }
-            reached.push(current);
+            seen_subnets.push(current);
         }
     }
     Ok(())
@@ -184,7 +184,7 @@ fn endpoint_sort_key(state: &State, endpoint: &EndpointIntent) -> u8 {
     }
 }
 
-fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Result<Endpoint> {
+fn resolve_endpoint(state: &State, intent: &EndpointIntent, previous_endpoint: Option<&Endpoint>) -> Result<Endpoint> {
     let mut parent = None;
     let ipv6;
     let (network_name, overlay, subnet, address, gateway, mtu) = match &intent.network {
@@ -213,10 +213,10 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
         }
         NetworkRef::Local(id) => {
             let network = state.local_network(id)?;
-            let (subnet, address) = allocate_local_address(state, network, intent, before)?;
+            let (subnet, address) = allocate_local_address(state, network, intent, previous_endpoint)?;
             parent.clone_from(&network.parent);
-            ipv6 = resolve_endpoint_ipv6(state, network, intent, before)?;
-            let mtu = before
+            ipv6 = resolve_endpoint_ipv6(state, network, intent, previous_endpoint)?;
+            let mtu = previous_endpoint
                 .filter(|_| network.mtu.is_none())
                 .map_or_else(|| endpoint_mtu(state, network), |endpoint| endpoint.mtu);
             (network.name.clone(), false, subnet, address, network.gateway, mtu)
@@ -232,14 +232,14 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
         _ => names::mac_of(address.addr()),
     };
     let mac = intent.mac.unwrap_or_else(mac);
-    if intent.mac.is_some() && before.is_none() {
+    if intent.mac.is_some() && previous_endpoint.is_none() {
         reject_duplicate_mac(state, intent.network.id(), mac)?;
     }
     Ok(Endpoint {
         network: intent.network.id().clone(),
         network_name,
         overlay,
-        interface: intent.interface.clone().or_else(|| Some(before?.interface.clone())).unwrap_or_default(),
+        interface: intent.interface.clone().or_else(|| Some(previous_endpoint?.interface.clone())).unwrap_or_default(),
         mac,
         address,
         gateway,
@@ -280,30 +280,33 @@ fn allocate_local_address(
     state: &State,
     network: &NetworkDefinition,
     intent: &EndpointIntent,
-    before: Option<&Endpoint>,
+    previous_endpoint: Option<&Endpoint>,
 ) -> Result<(Ipv4Net, Ipv4Addr)> {
-    let unavailable = |address, reason: &str| {
+    let unavailable_error = |address, reason: &str| {
         let (address, network) = (IpAddr::V4(address), network.name.clone());
         Err(Error::AddressUnavailable { address, network, reason: reason.to_owned() })
     };
     if network.ipv6_only {
-        let none = (Ipv4Net::default(), Ipv4Addr::UNSPECIFIED);
-        return intent.address.map_or(Ok(none), |address| unavailable(address, "the network was created without IPv4"));
+        let no_address = (Ipv4Net::default(), Ipv4Addr::UNSPECIFIED);
+        return intent
+            .address
+            .map_or(Ok(no_address), |address| unavailable_error(address, "the network was created without IPv4"));
     }
     let Some(subnet) = network.subnet else {
         let reason = "containers of this network have no namespace of their own".to_owned();
         return Err(Error::InvalidIntent { subject: format!("network {}", network.name), reason });
     };
-    let mut used = state.used_addresses(network);
-    used.extend(network.reserved.values());
-    let previous = before.map(|endpoint| endpoint.address.addr()).filter(|address| !used.contains(address));
-    match intent.address.or(previous) {
+    let mut used_addresses = state.used_addresses(network);
+    used_addresses.extend(network.reserved.values());
+    let previous_address =
+        previous_endpoint.map(|endpoint| endpoint.address.addr()).filter(|address| !used_addresses.contains(address));
+    match intent.address.or(previous_address) {
         Some(address) if !ipam::is_host_address(&subnet, address) => {
-            unavailable(address, &format!("it is not a host address in {subnet}"))
+            unavailable_error(address, &format!("it is not a host address in {subnet}"))
         }
-        Some(address) if used.contains(&address) => unavailable(address, "it is in use already"),
+        Some(address) if used_addresses.contains(&address) => unavailable_error(address, "it is in use already"),
         Some(address) => Ok((subnet, address)),
-        None => match ipam::lowest_free_address(&subnet, network.ip_range.as_ref(), &used) {
+        None => match ipam::lowest_free_address(&subnet, network.ip_range.as_ref(), &used_addresses) {
             Some(address) => Ok((subnet, address)),
             None => Err(Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() }),
         },
@@ -315,28 +318,33 @@ fn resolve_endpoint_ipv6(
     state: &State,
     network: &NetworkDefinition,
     intent: &EndpointIntent,
-    before: Option<&Endpoint>,
+    previous_endpoint: Option<&Endpoint>,
 ) -> Result<Option<Ipv6Leg>> {
-    let unavailable = |address: Ipv6Addr, reason: String| {
+    let unavailable_error = |address: Ipv6Addr, reason: String| {
         Err(Error::AddressUnavailable { address: address.into(), network: network.name.clone(), reason })
     };
     let (pool, subnet) = match (&network.ipv6, intent.ipv6_address) {
         (Some(pool), _) => (pool, pool.subnet.unwrap_or_default()),
-        (None, Some(address)) => return unavailable(address, "the network was created without --ipv6".to_owned()),
+        (None, Some(address)) => {
+            return unavailable_error(address, "the network was created without --ipv6".to_owned());
+        }
         (None, None) => return Ok(None),
     };
-    let mut used = state.used_ipv6_addresses(network);
-    used.extend(pool.reserved.values());
-    let previous = before.and_then(|endpoint| endpoint.ipv6.as_ref()).map(|endpoint| endpoint.address.addr());
-    let address = match intent.ipv6_address.or(previous.filter(|address| !used.contains(address))) {
+    let mut used_addresses = state.used_ipv6_addresses(network);
+    used_addresses.extend(pool.reserved.values());
+    let previous_address =
+        previous_endpoint.and_then(|endpoint| endpoint.ipv6.as_ref()).map(|endpoint| endpoint.address.addr());
+    let address = match intent.ipv6_address.or(previous_address.filter(|address| !used_addresses.contains(address))) {
         Some(address) if !ipv6::is_host_address(&subnet, address) => {
-            return unavailable(address, format!("it is not a host address in {subnet}"));
+            return unavailable_error(address, format!("it is not a host address in {subnet}"));
         }
-        Some(address) if used.contains(&address) => return unavailable(address, "it is in use already".to_owned()),
+        Some(address) if used_addresses.contains(&address) => {
+            return unavailable_error(address, "it is in use already".to_owned());
+        }
         Some(address) => address,
         None => {
-            let exhausted = || Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() };
-            pool.lowest_free_address(&used).ok_or_else(exhausted)?
+            let exhausted_error = || Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() };
+            pool.lowest_free_address(&used_addresses).ok_or_else(exhausted_error)?
         }
     };
     let address = Ipv6Net::new(address, subnet.prefix_len()).unwrap_or_default();
@@ -345,17 +353,17 @@ fn resolve_endpoint_ipv6(
 
 /// Assigns eth0, eth1, … in order, or the network's own prefix; an existing endpoint keeps its name.
 fn assign_interface_names(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
-    let mut used: BTreeSet<String> = endpoints.iter().map(|endpoint| endpoint.interface.clone()).collect();
+    let mut used_names: BTreeSet<String> = endpoints.iter().map(|endpoint| endpoint.interface.clone()).collect();
     // Do not reuse the name of an endpoint removed in this same change: its link is deleted first, but a process in the container may still
     // refer to the name.
-    used.extend(
+    used_names.extend(
         previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|endpoint| endpoint.interface.clone()),
     );
     for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.interface.is_empty()) {
         let prefix = interface_prefix(state.networks.get(&endpoint.network));
         let mut names = (0..).map(|number| format!("{prefix}{number}"));
-        endpoint.interface = names.find(|name| !used.contains(name)).unwrap_or_default();
-        used.insert(endpoint.interface.clone());
+        endpoint.interface = names.find(|name| !used_names.contains(name)).unwrap_or_default();
+        used_names.insert(endpoint.interface.clone());
     }
 }
 

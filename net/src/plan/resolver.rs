@@ -19,10 +19,10 @@ const BEFORE_TRACKING: i32 = -300;
 /// The chains that redirect DNS queries to the resolver's ports.
 pub(super) fn dns_redirect_chains(ports: DnsPorts, mode: DnsRedirect) -> Vec<Chain> {
     let resolver = RESOLVER.into();
-    let each = |is_resolver: Rule, redirect: &dyn Fn(u16) -> Rule| {
-        let of =
-            |(protocol, port)| concat_rule([is_resolver.clone(), ruleset::match_protocol(protocol), redirect(port)]);
-        [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(of).to_vec()
+    let rules_per_protocol = |resolver_match: Rule, redirect: &dyn Fn(u16) -> Rule| {
+        let build_rule =
+            |(protocol, port)| concat_rule([resolver_match.clone(), ruleset::match_protocol(protocol), redirect(port)]);
+        [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(build_rule).to_vec()
     };
     match mode {
         DnsRedirect::Translated => {
@@ -32,16 +32,18 @@ pub(super) fn dns_redirect_chains(ports: DnsPorts, mode: DnsRedirect) -> Vec<Cha
                 "nat",
                 Hook::Output,
                 -100,
-                each(ruleset::match_destination_subnet(resolver), &redirect),
+                rules_per_protocol(ruleset::match_destination_subnet(resolver), &redirect),
             )]
         }
         DnsRedirect::Stateless => {
-            let questions =
-                each(ruleset::match_destination_subnet(resolver), &|port| replace_port(DESTINATION_PORT, PORT, port));
-            let response_rules =
-                each(ruleset::match_source_subnet(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
+            let query_rules = rules_per_protocol(ruleset::match_destination_subnet(resolver), &|port| {
+                replace_port(DESTINATION_PORT, PORT, port)
+            });
+            let response_rules = rules_per_protocol(ruleset::match_source_subnet(resolver), &|port| {
+                replace_port(SOURCE_PORT, port, PORT)
+            });
             vec![
-                Chain::base_chain("dns-questions", "filter", Hook::Output, AFTER_NAT, questions),
+                Chain::base_chain("dns-questions", "filter", Hook::Output, AFTER_NAT, query_rules),
                 Chain::base_chain("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, response_rules),
             ]
         }

@@ -20,7 +20,7 @@ const PROXIES_SET: &str = "proxies";
 /// The offset of the TTL in the IPv4 header.
 const TTL_OFFSET: u32 = 8;
 
-/// The proxies' part of a task's IPv4 table.
+/// The rules in a task's IPv4 nftables table that admit the HTTP proxies.
 #[derive(Default)]
 pub(super) struct RoutePortRules {
     pub(super) proxies: Option<Map>,
@@ -31,23 +31,23 @@ pub(super) struct RoutePortRules {
 /// Plans the rules for a task's endpoint on the ingress network.
 pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
     let target = record.sandbox.route_target(ingress);
-    let not_routed = || {
+    let match_unrouted = || {
         let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, register: 0 };
-        let is_highest = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
-        concat_rule([is_highest, ruleset::match_incoming_link(&ingress.interface, true)])
+        let max_ttl_match = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
+        concat_rule([max_ttl_match, ruleset::match_incoming_link(&ingress.interface, true)])
     };
     let mut rules = RoutePortRules::default();
-    for (dialled, port) in &record.route_ports {
+    for (dialled_port, port) in &record.route_ports {
         let from_proxy = concat_rule([
-            not_routed(),
+            match_unrouted(),
             vec![ruleset::load_source(Family::Ipv4), E::InSet { set: PROXIES_SET.to_owned() }],
             ruleset::match_protocol(PortProtocol::Tcp),
-            ruleset::match_destination_port(*dialled),
+            ruleset::match_destination_port(*dialled_port),
         ]);
         rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target.into(), *port)]));
     }
     // A proxy may learn of a route before this task does, and must not reach a published port of the same number meanwhile.
-    rules.redirects.push(concat_rule([not_routed(), ruleset::accept_packet()]));
+    rules.redirects.push(concat_rule([match_unrouted(), ruleset::accept_packet()]));
     if !record.route_ports.is_empty() {
         let balancers = state.node.iter().flat_map(|node| &node.mesh_entries).map(|it| it.octets().to_vec());
         rules.proxies = Some(build_deduplicated_set(PROXIES_SET, &[Key::Address], balancers));
@@ -59,8 +59,9 @@ impl Sandbox {
     /// The address at which the proxies' connections arrive. It is the first address of the task's host name in its
     /// /etc/hosts: some servers listen only there.
     pub fn route_target(&self, ingress: &Endpoint) -> Ipv4Addr {
-        let others = || self.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
-        let user_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
-        user_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+        let other_endpoints =
+            || self.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
+        let user_network = other_endpoints().find(|it| it.network_name != names::GATEWAY_BRIDGE);
+        user_network.or_else(|| other_endpoints().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
     }
 }

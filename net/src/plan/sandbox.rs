@@ -33,29 +33,29 @@ pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Pla
     let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     add_sandbox_to_scope(state, record, scope);
     plan_namespace_defaults(plan, &netns);
-    let space = plan.namespace_mut(&netns);
+    let netns_state = plan.namespace_mut(&netns);
     // As in Docker: an unprivileged server may listen on port 80, and ping works without privileges.
-    space.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
-    space.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
+    netns_state.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
+    netns_state.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
     let requested = record
         .intent
         .sysctls
         .iter()
         .filter_map(|(name, value)| Some((crate::model::sysctl_name::sysctl_name_to_path(name)?, value.clone())));
-    space.sysctls.extend(requested);
+    netns_state.sysctls.extend(requested);
     for endpoint in &record.sandbox.endpoints {
         plan_endpoint(state, &record.intent.id, endpoint, &netns, plan, scope)?;
     }
-    let space = plan.namespace_mut(&netns);
-    plan_endpoint_options(record, space);
-    space.firewall = sandbox_firewall(state, record);
-    space.firewall_ipv6 = sandbox_firewall_ipv6(state, record);
-    mesh::plan_return_routes(state, record, space);
+    let netns_state = plan.namespace_mut(&netns);
+    plan_endpoint_options(record, netns_state);
+    netns_state.firewall = sandbox_firewall(state, record);
+    netns_state.firewall_ipv6 = sandbox_firewall_ipv6(state, record);
+    mesh::plan_return_routes(state, record, netns_state);
     Ok(())
 }
 
-/// Enables forwarding in a new sandbox if the host is to forward, unless its sysctls say otherwise. Under Docker it
-/// inherits that; here the first sandboxes are created before the host forwards.
+/// Enables IP forwarding in a new sandbox if the host will forward, unless the sandbox's sysctls set it differently. Under Docker a sandbox
+/// inherits the host's setting, but skep creates the first sandboxes before it enables forwarding on the host.
 pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan) {
     let host_forwards = plan.namespaces.get(&NetnsId::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
     let sandbox_sysctls =
@@ -69,9 +69,9 @@ pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan
 /// The sandbox's endpoints, each as requested and as resolved.
 fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let endpoints = &record.sandbox.endpoints;
-    let found =
+    let find_endpoint =
         move |requested: &EndpointIntent| endpoints.iter().find(|endpoint| endpoint.network == *requested.network.id());
-    record.intent.endpoints.iter().filter_map(move |requested| Some((requested, found(requested)?)))
+    record.intent.endpoints.iter().filter_map(move |requested| Some((requested, find_endpoint(requested)?)))
 }
 
 /// An endpoint's link-local addresses, with each family's prefix length (RFC 3927, RFC 4291).
@@ -81,22 +81,24 @@ fn link_local_addresses(requested: &EndpointIntent, endpoint: &Endpoint) -> Vec<
 }
 
 /// Adds the per-endpoint link-local addresses and sysctls.
-fn plan_endpoint_options(record: &SandboxRecord, space: &mut NetnsState) {
+fn plan_endpoint_options(record: &SandboxRecord, netns_state: &mut NetnsState) {
     for (requested, endpoint) in endpoints_with_intents(record) {
         if requested.link_local.iter().any(IpAddr::is_ipv6) {
-            enable_ipv6(&endpoint.interface, space);
+            enable_ipv6(&endpoint.interface, netns_state);
         }
-        space.addresses.extend(link_local_addresses(requested, endpoint));
-        let path = |name: &String| sysctl::link_sysctl_path(name, &endpoint.interface);
-        space.sysctls.extend(requested.sysctls.iter().filter_map(|(name, value)| Some((path(name)?, value.clone()))));
+        netns_state.addresses.extend(link_local_addresses(requested, endpoint));
+        let sysctl_path = |name: &String| sysctl::link_sysctl_path(name, &endpoint.interface);
+        netns_state
+            .sysctls
+            .extend(requested.sysctls.iter().filter_map(|(name, value)| Some((sysctl_path(name)?, value.clone()))));
     }
 }
 
 /// Adds a record's namespace and the outer ends of its veths to the scope.
 pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope: &mut Scope) {
     let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
-    let fresh = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
-    if let NetnsScope::Sandbox { names, addresses } = scope.entry(netns).or_insert_with(fresh) {
+    let new_scope = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
+    if let NetnsScope::Sandbox { names, addresses } = scope.entry(netns).or_insert_with(new_scope) {
         for endpoint in &record.sandbox.endpoints {
             names.insert(endpoint.interface.clone());
             addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
@@ -124,26 +126,26 @@ fn plan_endpoint(
     state: &State,
     id: &SandboxId,
     endpoint: &Endpoint,
-    inside: &NetnsId,
+    sandbox_netns: &NetnsId,
     plan: &mut Plan,
     scope: &mut Scope,
 ) -> Result<()> {
-    let space = plan.namespace_mut(inside);
-    space.addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
+    let netns_state = plan.namespace_mut(sandbox_netns);
+    netns_state.addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
     if endpoint.default_route && endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_layer3_mode()) {
         let link = endpoint.interface.clone();
-        space.routes.insert(Route { destination: Ipv4Net::default().into(), gateway: None, link });
+        netns_state.routes.insert(Route { destination: Ipv4Net::default().into(), gateway: None, link });
     } else if let Some(gateway) = endpoint.gateway.filter(|_| endpoint.default_route) {
-        space.routes.insert(Route::default(gateway, &endpoint.interface));
+        netns_state.routes.insert(Route::default(gateway, &endpoint.interface));
     }
     if let Some(ipv6) = &endpoint.ipv6 {
-        plan_endpoint_ipv6(endpoint, ipv6, space);
+        plan_endpoint_ipv6(endpoint, ipv6, netns_state);
     }
     if should_announce_addresses(state, endpoint) {
         let (link, has_ipv6) = (&endpoint.interface, endpoint.ipv6.is_some());
         let ipv6 = has_ipv6.then(|| format!("net/ipv6/conf/{link}/ndisc_notify"));
         for setting in ipv6.into_iter().chain([format!("net/ipv4/conf/{link}/arp_notify")]) {
-            space.sysctls.entry(setting).or_insert_with(|| "1".to_owned());
+            netns_state.sysctls.entry(setting).or_insert_with(|| "1".to_owned());
         }
     }
     if let Some(parent) = &endpoint.parent {
@@ -151,18 +153,18 @@ fn plan_endpoint(
             add_link_to_scope(scope, &NetnsId::Host, &parent.link);
             plan.namespace_mut(&NetnsId::Host).links.insert(parent.link.clone(), Link::new(LinkKind::Vlan(vlan)));
         }
-        let space = plan.namespace_mut(inside);
+        let netns_state = plan.namespace_mut(sandbox_netns);
         // An ipvlan link uses its parent's MAC address.
         let mac = Some(endpoint.mac).filter(|_| parent.sharing.driver() == NetworkDriver::Macvlan);
         let link = Link { mac, mtu: Some(endpoint.mtu), ..Link::new(LinkKind::Shared(parent.clone())) };
-        space.links.insert(endpoint.interface.clone(), link);
+        netns_state.links.insert(endpoint.interface.clone(), link);
         return Ok(());
     }
     let (bridge_name, mode, mtu) = if endpoint.overlay {
         let network = state.overlay_network(&endpoint.network)?;
         // The underlay's MTU may have changed since the container joined.
         let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.overlay_mtu(network));
-        plan.namespace_mut(inside).routes.extend(routes_to_other_subnets(
+        plan.namespace_mut(sandbox_netns).routes.extend(routes_to_other_subnets(
             network,
             endpoint.address.addr(),
             &endpoint.interface,
@@ -175,7 +177,7 @@ fn plan_endpoint(
     };
     let port = names::outer_veth_name(id.as_str(), endpoint.network.as_str());
     let outer = VethEnd { netns: outer_veth_namespace(state, endpoint), name: &port };
-    let inner = VethEnd { netns: inside.clone(), name: &endpoint.interface };
+    let inner = VethEnd { netns: sandbox_netns.clone(), name: &endpoint.interface };
     plan_veth_pair(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
     if !endpoint.overlay {
         // Some frames are delivered at the bridge port itself, and the host would accept their sender as an IPv6 router.
@@ -198,23 +200,23 @@ pub(crate) fn disable_ipv6_sysctl(link: &str) -> String {
 }
 
 /// Plans an endpoint's IPv6 side, enabling IPv6 in a namespace where it is off by default.
-fn plan_endpoint_ipv6(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut NetnsState) {
+fn plan_endpoint_ipv6(endpoint: &Endpoint, ipv6: &Ipv6Leg, netns_state: &mut NetnsState) {
     let link = &endpoint.interface;
-    space.addresses.insert((link.clone(), ipv6.address.into()));
-    enable_ipv6(link, space);
+    netns_state.addresses.insert((link.clone(), ipv6.address.into()));
+    enable_ipv6(link, netns_state);
     let is_routed = endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_layer3_mode());
     if ipv6.default_route && is_routed {
-        space.routes.insert(Route { destination: Ipv6Net::default().into(), gateway: None, link: link.clone() });
+        netns_state.routes.insert(Route { destination: Ipv6Net::default().into(), gateway: None, link: link.clone() });
     } else if let Some(gateway) = ipv6.gateway.filter(|_| ipv6.default_route) {
-        space.routes.insert(Route::default(gateway, link));
+        netns_state.routes.insert(Route::default(gateway, link));
     }
 }
 
 /// Enables IPv6 on a link but ignores router advertisements: its neighbours are other containers, which must not
 /// control its routes.
-fn enable_ipv6(link: &str, space: &mut NetnsState) {
+fn enable_ipv6(link: &str, netns_state: &mut NetnsState) {
     for setting in ["disable_ipv6", "accept_ra"] {
-        space.sysctls.entry(format!("net/ipv6/conf/{link}/{setting}")).or_insert_with(|| "0".to_owned());
+        netns_state.sysctls.entry(format!("net/ipv6/conf/{link}/{setting}")).or_insert_with(|| "0".to_owned());
     }
 }
 
@@ -231,15 +233,16 @@ pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
 /// have.
 pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     // Packets that are still too large are fragmented on the way out, or their sender is notified.
-    let fit = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
-    network.mtu.unwrap_or_else(|| state.egress_mtu.map_or(DEFAULT_MTU, fit))
+    let clamp_mtu = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
+    network.mtu.unwrap_or_else(|| state.egress_mtu.map_or(DEFAULT_MTU, clamp_mtu))
 }
 
 /// MTU of a local network's bridge: every container on it must accept host packets of that size.
 pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     let endpoints = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-    let smallest = || endpoints.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.mtu).min();
-    network.mtu.or_else(smallest).unwrap_or(DEFAULT_MTU)
+    let smallest_mtu =
+        || endpoints.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.mtu).min();
+    network.mtu.or_else(smallest_mtu).unwrap_or(DEFAULT_MTU)
 }
 
 /// How a local network's bridge treats its ports.

@@ -15,9 +15,9 @@ use crate::model::ruleset::Ruleset;
 use crate::model::ruleset::{Value, concat_rule};
 use crate::state::NodeRecord;
 
-/// The set of identifiers of this node's overlays.
+/// The name of the nftables set that holds the VNIs of this node's overlays.
 const OVERLAYS: &str = "overlays";
-/// The set of addresses of the nodes on these overlays.
+/// The name of the nftables set that holds the addresses of the nodes on this node's overlays.
 const NODES: &str = "nodes";
 
 /// Adds rules to the host's table that drop VXLAN packets from unknown peers, including this host's own containers.
@@ -26,15 +26,15 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     if intent.networks.is_empty() {
         return;
     }
-    let others = intent.endpoints.iter().map(|endpoint| endpoint.node_address);
-    let nodes: BTreeSet<Ipv4Addr> = others.chain([intent.data_path_address]).collect();
-    let overlays: BTreeSet<u32> = intent.networks.iter().map(|network| network.vni).collect();
+    let peer_addresses = intent.endpoints.iter().map(|endpoint| endpoint.node_address);
+    let nodes: BTreeSet<Ipv4Addr> = peer_addresses.chain([intent.data_path_address]).collect();
+    let vnis: BTreeSet<u32> = intent.networks.iter().map(|network| network.vni).collect();
     let set = |name, key, elements: Vec<Vec<u8>>| Map {
         elements: elements.into_iter().map(|element| (element, Value::None)).collect(),
         ..Map::new(name, &[key], Data::None)
     };
     ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
-    let is_frame = || {
+    let match_vxlan = || {
         concat_rule([
             ruleset::match_protocol(PortProtocol::Udp),
             ruleset::match_destination_port(intent.data_path_port),
@@ -42,24 +42,26 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     };
     let mut rules = Vec::new();
     if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
-        let of_container = || concat_rule([is_frame(), ruleset::match_incoming_link_in_set(BRIDGES)]);
+        let match_from_container = || concat_rule([match_vxlan(), ruleset::match_incoming_link_in_set(BRIDGES)]);
         // A container's VXLAN packet would leave with its node's source address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
-        guard.rules.push(concat_rule([of_container(), to_nodes, ruleset::drop_packet()]));
+        guard.rules.push(concat_rule([match_from_container(), to_nodes, ruleset::drop_packet()]));
         // A container's VXLAN packet may have any source and destination address.
-        rules.push(concat_rule([of_container(), ruleset::drop_packet()]));
+        rules.push(concat_rule([match_from_container(), ruleset::drop_packet()]));
     }
     // With NAT between the nodes, packets may arrive from addresses other than the nodes' known ones.
     if intent.untranslated {
-        let identifiers = overlays.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
+        let identifiers = vnis.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
         ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
-        let is_ours = || concat_rule([is_frame(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
+        let match_local_vni =
+            || concat_rule([match_vxlan(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         // Other nodes do not know this node's other addresses, so they let their containers send to them.
         let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
-        rules.extend(
-            [from_others, to_others].map(|is_strange| concat_rule([is_ours(), is_strange, ruleset::drop_packet()])),
-        );
+        rules
+            .extend([from_others, to_others].map(|unknown_peer_match| {
+                concat_rule([match_local_vni(), unknown_peer_match, ruleset::drop_packet()])
+            }));
     }
     if !rules.is_empty() {
         ruleset.chains.push(Chain::base_chain("strangers", "filter", Hook::Input, 0, rules));

@@ -1,8 +1,8 @@
 //! IPv6 listeners for the published ports of an IPv4-only container. NAT cannot translate between the families, so a
 //! userland proxy forwards these clients.
 //!
-//! Held by the container's shim, which starts the proxy ([`crate::lead_to_ports`]) for the first client; until then
-//! only the sockets exist. They also serve `::1` where rules cannot forward from there to a container (br_netfilter).
+//! The container's shim holds these listeners, and starts the proxy ([`crate::lead_to_ports`]) when the first client connects. Until then
+//! only the sockets exist. The listeners also serve `::1` where rules cannot forward from that address to a container (`br_netfilter`).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,8 +32,9 @@ impl Ipv6Listeners {
     /// Listens on the ports published on all host addresses. `None` if there are none, or none can be bound: IPv6 is
     /// unavailable, or another process holds them.
     pub fn open(published: &[HostPort]) -> Option<Self> {
-        let wildcard = published.iter().filter(|(address, _, _)| address.is_unspecified());
-        let ports: BTreeSet<(u16, PortProtocol)> = wildcard.map(|(_, port, protocol)| (*port, *protocol)).collect();
+        let wildcard_ports = published.iter().filter(|(address, _, _)| address.is_unspecified());
+        let ports: BTreeSet<(u16, PortProtocol)> =
+            wildcard_ports.map(|(_, port, protocol)| (*port, *protocol)).collect();
         let sockets: Vec<Socket> = ports
             .into_iter()
             .take(LISTENERS_MAX)
@@ -74,8 +75,8 @@ pub(crate) fn listen_on_ipv6_port(port: u16, protocol: PortProtocol) -> io::Resu
         return Ok(None);
     }
     let is_stream = protocol == PortProtocol::Tcp;
-    let bound = reservation::bind_host_port((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
-    let Some(socket) = bound else { return Ok(None) };
+    let bound_socket = reservation::bind_host_port((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
+    let Some(socket) = bound_socket else { return Ok(None) };
     socket.set_nonblocking(true)?;
     if is_stream {
         socket.listen(BACKLOG)?;

@@ -27,8 +27,8 @@ const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32768..=60999;
 /// not get one that another container has just released.
 fn ephemeral_ports_for(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
     let count = EPHEMERAL_PORTS.len();
-    let first = usize::try_from(names::digest_parts(&[id.as_str()])).unwrap_or_default() % count;
-    EPHEMERAL_PORTS.cycle().skip(first).take(count)
+    let start_offset = usize::try_from(names::digest_parts(&[id.as_str()])).unwrap_or_default() % count;
+    EPHEMERAL_PORTS.cycle().skip(start_offset).take(count)
 }
 
 /// The result of `take` for the first free port.
@@ -43,17 +43,18 @@ fn take_first_free_port<T>(
 
 /// The address of a sandbox at which its published ports are reached from the host.
 pub(crate) fn published_ipv4_address(sandbox: &Sandbox) -> Option<Ipv4Addr> {
-    let mut local = sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged() && endpoint.ipv4().is_some());
-    let first = local.clone().next();
-    local.find(|endpoint| endpoint.default_route).or(first).map(|endpoint| endpoint.address.addr())
+    let mut bridged_endpoints =
+        sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged() && endpoint.ipv4().is_some());
+    let first_endpoint = bridged_endpoints.clone().next();
+    bridged_endpoints.find(|endpoint| endpoint.default_route).or(first_endpoint).map(|endpoint| endpoint.address.addr())
 }
 
 /// The IPv6 address at which a sandbox's published ports are reached; not every network has IPv6.
 pub(crate) fn published_ipv6_address(endpoints: &[Endpoint]) -> Option<Ipv6Addr> {
-    let mut local =
+    let mut bridged_endpoints =
         endpoints.iter().filter(|endpoint| endpoint.is_bridged()).filter_map(|endpoint| endpoint.ipv6.as_ref());
-    let first = local.clone().next();
-    local.find(|endpoint| endpoint.default_route).or(first).map(|endpoint| endpoint.address.addr())
+    let first_endpoint = bridged_endpoints.clone().next();
+    bridged_endpoints.find(|endpoint| endpoint.default_route).or(first_endpoint).map(|endpoint| endpoint.address.addr())
 }
 
 /// Allocates host ports for a sandbox's mappings, except on addresses for which `is_routed` is true. The sandbox keeps
@@ -66,7 +67,7 @@ pub(crate) fn allocate_host_ports(
     is_routed: impl Fn(IpAddr) -> bool,
     previous: &[BoundPort],
 ) -> Result<Vec<BoundPort>> {
-    let mut bound: Vec<BoundPort> = Vec::new();
+    let mut bound_ports: Vec<BoundPort> = Vec::new();
     for mapping in mappings {
         let mut hosts = host_addresses_for_mapping(intent, mapping, families)?;
         hosts.retain(|host| !is_routed(*host));
@@ -75,27 +76,32 @@ pub(crate) fn allocate_host_ports(
                 && old.container_port == mapping.container_port
                 && old.protocol == mapping.protocol
                 && mapping.host_port.is_none_or(|port| port == old.host_port)
-                && !bound.contains(old)
+                && !bound_ports.contains(old)
         });
         let existing: Vec<&BoundPort> = existing.collect();
-        let others = bound.clone();
-        let allocate_on =
-            |host: IpAddr, port: u16| match existing.iter().find(|old| old.host_ip == host && old.host_port == port) {
-                Some(existing) => Ok(BoundPort::clone(existing)),
-                None => check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &others, previous),
-            };
-        let on_all = |port: u16| hosts.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
+        let earlier_ports = bound_ports.clone();
+        let allocate_on = |host: IpAddr, port: u16| match existing
+            .iter()
+            .find(|old| old.host_ip == host && old.host_port == port)
+        {
+            Some(existing) => Ok(BoundPort::clone(existing)),
+            None => {
+                check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &earlier_ports, previous)
+            }
+        };
+        let allocate_on_all_hosts =
+            |port: u16| hosts.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
         let previous_port = existing.first().map(|existing| existing.host_port);
-        bound.extend(match mapping.host_port {
-            Some(port) => on_all(port)?,
+        bound_ports.extend(match mapping.host_port {
+            Some(port) => allocate_on_all_hosts(port)?,
             None => take_first_free_port(
                 previous_port.into_iter().chain(ephemeral_ports_for(&intent.id)),
                 mapping.protocol,
-                on_all,
+                allocate_on_all_hosts,
             )?,
         });
     }
-    Ok(bound)
+    Ok(bound_ports)
 }
 
 /// The host addresses on which a port is published; by default, all addresses of each family that the container has.
@@ -116,11 +122,11 @@ fn host_addresses_for_mapping(
         }),
         Some(address) => Ok(vec![address]),
         None => {
-            let all = |family: &Family| match family {
+            let wildcard_address = |family: &Family| match family {
                 Family::Ipv4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                 Family::Ipv6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
             };
-            Ok(families.iter().map(all).collect())
+            Ok(families.iter().map(wildcard_address).collect())
         }
     }
 }
@@ -165,7 +171,7 @@ pub(crate) fn to_port_bind_error(requested: &BoundPort, source: io::Error) -> Er
 /// for the container, and not in the user's network namespace. The container keeps the ports it had.
 pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -> Result<()> {
     let previous = state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
-    let mut chosen = Vec::new();
+    let mut chosen_ports = Vec::new();
     for mapping in &mut intent.ports {
         let PortMapping { host_ip, container_port, protocol, .. } = *mapping;
         if protocol == PortProtocol::Sctp {
@@ -175,28 +181,29 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
             (old.container_port, old.protocol) == (container_port, protocol)
                 && host_ip.is_none_or(|address| address == old.host_ip)
                 && mapping.host_port.is_none_or(|port| port == old.host_port)
-                && !chosen.contains(&(host_ip, old.host_port, protocol))
+                && !chosen_ports.contains(&(host_ip, old.host_port, protocol))
         };
         let port = match previous.iter().find(is_held) {
             Some(existing) => existing.host_port,
             None => {
                 let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                let is_chosen = |port| chosen.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
-                let take = |port| -> Result<u16> {
+                let is_chosen =
+                    |port| chosen_ports.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
+                let try_port = |port| -> Result<u16> {
                     check_rootless_port(state, &intent.id, &to_bound_port(mapping, host_ip, port))?;
                     Ok(port)
                 };
                 match mapping.host_port {
-                    Some(port) => take(port)?,
+                    Some(port) => try_port(port)?,
                     None => take_first_free_port(
                         ephemeral_ports_for(&intent.id).filter(|port| !is_chosen(*port)),
                         protocol,
-                        take,
+                        try_port,
                     )?,
                 }
             }
         };
-        chosen.push((host_ip, port, protocol));
+        chosen_ports.push((host_ip, port, protocol));
         mapping.host_port = Some(port);
     }
     Ok(())
@@ -211,15 +218,15 @@ fn check_rootless_port(state: &State, id: &SandboxId, requested: &BoundPort) -> 
 }
 
 fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
-    let is_any = a.host_ip.is_unspecified() || b.host_ip.is_unspecified();
-    let same_address = a.host_ip == b.host_ip || (is_any && a.host_ip.is_ipv4() == b.host_ip.is_ipv4());
+    let has_wildcard = a.host_ip.is_unspecified() || b.host_ip.is_unspecified();
+    let same_address = a.host_ip == b.host_ip || (has_wildcard && a.host_ip.is_ipv4() == b.host_ip.is_ipv4());
     same_address && a.host_port == b.host_port && a.protocol == b.protocol
 }
 
 /// The container or routing mesh service that holds the port.
 fn find_port_owner(state: &State, id: &SandboxId, requested: &BoundPort) -> Option<String> {
-    let others = state.sandbox_records().filter(|record| record.intent.id != *id);
-    for record in others {
+    let other_sandboxes = state.sandbox_records().filter(|record| record.intent.id != *id);
+    for record in other_sandboxes {
         if record.sandbox.ports.iter().any(|port| ports_conflict(port, requested)) {
             return Some(format!("container {}", record.intent.name));
         }

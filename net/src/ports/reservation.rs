@@ -50,8 +50,11 @@ impl HeldPorts {
     /// Reserves the `desired` ports that are free and not yet reserved. Returns those that another program has. Half of
     /// the process's descriptor limit is left for other uses.
     pub fn reserve_ports(&mut self, desired: &[HostPort]) -> Vec<HostPort> {
-        let is_few = self.reserved.len() + desired.len() <= PORTS_WITHIN_DEFAULT_LIMIT;
-        self.reserve_ports_up_to(if is_few { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 }, desired)
+        let fits_default_limit = self.reserved.len() + desired.len() <= PORTS_WITHIN_DEFAULT_LIMIT;
+        self.reserve_ports_up_to(
+            if fits_default_limit { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 },
+            desired,
+        )
     }
 
     fn reserve_ports_up_to(&mut self, limit: usize, desired: &[HostPort]) -> Vec<HostPort> {

@@ -49,11 +49,11 @@ struct Target {
 }
 
 impl Target {
-    /// Looked up for each client: a container may leave networks and join others.
+    /// The container's current address. It is looked up for each client, because a container may leave networks and join others.
     fn look_up_container_address(&self) -> io::Result<SocketAddr> {
         let record: Option<SandboxRecord> = load(&self.net.paths.sandbox_file(&self.id)).map_err(io::Error::other)?;
-        let open = record.filter(|record| !record.closed);
-        let address = open.and_then(|record| {
+        let open_record = record.filter(|record| !record.closed);
+        let address = open_record.and_then(|record| {
             let ipv6 = || ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from);
             ports::published_ipv4_address(&record.sandbox).map(IpAddr::from).or_else(ipv6)
         });
@@ -69,9 +69,9 @@ impl Target {
 /// The user's network namespace cannot be entered.
 pub fn run_userland_proxy(net: Net, id: SandboxId, inherited: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
     raise_open_file_limit();
-    let opened =
+    let open_result =
         if inherited.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, inherited) };
-    let listeners = match opened {
+    let listeners = match open_result {
         Ok(listeners) => listeners,
         Err(error) => {
             // A parent that has exited does not need the message.
@@ -82,8 +82,9 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, inherited: Vec<OwnedFd>, mut 
     net.enter_rootless_netns()?;
     let net = Arc::new(net);
     let target = |port| Target { net: Arc::clone(&net), id: id.clone(), port };
-    let failed = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(failed)?;
+    let to_error = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(to_error)?;
     runtime.block_on(async {
         let mut tasks = JoinSet::new();
         for (port, port_listener) in listeners {
@@ -123,28 +124,28 @@ fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
 }
 
 fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {
-    let (published, mut opened) = (published_ports(net, id)?, Vec::new());
+    let (published, mut listeners) = (published_ports(net, id)?, Vec::new());
     for port in &published {
-        let failed = |source| ports::to_port_bind_error(port, source);
+        let bind_error = |source| ports::to_port_bind_error(port, source);
         let bound = reservation::bind_host_port(
             (port.host_ip, port.host_port, port.protocol),
             port.protocol == PortProtocol::Tcp,
         );
-        let Some(socket) = bound.map_err(failed)? else { continue };
-        socket.set_nonblocking(true).map_err(failed)?;
+        let Some(socket) = bound.map_err(bind_error)? else { continue };
+        socket.set_nonblocking(true).map_err(bind_error)?;
         if port.protocol == PortProtocol::Tcp {
-            socket.listen(ipv6_listeners::BACKLOG).map_err(failed)?;
+            socket.listen(ipv6_listeners::BACKLOG).map_err(bind_error)?;
         }
-        opened.push((port.clone(), PortListener::new(socket, port.protocol)));
+        listeners.push((port.clone(), PortListener::new(socket, port.protocol)));
     }
     // Also listen on IPv6, if the host has it and the port is free.
     let requested = net.load_sandbox_record(id)?.intent.ports;
     for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&requested))
     {
         let socket = ipv6_listeners::listen_on_ipv6_port(port.host_port, port.protocol).ok().flatten();
-        opened.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
+        listeners.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
     }
-    Ok(opened)
+    Ok(listeners)
 }
 
 /// Matches inherited listening sockets to the container's published ports.
@@ -158,9 +159,9 @@ fn adopt_inherited_listeners(
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
         let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
         let protocol = if is_stream { PortProtocol::Tcp } else { PortProtocol::Udp };
-        let bound = address.map(|address| (address.port(), protocol));
-        let mut wildcard = published.iter().filter(|port| port.host_ip.is_unspecified());
-        let port = wildcard.find(|port| bound == Some((port.host_port, port.protocol)));
+        let bound_port = address.map(|address| (address.port(), protocol));
+        let mut wildcard_ports = published.iter().filter(|port| port.host_ip.is_unspecified());
+        let port = wildcard_ports.find(|port| bound_port == Some((port.host_port, port.protocol)));
         adopted.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
     }
     Ok(adopted)
@@ -186,7 +187,7 @@ async fn proxy_tcp_connection(mut client: TcpStream, target: Target) -> io::Resu
 }
 
 /// Each client gets its own socket to the container, which identifies the replies for that client.
-async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
+async fn proxy_udp(socket: UdpSocket, find_backend: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
     let mut upstreams: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
     let mut reply_tasks = JoinSet::new();
@@ -199,9 +200,9 @@ async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>)
                 let Ok((length, client)) = received else { continue };
                 let mut found = None;
                 if !upstreams.contains_key(&client) || last_lookup.elapsed() >= ADDRESS_CACHE_TTL {
-                    (found, last_lookup) = (find().ok(), Instant::now());
+                    (found, last_lookup) = (find_backend().ok(), Instant::now());
                 }
-                // Draining ports have no address, and keep their existing clients.
+                // While a port is draining, the lookup returns no address, and the existing clients are kept.
                 if found.is_some() && found != backend {
                     backend = found;
                     upstreams.clear();
@@ -225,8 +226,9 @@ async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>)
 }
 
 async fn connect_udp(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
-    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let upstream = Datagrams::bind((any, 0)).await?;
+    let wildcard_ip: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let upstream = Datagrams::bind((wildcard_ip, 0)).await?;
     upstream.connect(address).await?;
     Ok(Arc::new(upstream))
 }

@@ -23,21 +23,21 @@ pub(crate) fn execute_until_error(kernel: &mut dyn Kernel, ops: &[Op]) -> Result
     Ok(())
 }
 
-/// Executes all operations, skipping the rest of a part once one of its operations fails. Returns the failed parts.
+/// Executes all operations, skipping the rest of a failure domain once one of its operations fails. Returns the failed domains.
 pub(crate) fn execute_by_failure_domain<P: Ord>(
     kernel: &mut dyn Kernel,
     ops: &[Op],
-    part_of: impl Fn(&Op) -> P,
+    domain_of: impl Fn(&Op) -> P,
 ) -> BTreeMap<P, Error> {
     let mut failures = BTreeMap::new();
     for op in ops {
-        let part = part_of(op);
-        if failures.contains_key(&part) {
+        let domain = domain_of(op);
+        if failures.contains_key(&domain) {
             continue;
         }
         tracing::debug!(?op, "apply");
         if let Err(failure) = kernel.execute(op) {
-            failures.insert(part, failure);
+            failures.insert(domain, failure);
         }
     }
     failures
@@ -56,6 +56,6 @@ pub(crate) fn execute_best_effort(kernel: &mut dyn Kernel, ops: &[Op]) -> Result
     let count = failures.len();
     match failures.into_iter().next() {
         None => Ok(()),
-        Some(first) => Err(Error::Teardown { count, first: Box::new(first) }),
+        Some(first_error) => Err(Error::Teardown { count, first: Box::new(first_error) }),
     }
 }

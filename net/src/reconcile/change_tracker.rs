@@ -2,8 +2,8 @@
 //! plan is unchanged, and for which the kernel has sent no notification since. Scanning one takes a millisecond, and a
 //! node may have a thousand.
 //!
-//! Invariant: a skipped namespace was seen intact **after** its last notification was consumed, and had its NSID before
-//! that.
+//! Invariant: a namespace is skipped only if a scan found it intact **after** its last notification was consumed, and it already had its
+//! NSID before that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -44,17 +44,17 @@ pub(crate) struct ChangeTracker {
 pub(crate) struct Scan {
     shares: TrackedNamespaces,
     skipped: BTreeSet<NetnsId>,
-    /// Whether their veth ends in the host's namespace are skipped too.
+    /// Whether the scan also skips the host-side veth ends of the skipped namespaces.
     with_ports: bool,
 }
 
 impl ChangeTracker {
     /// Subscribes to netlink notifications in the calling thread's namespace, if possible.
     pub(crate) fn subscribe_to_netlink(&mut self) -> &mut Self {
-        if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > RESCAN_ALL_INTERVAL) {
-            let opened = NetlinkMonitor::open()
+        if self.notices.as_ref().is_none_or(|(_, started_at)| started_at.elapsed() > RESCAN_ALL_INTERVAL) {
+            let open_result = NetlinkMonitor::open()
                 .inspect_err(|failure| tracing::debug!(%failure, "cannot subscribe to netlink notifications"));
-            *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };
+            *self = Self { notices: open_result.ok().map(|monitor| (monitor, Instant::now())), ..Self::default() };
         }
         self
     }
@@ -62,28 +62,30 @@ impl ChangeTracker {
     /// Starts a scan for `desired`. Unless it [ends](Self::end), the next scan skips nothing.
     pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired: &Plan) -> Scan {
         let in_sync = std::mem::take(&mut self.in_sync);
-        let Some((notices, _)) = &self.notices else { return Scan::default() };
-        let shares = tracked_namespaces(paths, desired).unwrap_or_default();
-        let Ok(changed) = notices.drain_changed_namespaces() else {
+        let Some((monitor, _)) = &self.notices else { return Scan::default() };
+        let tracked = tracked_namespaces(paths, desired).unwrap_or_default();
+        let Ok(changed) = monitor.drain_changed_namespaces() else {
             // This scan must still count: under this much churn, another follows under the lock.
             self.notices = None;
             self.subscribe_to_netlink();
-            return Scan { shares, ..Scan::default() };
+            return Scan { shares: tracked, ..Scan::default() };
         };
-        let is_unchanged = |number| !changed.routing.contains(&Some(number)) && !changed.rules.contains(&Some(number));
-        let skipped = shares.iter().filter(|(netns, share)| is_unchanged(share.0) && in_sync.get(netns) == Some(share));
+        let is_unchanged = |nsid| !changed.routing.contains(&Some(nsid)) && !changed.rules.contains(&Some(nsid));
+        let skipped = tracked.iter().filter(|(netns, tracked_entry)| {
+            is_unchanged(tracked_entry.0) && in_sync.get(netns) == Some(tracked_entry)
+        });
         let skipped = skipped.map(|(netns, _)| netns.clone()).collect();
         // The host's namespace may have an nsid too.
-        let numbers: BTreeSet<Option<i32>> = shares.values().map(|(number, _)| Some(*number)).collect();
-        Scan { with_ports: self.is_host_whole && changed.routing.is_subset(&numbers), shares, skipped }
+        let nsids: BTreeSet<Option<i32>> = tracked.values().map(|(nsid, _)| Some(*nsid)).collect();
+        Scan { with_ports: self.is_host_whole && changed.routing.is_subset(&nsids), shares: tracked, skipped }
     }
 
     /// Records the result of a scan, which found `ops` to be necessary.
     pub(crate) fn finish_scan(&mut self, scan: Scan, desired: &Plan, ops: &[Op]) {
         (self.in_sync, self.is_host_whole) = (scan.shares, true);
-        let parts = FailureDomains::new(None, desired);
+        let domains = FailureDomains::new(None, desired);
         for op in ops {
-            match parts.failure_domain_of_op(op) {
+            match domains.failure_domain_of_op(op) {
                 FailureDomain::Leg(name, _) | FailureDomain::Other(name) => {
                     _ = self.in_sync.remove(&NetnsId::Named(name))
                 }
@@ -98,12 +100,14 @@ impl Scan {
     /// The part of the plan that still has to be observed; `scope` is narrowed to it.
     pub(crate) fn plan_left_to_observe(&self, desired: &Plan, scope: &mut Scope) -> Plan {
         scope.retain(|netns, _| !self.skipped.contains(netns));
-        let rest = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
-        let mut rest = Plan { namespaces: rest.map(|(netns, space)| (netns.clone(), space.clone())).collect() };
-        let shares = self.skipped.iter().filter(|_| self.with_ports).filter_map(|netns| self.shares.get(netns));
-        for ports in shares.filter_map(|(_, share)| share.namespaces.get(&NetnsId::Host)) {
+        let remaining_plan = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
+        let mut remaining_plan = Plan {
+            namespaces: remaining_plan.map(|(netns, netns_state)| (netns.clone(), netns_state.clone())).collect(),
+        };
+        let skipped_plans = self.skipped.iter().filter(|_| self.with_ports).filter_map(|netns| self.shares.get(netns));
+        for ports in skipped_plans.filter_map(|(_, netns_plan)| netns_plan.namespaces.get(&NetnsId::Host)) {
             for port in ports.links.keys() {
-                let host = rest.namespace_mut(&NetnsId::Host);
+                let host = remaining_plan.namespace_mut(&NetnsId::Host);
                 host.links.remove(port);
                 host.sysctls.remove(&plan::disable_ipv6_sysctl(port));
                 if let Some(NetnsScope::Links { names, .. }) = scope.get_mut(&NetnsId::Host) {
@@ -111,16 +115,19 @@ impl Scan {
                 }
             }
         }
-        rest
+        remaining_plan
     }
 
-    /// If a veth pair's inner end was skipped, takes its existing outer end to be as `desired`: neither is replaced
+    /// If a veth pair's inner end was skipped, assumes that its existing outer end matches `desired`, because neither end is replaced
     /// without the other.
     pub(crate) fn fill_in_veth_peers(&self, observed: &mut Plan, desired: &Plan) {
-        for (netns, space) in &mut observed.namespaces {
-            for (name, link) in &mut space.links {
-                let planned =
-                    desired.namespaces.get(netns).and_then(|space| space.links.get(name)).map(|link| &link.kind);
+        for (netns, netns_state) in &mut observed.namespaces {
+            for (name, link) in &mut netns_state.links {
+                let planned = desired
+                    .namespaces
+                    .get(netns)
+                    .and_then(|netns_state| netns_state.links.get(name))
+                    .map(|link| &link.kind);
                 if let Some(kind @ LinkKind::Veth { peer: Some((inner, _)), .. }) = planned
                     && self.skipped.contains(inner)
                     && matches!(link.kind, LinkKind::Veth { .. })
@@ -134,8 +141,8 @@ impl Scan {
 
 /// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
 fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
-    let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
-    for (netns, space) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
+    let (socket, mut tracked) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
+    for (netns, netns_state) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
         let NetnsId::Named(name) = netns else { continue };
         // The namespace may be removed concurrently.
         let Ok(namespace) = File::open(paths.namespace_file(name)) else { continue };
@@ -143,14 +150,14 @@ fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNam
             monitor::assign_nsid(&socket, namespace.as_fd()).ok();
             continue;
         };
-        let mut share = Plan { namespaces: [(netns.clone(), space.clone())].into() };
-        for link in space.links.values() {
-            if let LinkKind::Veth { peer: Some((outside, port)), .. } = &link.kind {
-                let planned = desired.namespaces.get(outside).and_then(|space| space.links.get(port));
-                share.namespace_mut(outside).links.extend(planned.map(|link| (port.clone(), link.clone())));
+        let mut netns_plan = Plan { namespaces: [(netns.clone(), netns_state.clone())].into() };
+        for link in netns_state.links.values() {
+            if let LinkKind::Veth { peer: Some((peer_netns, port)), .. } = &link.kind {
+                let planned = desired.namespaces.get(peer_netns).and_then(|netns_state| netns_state.links.get(port));
+                netns_plan.namespace_mut(peer_netns).links.extend(planned.map(|link| (port.clone(), link.clone())));
             }
         }
-        shares.insert(netns.clone(), (number, share));
+        tracked.insert(netns.clone(), (number, netns_plan));
     }
-    Ok(shares)
+    Ok(tracked)
 }

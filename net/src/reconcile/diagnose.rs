@@ -30,7 +30,8 @@ use crate::state::NodeRecord;
 
 /// The conntrack table usage, in percent, from which it is reported.
 const CONNTRACK_WARN_PERCENT: u64 = 80;
-/// A lower open file limit is reported: each network takes a few descriptors, each published port and client one.
+/// An open file limit below this value is reported. Each network needs a few descriptors, and each published port and each client needs
+/// one.
 const DESCRIPTORS_MIN: usize = 16_384;
 
 impl Net {
@@ -141,7 +142,7 @@ impl Net {
             }
         }
         let linux = Linux::new(&self.paths);
-        let (mut findings, mut reached) = (Vec::new(), Vec::new());
+        let (mut findings, mut reachable_nodes) = (Vec::new(), Vec::new());
         for (netns, (mtu, balancers)) in &probes {
             let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
             let replies =
@@ -157,7 +158,7 @@ impl Net {
                             record.intent.data_path_port,
                             *mtu,
                         ));
-                        reached.extend(replies.large.then_some(*node));
+                        reachable_nodes.extend(replies.large.then_some(*node));
                     }
                 }
                 Err(reason) => findings.push(Finding::new(
@@ -166,15 +167,15 @@ impl Net {
                 )),
             }
         }
-        findings.extend(check_tunnel_fragmentation(record, &reached));
+        findings.extend(check_tunnel_fragmentation(record, &reachable_nodes));
         findings
     }
 
     /// Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else does.
     fn check_tunnel_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
         // A failure to probe has already been reported.
-        let are_spoilt = || matches!(self.probe_checksum_corruption(record), Ok(Some(true)));
-        if !are_spoilt() {
+        let has_bad_checksums = || matches!(self.probe_checksum_corruption(record), Ok(Some(true)));
+        if !has_bad_checksums() {
             return Ok(None);
         }
         let mut finding = Finding::new(
@@ -184,7 +185,7 @@ impl Net {
         );
         if repair {
             self.disable_checksum_offload(record)?;
-            finding.repaired = !are_spoilt();
+            finding.repaired = !has_bad_checksums();
             finding.remedy = match finding.repaired {
                 true => String::new(),
                 false => "see whether a firewall between the nodes, or on them, lets only pings through".to_owned(),
@@ -196,8 +197,8 @@ impl Net {
     /// Whether pings reach other nodes through the tunnels while UDP does not; `None` if no node replies.
     fn probe_checksum_corruption(&self, record: &NodeRecord) -> Result<Option<bool>> {
         let Some((netns, neighbours)) = checksum_probe_targets(record) else { return Ok(None) };
-        let failed = |source| Error::Observe { what: "answers of other nodes", place: netns.to_string(), source };
-        Linux::new(&self.paths).run_in_namespace(&netns, || is_udp_corrupted(&neighbours))?.map_err(failed)
+        let probe_error = |source| Error::Observe { what: "answers of other nodes", place: netns.to_string(), source };
+        Linux::new(&self.paths).run_in_namespace(&netns, || is_udp_corrupted(&neighbours))?.map_err(probe_error)
     }
 
     /// Disables checksum offload for current and future tunnels.
@@ -236,12 +237,12 @@ const PROBED_NODES_MAX: usize = 3;
 
 /// The balancers of the next nodes in address order, and the namespace to probe them from.
 fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
-    let balanced = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
-    let network = balanced.max_by_key(|network| network.ingress)?;
-    let mut others = remote_balancer_addresses(record, network);
-    others.sort_by_key(|(node, _)| (*node < record.intent.data_path_address, *node));
-    let nearest = others.into_iter().map(|(_, balancer)| balancer).take(PROBED_NODES_MAX);
-    Some((plan::balancer_namespace(network), nearest.collect()))
+    let balanced_networks = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
+    let network = balanced_networks.max_by_key(|network| network.ingress)?;
+    let mut remote_balancers = remote_balancer_addresses(record, network);
+    remote_balancers.sort_by_key(|(node, _)| (*node < record.intent.data_path_address, *node));
+    let next_balancers = remote_balancers.into_iter().map(|(_, balancer)| balancer).take(PROBED_NODES_MAX);
+    Some((plan::balancer_namespace(network), next_balancers.collect()))
 }
 
 /// The other nodes' balancers on a network, by node.
@@ -317,23 +318,23 @@ const MTU_REMEDY: &str = "give the links between the nodes one MTU, or networks 
 /// Reports reachable nodes to which tunnel packets are fragmented, which is slow and often blocked by firewalls. The
 /// kernel allows fragmentation for tunnels, so the nodes are probed outside them; nodes that ignore pings are skipped.
 fn check_tunnel_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
-    let longest = record.intent.networks.iter().map(|network| record.encapsulated_packet_size(network)).max();
-    let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
+    let max_packet_size = record.intent.networks.iter().map(|network| record.encapsulated_packet_size(network)).max();
+    let Some(length) = max_packet_size.filter(|_| !nodes.is_empty()) else { return Vec::new() };
     let replies = ping_targets(nodes, length).unwrap_or_default().into_iter();
     let fragmented = replies.filter(|(_, replies)| replies.small && !replies.large);
-    let finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
+    let to_finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
         Finding::new(
             format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"),
             MTU_REMEDY,
         )
     };
-    fragmented.map(finding).collect()
+    fragmented.map(to_finding).collect()
 }
 
 /// Reports a nearly full conntrack table.
 fn check_conntrack_usage() -> Option<Finding> {
-    let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
-    warn_if_conntrack_nearly_full(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
+    let read_sysctl = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
+    warn_if_conntrack_nearly_full(read_sysctl("nf_conntrack_count")?, read_sysctl("nf_conntrack_max")?)
 }
 
 /// A `limit` of 0 means unlimited.

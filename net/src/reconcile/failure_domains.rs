@@ -48,18 +48,18 @@ impl FailureDomains {
             let overlay_netns = NetnsId::Named(names::overlay_netns_name(&network.id));
             [overlay_netns, plan::balancer_namespace(network)].map(|netns| (netns, network.id.clone()))
         });
-        let mut ends = BTreeMap::new();
-        for (netns, space) in &plan.namespaces {
-            for (name, link) in &space.links {
+        let mut veth_ends = BTreeMap::new();
+        for (netns, netns_state) in &plan.namespaces {
+            for (name, link) in &netns_state.links {
                 if let LinkKind::Veth { peer: Some(inner), outer: true } = &link.kind {
-                    ends.insert((netns.clone(), name.clone()), inner.clone());
+                    veth_ends.insert((netns.clone(), name.clone()), inner.clone());
                 }
             }
         }
-        Self { namespaces: namespaces.collect(), ends }
+        Self { namespaces: namespaces.collect(), ends: veth_ends }
     }
 
-    /// The part that an operation belongs to.
+    /// The failure domain that an operation belongs to.
     pub(crate) fn failure_domain_of_op(&self, op: &Op) -> FailureDomain {
         let Some(link) = op.link() else { return self.failure_domain_of_namespace(op.namespace(), None) };
         let key = (op.namespace(), link.to_owned());
@@ -70,8 +70,9 @@ impl FailureDomains {
     /// The namespaces that a failure domain's operations run in.
     pub(crate) fn namespaces_in_domain(&self, domain: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
         let domain_ops = ops.iter().filter(|op| self.failure_domain_of_op(op) == *domain);
-        let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(netns, _)| netns.clone());
-        domain_ops.flat_map(|op| std::iter::once(op.namespace()).chain(inner(op))).collect()
+        let peer_namespace =
+            |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(netns, _)| netns.clone());
+        domain_ops.flat_map(|op| std::iter::once(op.namespace()).chain(peer_namespace(op))).collect()
     }
 
     fn failure_domain_of_namespace(&self, netns: NetnsId, link: Option<String>) -> FailureDomain {
@@ -89,28 +90,28 @@ impl FailureDomains {
 /// from the desired intent.
 pub(crate) fn without_conflicting_networks(
     desired: &NodeIntent,
-    before: Option<&NodeIntent>,
+    previous: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
     let mut ids: Vec<NetworkId> = desired.networks.iter().map(|network| network.id.clone()).collect();
     let is_new =
-        |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|existing| existing.id == *id));
+        |id: &NetworkId| !previous.is_some_and(|previous| previous.networks.iter().any(|existing| existing.id == *id));
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
     let mut valid = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
     let mut failures = Vec::new();
     for id in ids {
-        let mut candidates = std::iter::once(desired).chain(before).map(|source| {
+        let mut candidates = std::iter::once(desired).chain(previous).map(|source| {
             let mut extended = valid.clone();
             extended.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
             extended
         });
-        let Some(first) = candidates.next() else { continue };
-        match first.validate() {
-            Ok(()) => valid = first,
+        let Some(with_desired) = candidates.next() else { continue };
+        match with_desired.validate() {
+            Ok(()) => valid = with_desired,
             Err(error) => {
-                let earlier = candidates.next().filter(|earlier| earlier.validate().is_ok());
+                let with_previous = candidates.next().filter(|with_previous| with_previous.validate().is_ok());
                 drop(candidates);
-                valid = earlier.unwrap_or(valid);
+                valid = with_previous.unwrap_or(valid);
                 failures.push(NodeFailure { network: Some(id), error });
             }
         }
@@ -122,35 +123,37 @@ pub(crate) fn without_conflicting_networks(
 /// its previous definition if possible. If two services request the same port, its current holder keeps it.
 pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
     let networks: BTreeMap<_, _> = intent.networks.iter().map(|network| (&network.id, network)).collect();
-    let mut misfits = Vec::new();
+    let mut errors = Vec::new();
     intent.endpoints.retain(|endpoint| {
-        let fit = endpoint.validate(networks.get(&endpoint.network).copied());
-        fit.map_err(|error| misfits.push((endpoint.network.clone(), error))).is_ok()
+        let validation = endpoint.validate(networks.get(&endpoint.network).copied());
+        validation.map_err(|error| errors.push((endpoint.network.clone(), error))).is_ok()
     });
     let desired = intent.services.clone();
-    let earlier = |service: &ServiceIntent| before?.service(&service.network, &service.id);
-    let numbers = |service: &ServiceIntent| -> BTreeSet<_> {
+    let previous_version = |service: &ServiceIntent| before?.service(&service.network, &service.id);
+    let port_keys = |service: &ServiceIntent| -> BTreeSet<_> {
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
-    let mut holders = BTreeMap::new();
-    for (now, previous) in desired.iter().filter_map(|service| Some((service, earlier(service)?))) {
-        holders.extend(numbers(now).intersection(&numbers(previous)).map(|number| (*number, now.key())));
+    let mut port_owners = BTreeMap::new();
+    for (current, previous) in desired.iter().filter_map(|service| Some((service, previous_version(service)?))) {
+        port_owners
+            .extend(port_keys(current).intersection(&port_keys(previous)).map(|number| (*number, current.key())));
     }
     let mut admit = |service: &ServiceIntent| {
         let mut claimed = BTreeSet::new();
-        let is_taken = |number| !claimed.insert(number) || holders.get(&number).is_some_and(|it| *it != service.key());
-        let fit = service.validate(networks.get(&service.network).copied(), is_taken);
-        fit.map(|()| holders.extend(claimed.into_iter().map(|number| (number, service.key()))))
+        let is_taken =
+            |number| !claimed.insert(number) || port_owners.get(&number).is_some_and(|it| *it != service.key());
+        let validation = service.validate(networks.get(&service.network).copied(), is_taken);
+        validation.map(|()| port_owners.extend(claimed.into_iter().map(|number| (number, service.key()))))
     };
-    let refused: Vec<_> = desired.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
-    for (service, error) in refused {
-        match earlier(service).filter(|earlier| admit(earlier).is_ok()) {
-            Some(earlier) => intent.services.insert(earlier.clone()),
+    let rejected: Vec<_> = desired.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
+    for (service, error) in rejected {
+        match previous_version(service).filter(|previous_version| admit(previous_version).is_ok()) {
+            Some(previous_version) => intent.services.insert(previous_version.clone()),
             None => intent.services.remove(&service.key()),
         };
-        misfits.push((service.network.clone(), error));
+        errors.push((service.network.clone(), error));
     }
-    misfits
+    errors
 }
 
 /// Whether a namespace is a container's.

@@ -35,11 +35,12 @@ impl HostFingerprint {
     /// The fingerprint of a state, with the current ruleset generation.
     pub(crate) fn capture(state: &State, linux: &mut Linux) -> Self {
         let socket = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter).ok();
-        let routed = state.bridge_networks_in_use().filter(|network| network.host_has_gateway_address(Family::Ipv4));
+        let routed_networks =
+            state.bridge_networks_in_use().filter(|network| network.host_has_gateway_address(Family::Ipv4));
         Self {
             generation: socket.and_then(table::read_ruleset_generation),
             links: [plan::bridges_in_use(state), bridge_port_names(state)].concat(),
-            addresses: routed.filter_map(|network| network.gateway).collect(),
+            addresses: routed_networks.filter_map(|network| network.gateway).collect(),
         }
     }
 

@@ -13,7 +13,7 @@ use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
-/// The operations that restore this state in one namespace, given the observed `observed` and the `desired` plan.
+/// The operations that restore the implicit state in one namespace, given its `observed` state and the `desired` plan.
 pub(crate) fn plan_implicit_state_repairs(
     linux: &mut Linux,
     netns: &NetnsId,
@@ -51,17 +51,18 @@ fn remove_static_fdb_entries(
             LinkKind::Veth { peer: Some((other, peer)), .. } => desired.namespaces.get(other)?.links.get(peer)?.mac,
             _ => None,
         });
-    let ours: BTreeSet<MacAddress> = behind_ports.chain(planned.forwarding.keys().map(|(_, mac)| *mac)).collect();
-    if ours.is_empty() {
+    let managed_macs: BTreeSet<MacAddress> =
+        behind_ports.chain(planned.forwarding.keys().map(|(_, mac)| *mac)).collect();
+    if managed_macs.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
+    let observe_failure = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
     let (socket, mut ops) = (linux.route_socket(netns)?, Vec::new());
-    for entry in route::static_fdb_entries(socket).map_err(failed)? {
+    for entry in route::static_fdb_entries(socket).map_err(observe_failure)? {
         let mac = MacAddress(entry.mac);
-        if ours.contains(&mac)
-            && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(failed)?
-            && let Some(link) = route::link_by_index(socket, entry.link).map_err(failed)?
+        if managed_macs.contains(&mac)
+            && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(observe_failure)?
+            && let Some(link) = route::link_by_index(socket, entry.link).map_err(observe_failure)?
             && planned.links.contains_key(&bridge.name)
             && link.mac != Some(entry.mac)
         {

@@ -54,9 +54,9 @@ impl Drop for Linux {
     fn drop(&mut self) {
         let sockets: Vec<NetlinkSocket> = std::mem::take(&mut self.sockets).into_values().collect();
         if !sockets.is_empty() {
-            let closing = std::thread::Builder::new().name("skep-close".to_owned()).stack_size(CLOSING_STACK);
+            let close_thread = std::thread::Builder::new().name("skep-close".to_owned()).stack_size(CLOSING_STACK);
             // If no thread can be spawned, the sockets are closed on this one.
-            closing.spawn(move || drop(sockets)).ok();
+            close_thread.spawn(move || drop(sockets)).ok();
         }
     }
 }
@@ -83,8 +83,8 @@ impl Linux {
     pub(crate) fn netlink_socket(&mut self, netns: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
         let key = (netns.clone(), protocol);
         if !self.sockets.contains_key(&key) {
-            let opened = self.run_in_namespace(netns, || NetlinkSocket::open(protocol))?;
-            let socket = opened.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
+            let open_result = self.run_in_namespace(netns, || NetlinkSocket::open(protocol))?;
+            let socket = open_result.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
             self.sockets.insert(key.clone(), socket);
         }
         match self.sockets.get(&key) {
@@ -96,8 +96,8 @@ impl Linux {
     /// The routing socket in a namespace, opened on first use.
     pub(crate) fn route_socket(&mut self, netns: &NetnsId) -> Result<&RouteSocket> {
         if !self.routing.contains_key(netns) {
-            let opened = self.run_in_namespace(netns, RouteSocket::open)?;
-            let socket = opened.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
+            let open_result = self.run_in_namespace(netns, RouteSocket::open)?;
+            let socket = open_result.map_err(|source| Error::Socket { place: netns.to_string(), source })?;
             self.routing.insert(netns.clone(), socket);
         }
         match self.routing.get(netns) {
@@ -112,7 +112,7 @@ impl Linux {
         self.sockets.values().map(NetlinkSocket::messages_sent).chain(routing).sum()
     }
 
-    /// Runs something inside a namespace.
+    /// Runs `work` inside a network namespace.
     pub(crate) fn run_in_namespace<T: Send>(&self, netns: &NetnsId, work: impl FnOnce() -> T + Send) -> Result<T> {
         match netns {
             NetnsId::Host => Ok(work()),
@@ -120,7 +120,7 @@ impl Linux {
         }
     }
 
-    /// The number of the IPVS family, if the kernel has it.
+    /// The generic netlink family ID of IPVS, if the kernel has IPVS.
     pub(crate) fn ipvs_family(&mut self) -> Result<Option<u16>> {
         if let Some(cached) = self.ipvs_family {
             return Ok(cached);
@@ -152,7 +152,7 @@ impl Linux {
         self.flush_conntrack_by_reply_source(netns, None, is_stale);
     }
 
-    /// The same, but faster if all stale entries are known to have the reply source `reply_source`.
+    /// Like `flush_conntrack`, but faster if all stale entries are known to have the reply source `reply_source`.
     pub(crate) fn flush_conntrack_by_reply_source(
         &mut self,
         netns: &NetnsId,
@@ -198,8 +198,8 @@ impl Linux {
     ) -> Result<()> {
         let index = self.link_index(netns, name)?;
         let socket = self.route_socket(netns)?;
-        let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
-        let result = index.ok_or_else(missing).and_then(|index| work(socket, index));
+        let no_device_error = || io::Error::from_raw_os_error(nix::libc::ENODEV);
+        let result = index.ok_or_else(no_device_error).and_then(|index| work(socket, index));
         result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
     }
 
@@ -210,36 +210,38 @@ impl Linux {
     }
 
     fn add_link(&mut self, netns: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
-        let failed = |source| Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source };
+        let kernel_error =
+            |source| Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source };
         let mac = link.mac.map(|mac| mac.0);
         match &link.kind {
             LinkKind::Bridge => {
-                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
+                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &NewLink::Bridge).map_err(kernel_error)
             }
             LinkKind::Veth { peer: Some((other, peer)), .. } => {
-                let namespace = File::open(self.namespace_file(other)).map_err(failed)?;
+                let namespace = File::open(self.namespace_file(other)).map_err(kernel_error)?;
                 let peer_mac = inner_mac.map(|mac| mac.0);
-                let new = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
-                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new).map_err(failed)
+                let new_link = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
+                route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new_link).map_err(kernel_error)
             }
             LinkKind::Vlan(vlan) => {
-                let new = NewLink::Vlan { parent: self.parent_link_index(&vlan.link).map_err(failed)?, id: vlan.id };
-                match route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new) {
+                let new_link =
+                    NewLink::Vlan { parent: self.parent_link_index(&vlan.link).map_err(kernel_error)?, id: vlan.id };
+                match route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new_link) {
                     Err(source) if is_link_kind_unsupported(&source) => {
                         Err(Error::NoSuchLinks { kind: "8021q", source })
                     }
-                    result => result.map_err(failed),
+                    result => result.map_err(kernel_error),
                 }
             }
             LinkKind::Shared(parent) => {
-                let index = self.parent_link_index(&parent.link).map_err(failed)?;
-                let namespace = File::open(self.namespace_file(netns)).map_err(failed)?;
-                let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
-                self.create_link_via_host(netns, name, link, parent.sharing.driver().name(), &new)
+                let index = self.parent_link_index(&parent.link).map_err(kernel_error)?;
+                let namespace = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
+                let new_link = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
+                self.create_link_via_host(netns, name, link, parent.sharing.driver().name(), &new_link)
             }
             LinkKind::Vxlan { vni, port, local, encrypted } => {
-                let namespace = File::open(self.namespace_file(netns)).map_err(failed)?;
-                let new = NewLink::Vxlan {
+                let namespace = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
+                let new_link = NewLink::Vxlan {
                     vni: *vni,
                     port: *port,
                     local: *local,
@@ -247,7 +249,7 @@ impl Linux {
                     namespace: namespace.as_fd(),
                 };
                 // Create the VXLAN link from the host's namespace, so that its packets leave through it.
-                match self.create_link_via_host(netns, name, link, "vxlan", &new) {
+                match self.create_link_via_host(netns, name, link, "vxlan", &new_link) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
                         let owner = self.describe_host_link(|link| link.vni == Some(*vni));
                         let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
@@ -296,9 +298,9 @@ impl Linux {
     }
 
     /// Describes the host's first matching link, for error messages.
-    fn describe_host_link(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
+    fn describe_host_link(&mut self, predicate: impl Fn(&KernelLink) -> bool) -> Option<String> {
         let links = self.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_links(socket).ok())?;
-        links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
+        links.into_iter().find(predicate).map(|link| format!("link {}", link.name))
     }
 
     fn change_link(&mut self, netns: &NetnsId, name: &str, link: &Link) -> Result<()> {
@@ -328,7 +330,9 @@ impl Linux {
             return ignore_missing(outcome);
         }
         match outcome {
-            Err(Error::Kernel { operation, place: at, source }) if errno(&source) == Some(nix::libc::EADDRINUSE) => {
+            Err(Error::Kernel { operation, place: netns_name, source })
+                if errno(&source) == Some(nix::libc::EADDRINUSE) =>
+            {
                 let link = route::get_link_by_name(self.route_socket(netns)?, name).ok().flatten();
                 Err(match link.and_then(|link| link.port) {
                     Some(port) => {
@@ -337,7 +341,7 @@ impl Linux {
                         Error::VxlanPortTaken { port, owner, source }
                     }
                     // Another link on the same parent has the same MAC address.
-                    None => Error::Kernel { operation, place: at, source },
+                    None => Error::Kernel { operation, place: netns_name, source },
                 })
             }
             outcome => outcome,
@@ -391,15 +395,15 @@ impl Linux {
     ) -> Result<()> {
         let family = self.ipvs_family()?;
         let socket = self.netlink_socket(netns, Protocol::Generic)?;
-        let missing = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
-        let result = family.ok_or_else(missing).and_then(|family| work(socket, family));
+        let unsupported_error = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
+        let result = family.ok_or_else(unsupported_error).and_then(|family| work(socket, family));
         result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
     }
 }
 
 /// Whether a sysctl may be missing: on kernels without IPv6, IPVS or `br_netfilter`, or before 4.11.
 pub(crate) fn is_optional_sysctl(name: &str) -> bool {
-    ["net/ipv6/", "net/ipv4/vs/", "net/bridge/"].iter().any(|part| name.starts_with(part))
+    ["net/ipv6/", "net/ipv4/vs/", "net/bridge/"].iter().any(|prefix| name.starts_with(prefix))
         || matches!(name, "net/ipv4/ip_unprivileged_port_start" | "net/ipv4/ping_group_range")
 }
 
@@ -433,7 +437,7 @@ impl Kernel for Linux {
     fn execute(&mut self, op: &Op) -> Result<()> {
         let outcome = self.execute_op(op);
         if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
-            // Other links may be added or removed with it.
+            // Adding or removing one link may add or remove other links too.
             self.indices.clear();
         }
         outcome
@@ -489,10 +493,11 @@ impl Linux {
                 route::unblock_bridge_port,
             ),
             Op::Unpin { netns, link, is_bridge, mac } => {
-                let forget = if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
+                let delete_entry =
+                    if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
                 let operation = || format!("remove the forwarding entry for {mac}");
                 ignore_missing(
-                    self.run_link_operation(netns, link, operation, |socket, index| forget(socket, index, mac.0)),
+                    self.run_link_operation(netns, link, operation, |socket, index| delete_entry(socket, index, mac.0)),
                 )
             }
             Op::RemoveRoute { netns, route } => self.change_route(netns, route, false),
@@ -551,17 +556,17 @@ impl Linux {
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
         // The marker makes later plans omit the feature that this kernel lacks.
-        let is_unknown = is_nftables_feature_missing(&refused.source);
+        let is_unsupported = is_nftables_feature_missing(&refused.source);
         let has_others =
             || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();
-        let (missing, marker) = match ruleset.layer {
-            Layer::Frames if is_unknown => ("rules for bridges", self.paths.no_bridge_rules_marker()),
-            Layer::Packets(_) if is_unknown && has_others() => {
+        let (missing_feature, marker) = match ruleset.layer {
+            Layer::Frames if is_unsupported => ("rules for bridges", self.paths.no_bridge_rules_marker()),
+            Layer::Packets(_) if is_unsupported && has_others() => {
                 ("time-outs of services", self.paths.no_service_timeouts_marker())
             }
             _ => return Err(table_error(netns, refused)),
         };
-        tracing::warn!(%refused.source, "this kernel has no {missing}");
+        tracing::warn!(%refused.source, "this kernel has no {missing_feature}");
         Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
     }
 
@@ -573,14 +578,15 @@ impl Linux {
         digest: Option<u64>,
     ) -> Result<()> {
         let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
-        let failed = |source| Error::Firewall { place: netns.to_string(), detail: "some rules".to_owned(), source };
+        let firewall_error =
+            |source| Error::Firewall { place: netns.to_string(), detail: "some rules".to_owned(), source };
         // The digest is unchanged if only elements differ. Querying it would list all chains.
         let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
         let digest =
             digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |provided| Ok(Some(provided)));
-        match digest.map_err(failed)? {
+        match digest.map_err(firewall_error)? {
             Some(digest) if change::apply_ruleset_delta(socket, digest, before, ruleset) => Ok(()),
-            _ => Err(failed(std::io::Error::other("the nftables table was changed externally"))),
+            _ => Err(firewall_error(std::io::Error::other("the nftables table was changed externally"))),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::reconcile::apply;
 use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// How long to wait for a new bridge port to run. A kernel thread does that almost immediately.
+/// How long to wait for a new bridge port to enter the running state. A kernel thread sets that state almost immediately.
 const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Neighbour table limits (arp(7)) per family, shared by all namespaces of a host. A container needs one entry for each peer that it talks
@@ -78,16 +78,16 @@ fn announce_endpoint(record: &SandboxRecord, endpoint: &Endpoint, linux: &mut Li
         &names::outer_veth_name(id.as_str(), endpoint.network.as_str()),
         operation,
         |socket, port| {
-            let end = Instant::now() + CARRIER_TIMEOUT;
-            while route::link_by_index(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
+            let deadline = Instant::now() + CARRIER_TIMEOUT;
+            while route::link_by_index(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < deadline {
                 thread::sleep(Duration::from_micros(100));
             }
             Ok(())
         },
     )?;
-    let inside = NetnsId::Named(names::sandbox_netns_name(id));
+    let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(id));
     let same_mac = LinkChange { mac: Some(endpoint.mac.0), ..LinkChange::default() };
-    linux.run_link_operation(&inside, &endpoint.interface, operation, |socket, link| {
+    linux.run_link_operation(&sandbox_netns, &endpoint.interface, operation, |socket, link| {
         route::set_link(socket, link, same_mac)
     })
 }
@@ -109,7 +109,7 @@ pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &N
             }
         }
     }
-    let of_container = |record: &SandboxRecord| {
+    let ops_for_container = |record: &SandboxRecord| {
         let mut ops = Vec::new();
         for &(network, address, mac) in &vips {
             if let Some(endpoint) = record.sandbox.endpoints.iter().find(|endpoint| endpoint.network == *network) {
@@ -119,7 +119,7 @@ pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &N
         }
         ops
     };
-    state.sandbox_records().map(of_container).filter(|ops| !ops.is_empty()).collect()
+    state.sandbox_records().map(ops_for_container).filter(|ops| !ops.is_empty()).collect()
 }
 
 /// Removes the entries found by [`stale_vip_neighbours`], using one container's socket at a time.
@@ -134,14 +134,14 @@ pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
 
 /// The neighbour table sysctls that are too low, with their minimum values.
 pub(crate) fn find_low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
-    let all = ["ipv4", "ipv6"]
+    let limits = ["ipv4", "ipv6"]
         .into_iter()
         .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, minimum)| (family, name, minimum)));
-    let paths = all.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
-    let is_less = |(path, minimum): &(String, u32)| {
+    let paths = limits.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
+    let is_too_low = |(path, minimum): &(String, u32)| {
         read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|current| current < *minimum)
     };
-    paths.filter(is_less).collect()
+    paths.filter(is_too_low).collect()
 }
 
 #[cfg(test)]

@@ -39,8 +39,8 @@ pub(crate) fn default_route_mtu() -> Option<u32> {
     sys::link_mtu(&default_route_link()?).ok()
 }
 
-/// The link of the first default route in the table that the kernel shows: destination, metric and mask are the second, seventh
-/// and eighth column.
+/// Returns the link of the default route with the lowest metric in the kernel's routing table text. The destination, metric and mask are
+/// the second, seventh and eighth columns.
 fn parse_default_route_link(routes: &str) -> Option<&str> {
     let defaults = routes.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -63,61 +63,61 @@ pub fn is_physical_link(link: &str) -> bool {
 pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut cached: Plan) -> Result<Plan> {
     let mut observed = Plan::default();
     let mut indices = BTreeMap::new();
-    for (netns, reach) in scope {
+    for (netns, netns_scope) in scope {
         if !linux.namespace_exists(netns) {
             continue;
         }
         let planned = desired.namespaces.get(netns);
-        let mut space = NetnsState::default();
-        observe_links(linux, netns, reach, planned, &mut space, &mut indices)?;
+        let mut netns_state = NetnsState::default();
+        observe_links(linux, netns, netns_scope, planned, &mut netns_state, &mut indices)?;
         if planned.is_some_and(|planned| planned.ipsec.is_some()) {
-            space.ipsec = observe_ipsec(linux, netns)?;
+            netns_state.ipsec = observe_ipsec(linux, netns)?;
         }
-        match cached.namespaces.get_mut(netns).filter(|_| *reach == NetnsScope::Whole) {
+        match cached.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
             Some(cached) => {
-                observe_routes(linux, netns, reach, planned, &mut space)?;
-                reuse_known_state(cached, &mut space);
+                observe_routes(linux, netns, netns_scope, planned, &mut netns_state)?;
+                reuse_known_state(cached, &mut netns_state);
             }
-            None if planned.is_some() || *reach == NetnsScope::Whole => {
-                observe_namespace_state(linux, netns, reach, planned, &mut space)?
+            None if planned.is_some() || *netns_scope == NetnsScope::Whole => {
+                observe_namespace_state(linux, netns, netns_scope, planned, &mut netns_state)?
             }
             None => {}
         }
         // This table changes as containers come and go, so it is read even if the rest was taken from `cached`.
         if planned.is_some_and(|planned| planned.guard.is_some())
-            || matches!(reach, NetnsScope::Links { firewall: true, .. })
+            || matches!(netns_scope, NetnsScope::Links { firewall: true, .. })
         {
-            space.guard = observe_firewall(linux, netns, Layer::Frames, planned)?;
+            netns_state.guard = observe_firewall(linux, netns, Layer::Frames, planned)?;
         }
-        observed.namespaces.insert(netns.clone(), space);
+        observed.namespaces.insert(netns.clone(), netns_state);
     }
     match_veth_peers(&mut observed, desired, &indices);
     linux.cache_link_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
-    for (netns, space) in &mut observed.namespaces {
-        keep_known_veth_peers(cached.namespaces.get(netns), space);
+    for (netns, netns_state) in &mut observed.namespaces {
+        keep_known_veth_peers(cached.namespaces.get(netns), netns_state);
     }
     Ok(observed)
 }
 
-fn reuse_known_state(cached: &mut NetnsState, space: &mut NetnsState) {
+fn reuse_known_state(cached: &mut NetnsState, netns_state: &mut NetnsState) {
     use std::mem::take;
     let link_exists = |link: &String| {
-        space
+        netns_state
             .links
             .get(link)
             .is_some_and(|link| cached.links.get(names::OVERLAY_VXLAN).is_some_and(|cached| cached.kind == link.kind))
     };
-    (space.neighbours, space.forwarding) = (take(&mut cached.neighbours), take(&mut cached.forwarding));
-    space.neighbours.retain(|(link, _), _| link_exists(link));
-    space.forwarding.retain(|(link, _), _| link_exists(link));
-    (space.firewall, space.firewall_ipv6) = (cached.firewall.take(), cached.firewall_ipv6.take());
-    (space.services, space.balances) = (take(&mut cached.services), take(&mut cached.balances));
-    space.sysctls = take(&mut cached.sysctls);
+    (netns_state.neighbours, netns_state.forwarding) = (take(&mut cached.neighbours), take(&mut cached.forwarding));
+    netns_state.neighbours.retain(|(link, _), _| link_exists(link));
+    netns_state.forwarding.retain(|(link, _), _| link_exists(link));
+    (netns_state.firewall, netns_state.firewall_ipv6) = (cached.firewall.take(), cached.firewall_ipv6.take());
+    (netns_state.services, netns_state.balances) = (take(&mut cached.services), take(&mut cached.balances));
+    netns_state.sysctls = take(&mut cached.sysctls);
 }
 
 /// Keeps the known pairing of veths whose other end was not observed.
-pub(crate) fn keep_known_veth_peers(cached: Option<&NetnsState>, space: &mut NetnsState) {
-    for (name, link) in &mut space.links {
+pub(crate) fn keep_known_veth_peers(cached: Option<&NetnsState>, netns_state: &mut NetnsState) {
+    for (name, link) in &mut netns_state.links {
         let cached = cached.and_then(|cached| cached.links.get(name)).map(|cached| &cached.kind);
         if let (LinkKind::Veth { peer: None, .. }, Some(kind @ LinkKind::Veth { .. })) = (&link.kind, cached) {
             link.kind = kind.clone();
@@ -135,34 +135,34 @@ fn observe_error<'a>(subject: &'static str, netns: &'a NetnsId) -> impl FnOnce(s
 fn observe_links(
     linux: &mut Linux,
     netns: &NetnsId,
-    reach: &NetnsScope,
+    netns_scope: &NetnsScope,
     desired: Option<&NetnsState>,
-    space: &mut NetnsState,
+    netns_state: &mut NetnsState,
     indices: &mut LinkIndices,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
-    let found = match reach {
+    let kernel_links = match netns_scope {
         NetnsScope::Whole => route::list_links(socket).map_err(observe_error("links", netns))?,
         NetnsScope::Links { names, .. } | NetnsScope::Sandbox { names, .. } => {
-            let mut found = Vec::new();
+            let mut kernel_links = Vec::new();
             for name in names {
-                found.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", netns))?);
+                kernel_links.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", netns))?);
             }
-            found
+            kernel_links
         }
     };
-    let parents = parent_link_names(linux, &found).map_err(observe_error("links", netns))?;
+    let parents = parent_link_names(linux, &kernel_links).map_err(observe_error("links", netns))?;
     let socket = linux.route_socket(netns)?;
-    let mut by_index: BTreeMap<u32, String> = found.iter().map(|link| (link.index, link.name.clone())).collect();
-    for link in &found {
+    let mut by_index: BTreeMap<u32, String> = kernel_links.iter().map(|link| (link.index, link.name.clone())).collect();
+    for link in &kernel_links {
         let kind = link_kind(link, &parents);
         // Fallback devices of tunnel modules appear in every namespace and cannot be removed.
-        if kind == LinkKind::Other && *reach == NetnsScope::Whole {
+        if kind == LinkKind::Other && *netns_scope == NetnsScope::Whole {
             by_index.remove(&link.index);
             continue;
         }
         indices.insert((netns.clone(), link.name.clone()), (link.index, link.peer));
-        space.links.insert(link.name.clone(), observed_link(link, kind, &by_index));
+        netns_state.links.insert(link.name.clone(), observed_link(link, kind, &by_index));
     }
     let mut addresses = Vec::new();
     for family in address_families_to_observe(
@@ -173,22 +173,22 @@ fn observe_links(
     for (index, address) in addresses {
         let Some(link) = by_index.get(&index).filter(|link| *link != "lo") else { continue };
         let entry = (link.clone(), address);
-        let ours = match reach {
+        let is_managed = match netns_scope {
             NetnsScope::Sandbox { addresses, .. } => {
                 addresses.contains(&entry) || desired.is_some_and(|desired| desired.addresses.contains(&entry))
             }
             NetnsScope::Whole => true,
             // If no host address is planned on a bridge, leave the addresses that the bridge's owner assigned.
             NetnsScope::Links { .. } => {
-                let is_alike = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
+                let is_same_family = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
                 desired
                     .into_iter()
                     .flat_map(|it| &it.addresses)
-                    .any(|(device, planned_address)| *device == entry.0 && is_alike(planned_address.addr()))
+                    .any(|(device, planned_address)| *device == entry.0 && is_same_family(planned_address.addr()))
             }
         };
-        if ours {
-            space.addresses.insert(entry);
+        if is_managed {
+            netns_state.addresses.insert(entry);
         }
     }
     Ok(())
@@ -287,17 +287,17 @@ fn observe_namespace_state(
 
 /// Whether to read IPVS services. Attaching a container to the mesh observes only links: that plan has no virtual
 /// services, so it would remove any that were observed.
-fn should_observe_ipvs(netns: &NetnsId, reach: &NetnsScope) -> bool {
+fn should_observe_ipvs(netns: &NetnsId, netns_scope: &NetnsScope) -> bool {
     let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
-    *reach == NetnsScope::Whole && matches!(netns, NetnsId::Named(name) if is_balancer(name))
+    *netns_scope == NetnsScope::Whole && matches!(netns, NetnsId::Named(name) if is_balancer(name))
 }
 
 fn observe_routes(
     linux: &mut Linux,
     netns: &NetnsId,
-    reach: &NetnsScope,
+    netns_scope: &NetnsScope,
     desired: Option<&NetnsState>,
-    space: &mut NetnsState,
+    netns_state: &mut NetnsState,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
     let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
@@ -314,13 +314,15 @@ fn observe_routes(
     for found in found {
         let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
         let route = Route { destination: found.destination, gateway: found.gateway, link: link.name.clone() };
-        let ours = match reach {
+        let is_managed = match netns_scope {
             NetnsScope::Whole => true,
-            NetnsScope::Sandbox { .. } if found.destination.prefix_len() == 0 => space.links.contains_key(&link.name),
+            NetnsScope::Sandbox { .. } if found.destination.prefix_len() == 0 => {
+                netns_state.links.contains_key(&link.name)
+            }
             NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
         };
-        if ours {
-            space.routes.insert(route);
+        if is_managed {
+            netns_state.routes.insert(route);
         }
     }
     Ok(())
@@ -339,8 +341,8 @@ pub(crate) fn addresses_without_route(
     if !addresses.is_empty() {
         let routes = route::list_main_table_routes(linux.route_socket(netns)?, Family::Ipv4)
             .map_err(observe_error("routes", netns))?;
-        let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
-        addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
+        let routed_subnets: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
+        addresses.retain(|(_, address)| !routed_subnets.contains(&address.trunc().into()));
     }
     Ok(addresses)
 }
@@ -402,17 +404,17 @@ fn observe_firewall(
     desired: Option<&NetnsState>,
 ) -> Result<Option<Firewall>> {
     let desired = desired.and_then(|desired| desired.table(layer));
-    let needed = desired.is_some();
+    let is_needed = desired.is_some();
     let socket = match linux.netlink_socket(netns, Protocol::Netfilter) {
         Ok(socket) => socket,
         // A kernel without netfilter has no skep rules; that is an error only if the plan needs some.
-        Err(failure) if needed => return Err(failure),
+        Err(failure) if is_needed => return Err(failure),
         Err(_) => return Ok(None),
     };
     let ruleset = desired.and_then(|firewall| firewall.ruleset.as_deref());
     match table::read_table_fingerprint(socket, layer, ruleset) {
-        Ok(found) => Ok(found.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
-        Err(source) if needed => {
+        Ok(table_fingerprint) => Ok(table_fingerprint.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
+        Err(source) if is_needed => {
             Err(Error::Firewall { place: netns.to_string(), detail: "reading the rules".to_owned(), source })
         }
         Err(_) => Ok(None),
@@ -457,8 +459,8 @@ fn observe_sysctls(
 /// Records the peer of each veth that is paired as planned: both ends name each other's index.
 fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &LinkIndices) {
     let mut paired = BTreeSet::new();
-    for (netns, space) in &desired.namespaces {
-        for (name, link) in &space.links {
+    for (netns, netns_state) in &desired.namespaces {
+        for (name, link) in &netns_state.links {
             let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind else { continue };
             let local_end = indices.get(&(netns.clone(), name.clone()));
             let peer_end = indices.get(&(other.clone(), peer.clone()));
@@ -471,7 +473,7 @@ fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &LinkIndices) 
         }
     }
     for (netns, name, other, peer) in paired {
-        if let Some(link) = observed.namespaces.get_mut(&netns).and_then(|space| space.links.get_mut(&name))
+        if let Some(link) = observed.namespaces.get_mut(&netns).and_then(|netns_state| netns_state.links.get_mut(&name))
             && let LinkKind::Veth { peer: observed_peer, .. } = &mut link.kind
         {
             *observed_peer = Some((other, peer));

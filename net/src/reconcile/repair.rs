@@ -25,9 +25,8 @@ use crate::reconcile::{diff, observe};
 use crate::state::{SandboxRecord, State};
 
 impl Net {
-    /// Restores the rules of running containers after the whole ruleset was flushed (`systemctl restart nftables`);
-    /// outside of a swarm also single rules, and the host's links and addresses. Reads no record unless something has
-    /// changed.
+    /// Restores the rules of running containers after the whole ruleset was flushed (`systemctl restart nftables`). Outside a swarm, it
+    /// also restores single rules and the host's links and addresses. It reads no state record unless something has changed.
     pub fn restore_rules(&self) {
         // Rootless containers are in the user's own network namespace.
         if self.uplink.is_none()
@@ -90,7 +89,7 @@ impl Net {
     }
 
     fn restore_rules_in_current_netns(&self) -> Result<()> {
-        // The lock's holder may be about to create or remove them.
+        // Skip the repair if the lock is held, because its holder may be about to create or remove the rules.
         let Some(lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
         let state = self.load_state()?;
         let bridges = plan::bridges_in_use(&state);
@@ -147,26 +146,27 @@ impl Net {
 
     fn repair_best_effort(&self, state: &State, tracker: &mut ChangeTracker, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repaired = self.repair_kernel_state(state, false, tracker, linux, &mut report);
-        let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
+        let repair_result = self.repair_kernel_state(state, false, tracker, linux, &mut report);
+        let failures = report.failures.into_iter().map(|failure| failure.error).chain(repair_result.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
 }
 
-/// Whether `ops` repair more than changes that containers made to their own links, as routers and virtual machines do.
-/// A veth pair whose inner end was renamed would be recreated on the host, too.
+/// Whether `ops` repair anything other than changes that containers made to their own links, as containers that run routers or virtual
+/// machines do. A veth pair whose inner end was renamed would also be recreated on the host.
 fn is_host_damaged(ops: &[Op]) -> bool {
-    let of_host = || ops.iter().filter(|op| op.namespace() == NetnsId::Host);
-    let renewed: Vec<&str> = of_host().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
-    let settings: Vec<String> = renewed.iter().copied().map(plan::disable_ipv6_sysctl).collect();
-    of_host().any(|op| match op {
+    let host_ops = || ops.iter().filter(|op| op.namespace() == NetnsId::Host);
+    let recreated_links: Vec<&str> =
+        host_ops().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
+    let settings: Vec<String> = recreated_links.iter().copied().map(plan::disable_ipv6_sysctl).collect();
+    host_ops().any(|op| match op {
         Op::SetSysctls { values, .. } => values.keys().any(|name| !settings.contains(name)),
-        _ => op.link().is_none_or(|link| !renewed.contains(&link)),
+        _ => op.link().is_none_or(|link| !recreated_links.contains(&link)),
     })
 }
 
-/// Whether this thread is in the namespace of the containers' `bridges`, which a command need not be. Their ports are
-/// checked too, as they outlive the bridges.
+/// Whether this thread is in the network namespace that has the containers' `bridges`. A command may run in a different one. The bridges'
+/// ports are checked too, because they outlive the bridges.
 fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
     let Ok(existing) = crate::kernel::host_links::host_link_names() else { return false };
     bridges.iter().all(|bridge| existing.contains(bridge))
@@ -180,7 +180,7 @@ fn was_bridge_recreated(state: &State, newcomer: &SandboxRecord, before: &Plan) 
     let bridged = newcomer.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
     let networks = bridged.filter_map(|endpoint| state.networks.get(&endpoint.network));
     networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
-        let others = state.sandbox_records().filter(|record| record.intent.id != newcomer.intent.id);
-        others.flat_map(|record| &record.sandbox.endpoints).any(|endpoint| endpoint.network == network.id)
+        let other_sandboxes = state.sandbox_records().filter(|record| record.intent.id != newcomer.intent.id);
+        other_sandboxes.flat_map(|record| &record.sandbox.endpoints).any(|endpoint| endpoint.network == network.id)
     })
 }

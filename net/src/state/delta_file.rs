@@ -136,13 +136,14 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
             .serialize_and_insert(entries)
             .and(self.others.serialize_and_insert(others))
             .map_err(FileError::context("write", path))?;
-        let pays = length >= DELTA_ENTRIES_MIN
+        let is_delta_worthwhile = length >= DELTA_ENTRIES_MIN
             && self.entries.0.len() + self.others.0.len() <= length / DELTA_FRACTION_DIVISOR;
-        let Some(amends) = self.stamp.filter(|_| pays && self.is_file_unchanged(path)) else {
+        let Some(base_stamp) = self.stamp.filter(|_| is_delta_worthwhile && self.is_file_unchanged(path)) else {
             return Self::write_full_file(path, content).map(|stored| *self = stored);
         };
-        let written = DeltaFile { amends, entries: self.entries.raw_values(), others: self.others.raw_values() };
-        files::store_volatile(&delta_path(path), &written)
+        let delta_file =
+            DeltaFile { amends: base_stamp, entries: self.entries.raw_values(), others: self.others.raw_values() };
+        files::store_volatile(&delta_path(path), &delta_file)
     }
 
     /// Whether the file at `path` is still the one that was written.
@@ -181,9 +182,9 @@ where
     DeltaEntry<K, V>: DeserializeOwned,
     DeltaEntry<L, W>: DeserializeOwned,
 {
-    let written: Option<DeltaFile<_, _>> = load(&delta_path(path))?;
-    let written = written.filter(|written| Some(written.amends) == stamp);
-    let (entries, others) = written.map(|written| (written.entries, written.others)).unwrap_or_default();
+    let delta_file: Option<DeltaFile<_, _>> = load(&delta_path(path))?;
+    let delta_file = delta_file.filter(|delta_file| Some(delta_file.amends) == stamp);
+    let (entries, others) = delta_file.map(|delta_file| (delta_file.entries, delta_file.others)).unwrap_or_default();
     Ok(Changes { entries, others })
 }
 

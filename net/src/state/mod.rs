@@ -155,7 +155,8 @@ fn encapsulation_overhead(network: &OverlayIntent) -> u32 {
 
 /// Outer Ethernet, IPv4, UDP and VXLAN headers, in octets.
 const VXLAN_OVERHEAD: u32 = 50;
-/// Header (8), vector (8), padding and its length (up to 6) and tag (16) of ESP with AES-GCM (RFC 4106), in octets.
+/// The overhead of ESP with AES-GCM (RFC 4106) in octets: header (8), initialization vector (8), padding and its length (up to 6), and tag
+/// (16).
 const ESP_OVERHEAD: u32 = 38;
 
 /// The key under which a service's mark is stored.
@@ -163,27 +164,28 @@ pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }
 
-/// Marks for an intent's services: those that were there `before` keep theirs, new ones get the lowest free.
+/// Assigns firewall marks to an intent's services. Services that were already in `before` keep their marks, and new ones get the lowest
+/// free mark.
 pub(crate) fn assign_service_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
     let (mut marks, previous) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
-    let mut new = BTreeSet::new();
+    let mut new_keys = BTreeSet::new();
     for difference in services.diff_against(&previous) {
         match difference {
             (Some(removed), None) => _ = marks.remove(&mark_key(removed)),
-            (None, Some(added)) => _ = new.insert(mark_key(added)),
+            (None, Some(added)) => _ = new_keys.insert(mark_key(added)),
             _ => {}
         }
     }
-    if !new.is_empty() {
+    if !new_keys.is_empty() {
         // A range of this size always has enough free marks.
-        let mut is_free = vec![true; marks.len() + new.len()];
+        let mut is_free = vec![true; marks.len() + new_keys.len()];
         for mark in marks.values() {
             if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
                 *is_free = false;
             }
         }
-        let free = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
-        marks.extend(new.into_iter().zip(free));
+        let free_marks = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
+        marks.extend(new_keys.into_iter().zip(free_marks));
     }
     marks
 }
@@ -216,8 +218,8 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     fn detect(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
-        let family_settings = |family, calls| FamilySettings {
-            filters_bridged: sysctl::read(&format!("net/bridge/{calls}")).is_ok_and(|value| value.trim() == "1"),
+        let family_settings = |family, sysctl_name| FamilySettings {
+            filters_bridged: sysctl::read(&format!("net/bridge/{sysctl_name}")).is_ok_and(|value| value.trim() == "1"),
             forwards_for_us: ip_forward::is_enabled_by_skep(paths, family),
         };
         let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
@@ -289,8 +291,8 @@ impl State {
         self.sandboxes.values().map(Arc::as_ref)
     }
 
-    /// Whether no container has an old shim that reads services only from the node's full record, and would close the
-    /// ports of those it misses. Such releases never mark a container as connected only once.
+    /// Whether no container has the shim of an old release. Such a shim reads services only from the node's full record, and would close
+    /// the ports of services that it misses. Those releases never mark a sandbox as connected only once.
     pub(crate) fn has_no_old_shim(&self) -> bool {
         self.sandbox_records().all(|record| record.first || record.alone)
     }
@@ -304,8 +306,8 @@ impl State {
     }
 
     pub(crate) fn overlay_network(&self, id: &NetworkId) -> Result<&OverlayIntent> {
-        let found = self.node.as_ref().and_then(|node| node.overlay_network(id));
-        found.ok_or_else(|| Error::OverlayNotHere { network: id.to_string() })
+        let overlay = self.node.as_ref().and_then(|node| node.overlay_network(id));
+        overlay.ok_or_else(|| Error::OverlayNotHere { network: id.to_string() })
     }
 
     /// The namespace of an overlay's bridge. The ingress bridge is in its balancer's namespace: an extra namespace hop

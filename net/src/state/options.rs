@@ -104,8 +104,8 @@ pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
 
 /// Rejects options that are invalid or unsupported.
 pub(crate) fn validate_options(spec: &NetworkSpec) -> Result<()> {
-    let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKER_OPTION_PREFIX));
-    for (option, value) in dockers {
+    let docker_options = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKER_OPTION_PREFIX));
+    for (option, value) in docker_options {
         if let Some(reason) = option_rejection_reason(spec, option, value) {
             return Err(invalid_option(spec, format!("option {option}={value} {reason}")));
         }
@@ -119,7 +119,7 @@ fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
 
 /// Why a Docker driver option is invalid, if it is.
 fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
-    let (holds, otherwise) = match option {
+    let (is_valid, reason) = match option {
         // These options are validated where they are used.
         MTU | BRIDGE_NAME => return None,
         ICC | MASQUERADE | INHIBIT => (parse_bool(value).is_some(), "is neither true nor false"),
@@ -155,8 +155,8 @@ fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Opt
         }
         _ => false,
     };
-    match holds {
-        false => Some(otherwise),
+    match is_valid {
+        false => Some(reason),
         true => (needs_machine && lacks_network_admin_rights())
             .then_some("needs access to the host's interfaces: run skep as root"),
     }

@@ -96,9 +96,9 @@ impl NetworkStore {
     /// # Errors
     /// When the directory cannot be read or written, or the host's routes cannot be read.
     pub fn list(&self) -> Result<Vec<NetworkDefinition>> {
-        let all = load_all(&self.directory)?;
-        if has_all_predefined_networks(&all) {
-            return Ok(sort_networks(all));
+        let networks = load_all(&self.directory)?;
+        if has_all_predefined_networks(&networks) {
+            return Ok(sort_networks(networks));
         }
         let _lock = self.lock()?;
         self.load_and_create_predefined().map(sort_networks)
@@ -146,12 +146,12 @@ impl NetworkStore {
         clear: impl FnOnce(&NetworkDefinition) -> Result<()>,
     ) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
-        let mut others = self.load_and_create_predefined()?;
-        let before = find_network(others.clone(), &spec.name)?;
-        others.retain(|network| network.id != before.id);
-        let defined = build_definition(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
-        clear(&before)?;
-        let definition = NetworkDefinition { id: before.id, ..defined };
+        let mut other_networks = self.load_and_create_predefined()?;
+        let old_definition = find_network(other_networks.clone(), &spec.name)?;
+        other_networks.retain(|network| network.id != old_definition.id);
+        let new_definition = build_definition(spec, Some(names::DEFAULT_BRIDGE), &other_networks, &self.pools)?;
+        clear(&old_definition)?;
+        let definition = NetworkDefinition { id: old_definition.id, ..new_definition };
         self.write_definition(&definition)?;
         Ok(definition)
     }
@@ -160,12 +160,14 @@ impl NetworkStore {
     pub(crate) fn ensure_gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
         let existing = self.load_and_create_predefined()?;
-        let found = existing.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
-        if let Some(found) = found.clone().filter(|found| found.ipv6.is_some() || !needs_ipv6) {
-            return Ok(found);
+        let stored_bridge = existing.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
+        if let Some(stored_bridge) =
+            stored_bridge.clone().filter(|stored_bridge| stored_bridge.ipv6.is_some() || !needs_ipv6)
+        {
+            return Ok(stored_bridge);
         }
-        let mut definition = match found {
-            Some(found) => found,
+        let mut definition = match stored_bridge {
+            Some(stored_bridge) => stored_bridge,
             None => build_definition(
                 &gateway_bridge_spec(&NetworkSpec::default()),
                 Some(names::GATEWAY_BRIDGE),
@@ -188,22 +190,22 @@ impl NetworkStore {
     }
 
     fn load_and_create_predefined(&self) -> Result<Vec<NetworkDefinition>> {
-        let mut all: Vec<NetworkDefinition> = load_all(&self.directory)?;
+        let mut networks: Vec<NetworkDefinition> = load_all(&self.directory)?;
         for (name, driver) in PREDEFINED {
-            if all.iter().any(|network| network.name == name) {
+            if networks.iter().any(|network| network.name == name) {
                 continue;
             }
             let definition = match driver.assigns_container_addresses() {
                 true => {
                     let spec = NetworkSpec { name: name.to_owned(), driver, ..NetworkSpec::default() };
-                    build_definition(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
+                    build_definition(&spec, Some(names::DEFAULT_BRIDGE), &networks, &self.pools)?
                 }
                 false => empty_definition(name, driver)?,
             };
             self.write_definition(&definition)?;
-            all.push(definition);
+            networks.push(definition);
         }
-        Ok(all)
+        Ok(networks)
     }
 
     fn write_definition(&self, definition: &NetworkDefinition) -> Result<()> {
@@ -231,9 +233,9 @@ fn has_all_predefined_networks(all: &[NetworkDefinition]) -> bool {
     PREDEFINED.iter().all(|(name, _)| all.iter().any(|network| network.name == *name))
 }
 
-fn sort_networks(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
-    all.sort_by(|a, b| (!a.is_predefined(), &a.name).cmp(&(!b.is_predefined(), &b.name)));
-    all
+fn sort_networks(mut networks: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
+    networks.sort_by(|a, b| (!a.is_predefined(), &a.name).cmp(&(!b.is_predefined(), &b.name)));
+    networks
 }
 
 /// A full id wins over a name: a network can be named like the id of another.
@@ -243,15 +245,15 @@ fn find_by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'
         .or_else(|| all.iter().find(|network| network.matches_name_or_id(name)))
 }
 
-fn find_network(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
-    if let Some(found) = find_by_id_or_name(&all, name) {
-        return Ok(found.clone());
+fn find_network(networks: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
+    if let Some(matched) = find_by_id_or_name(&networks, name) {
+        return Ok(matched.clone());
     }
-    let mut matching = all.into_iter().filter(|network| network.id.as_str().starts_with(name));
+    let mut matching = networks.into_iter().filter(|network| network.id.as_str().starts_with(name));
     match (matching.next(), matching.count()) {
-        (Some(found), 0) if !name.is_empty() => Ok(found),
-        (Some(_), others) if !name.is_empty() => {
-            Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: others + 1 })
+        (Some(matched), 0) if !name.is_empty() => Ok(matched),
+        (Some(_), other_count) if !name.is_empty() => {
+            Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: other_count + 1 })
         }
         _ => Err(Error::NetworkNotFound { name: name.to_owned() }),
     }
@@ -259,16 +261,17 @@ fn find_network(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefini
 
 /// The network's parent interface on the host, if it has one.
 fn resolve_parent_link(spec: &NetworkSpec) -> Result<Option<Parent>> {
-    let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
-    let parent = Parent::from_options(spec.driver, &spec.options).map_err(refused)?;
+    let invalid_option_error = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
+    let parent = Parent::from_options(spec.driver, &spec.options).map_err(invalid_option_error)?;
     if parent.is_some() && lacks_network_admin_rights() {
         let reason = "a rootless user cannot use the host's interfaces: choose the driver bridge, or run skep as root";
-        return Err(refused(reason.to_owned()));
+        return Err(invalid_option_error(reason.to_owned()));
     }
     Ok(parent)
 }
 
-/// A whole definition from a spec: subnet chosen or checked against the others, gateway, options.
+/// Builds a complete network definition from a spec: chooses the subnet or checks it against the other networks, and resolves the gateway
+/// and options.
 fn build_definition(
     spec: &NetworkSpec,
     bridge: Option<&str>,
@@ -329,19 +332,22 @@ fn build_definition(
     })
 }
 
-/// The IPv4 side of a network, chosen or checked against the others: its subnet and its gateway.
+/// Chooses a network's IPv4 subnet and gateway, or checks the requested ones against the other networks.
 fn resolve_ipv4_subnet(
     spec: &NetworkSpec,
     bridge: Option<&str>,
     existing: &[&NetworkDefinition],
     pools: &[Pool],
 ) -> Result<(Ipv4Net, Ipv4Addr)> {
-    let unfit = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
+    let invalid_subnet_error = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
     let subnet = match spec.subnet {
         Some(size) if size.addr().is_unspecified() => {
             let pools: Vec<Pool> = pools.iter().filter_map(|pool| pool.with_block_prefix(size.prefix_len())).collect();
             if pools.is_empty() {
-                return Err(unfit(format!("no default address pool has subnets of size /{}", size.prefix_len())));
+                return Err(invalid_subnet_error(format!(
+                    "no default address pool has subnets of size /{}",
+                    size.prefix_len()
+                )));
             }
             find_free_subnet(existing, bridge, &pools)?
         }
@@ -349,7 +355,7 @@ fn resolve_ipv4_subnet(
         None => find_free_subnet(existing, bridge, pools)?,
     };
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
-        return Err(unfit(format!("{subnet} is for loopback or multicast: choose another subnet")));
+        return Err(invalid_subnet_error(format!("{subnet} is for loopback or multicast: choose another subnet")));
     }
     let overlapping =
         existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::subnets_overlap(&subnet, &other)));
@@ -361,18 +367,19 @@ fn resolve_ipv4_subnet(
     }
     let gateway = match spec.gateway {
         Some(gateway) => gateway,
-        None => ipam::default_gateway(&subnet).ok_or_else(|| unfit(format!("{subnet} has no room for hosts")))?,
+        None => ipam::default_gateway(&subnet)
+            .ok_or_else(|| invalid_subnet_error(format!("{subnet} has no room for hosts")))?,
     };
     if subnet.prefix_len() > 30 || !ipam::is_host_address(&subnet, gateway) {
-        return Err(unfit(format!("{gateway} cannot be the gateway of {subnet}")));
+        return Err(invalid_subnet_error(format!("{gateway} cannot be the gateway of {subnet}")));
     }
     if spec.ip_range.is_some_and(|range| !subnet.contains(&range)) {
-        return Err(unfit(format!("the address range is outside of {subnet}")));
+        return Err(invalid_subnet_error(format!("the address range is outside of {subnet}")));
     }
-    let stray =
+    let invalid_reserved =
         spec.reserved.iter().find(|(_, address)| !ipam::is_host_address(&subnet, **address) || **address == gateway);
-    if let Some((name, address)) = stray {
-        return Err(unfit(format!(
+    if let Some((name, address)) = invalid_reserved {
+        return Err(invalid_subnet_error(format!(
             "the auxiliary address {name}={address} must be a host address in {subnet} other \
                          than the gateway"
         )));
@@ -380,17 +387,17 @@ fn resolve_ipv4_subnet(
     Ok((subnet, gateway))
 }
 
-/// The IPv6 side of a network, chosen or checked against the others.
+/// Chooses a network's IPv6 pool, or checks the requested one against the other networks.
 fn resolve_ipv6_pool(requested: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
-    let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
+    let invalid_subnet_error = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
-        return Err(unfit("IPv6 is disabled in this host's kernel".to_owned()));
+        return Err(invalid_subnet_error("IPv6 is disabled in this host's kernel".to_owned()));
     }
     let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
-    let used: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
+    let used_subnets: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
     // A predefined network's ID is random, and is generated with the first network.
     let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
-    let pool = requested.with_defaults(site, &used).map_err(unfit)?;
+    let pool = requested.with_defaults(site, &used_subnets).map_err(invalid_subnet_error)?;
     let subnet = pool.subnet.unwrap_or_default();
     let other = existing.iter().find_map(|network| {
         let other = subnet_of(network).filter(|other| ipv6::subnets_overlap(&subnet, other))?;
@@ -423,37 +430,39 @@ fn config_only_definition(spec: &NetworkSpec) -> Result<NetworkDefinition> {
 /// A spec with the settings that it takes from another network.
 fn apply_config_from(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<NetworkSpec> {
     let Some(source) = &spec.config_from else { return Ok(spec.clone()) };
-    let unfit = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
+    let invalid_option_error = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
-        return unfit(format!("it takes its settings from {source}: leave out its own subnet and options"));
+        return invalid_option_error(format!(
+            "it takes its settings from {source}: leave out its own subnet and options"
+        ));
     }
-    let Some(found) = find_by_id_or_name(existing, source) else {
-        return unfit(format!(
+    let Some(config_network) = find_by_id_or_name(existing, source) else {
+        return invalid_option_error(format!(
             "there is no network {source} here to take the settings from: create one with --config-only"
         ));
     };
-    if !found.config_only {
-        return unfit(format!(
+    if !config_network.config_only {
+        return invalid_option_error(format!(
             "network {source} is not a configuration network: --config-from needs one created with \
                          --config-only"
         ));
     }
     Ok(NetworkSpec {
-        subnet: found.subnet,
-        gateway: found.gateway,
-        ip_range: found.ip_range,
-        reserved: found.reserved.clone(),
-        ipv6: found.ipv6.clone(),
-        ipv6_only: found.ipv6_only,
-        internal: found.internal,
-        options: found.options.clone(),
-        config_from: Some(found.name.clone()),
+        subnet: config_network.subnet,
+        gateway: config_network.gateway,
+        ip_range: config_network.ip_range,
+        reserved: config_network.reserved.clone(),
+        ipv6: config_network.ipv6.clone(),
+        ipv6_only: config_network.ipv6_only,
+        internal: config_network.internal,
+        options: config_network.options.clone(),
+        config_from: Some(config_network.name.clone()),
         ..spec.clone()
     })
 }
 
-/// Returns the VLAN that a network's parent is, if it exists only for networks, and the parent's MTU, which limits that
-/// of the containers' links.
+/// Returns the parent link's VLAN, if that link exists only for networks, and the parent's MTU, which limits the MTU of the containers'
+/// links.
 fn parent_vlan_and_mtu(
     parent: &str,
     network: &str,
@@ -475,15 +484,19 @@ fn parent_vlan_and_mtu(
 
 fn find_free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
     let routes = other_host_routes(bridge)?;
-    let free = |pool: &Pool, heeds_all: bool| {
-        let ours = existing.iter().filter_map(|network| network.subnet);
-        let heeded =
-            routes.iter().filter(|it| heeds_all || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
-        pool.first_free_subnet(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
+    let find_in_pool = |pool: &Pool, avoid_all_routes: bool| {
+        let existing_subnets = existing.iter().filter_map(|network| network.subnet);
+        let avoided_routes =
+            routes.iter().filter(|it| avoid_all_routes || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
+        pool.first_free_subnet(
+            &existing_subnets.chain(avoided_routes.map(|route| route.destination)).collect::<Vec<_>>(),
+        )
     };
     // If a corporate router or a VPN has routes to all private addresses, fall back to a subnet within those routes.
-    let found = [true, false].into_iter().find_map(|heeds_all| pools.iter().find_map(|pool| free(pool, heeds_all)));
-    found.ok_or(Error::PoolExhausted)
+    let free_subnet = [true, false]
+        .into_iter()
+        .find_map(|avoid_all_routes| pools.iter().find_map(|pool| find_in_pool(pool, avoid_all_routes)));
+    free_subnet.ok_or(Error::PoolExhausted)
 }
 
 /// The host's routes and addresses. Routes of `bridge` itself do not conflict: a bridge outlives the loss of its
@@ -497,10 +510,10 @@ fn other_host_routes(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
 /// Rejects a subnet whose bridge would shadow a route of the host. Part of a remote range may be free: a VPN often
 /// routes a whole private range.
 fn check_route_conflicts(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
-    let is_lost = |route: &HostRoute| {
+    let is_shadowed = |route: &HostRoute| {
         subnet.contains(&route.destination) || route.is_near && ipam::subnets_overlap(subnet, &route.destination)
     };
-    match other_host_routes(Some(bridge))?.into_iter().find(is_lost) {
+    match other_host_routes(Some(bridge))?.into_iter().find(is_shadowed) {
         None => Ok(()),
         Some(HostRoute { destination, device, .. }) => {
             let other = format!("{destination}, which this machine has at {device}");

@@ -165,14 +165,14 @@ impl Server {
     /// # Errors
     /// When the sockets cannot be made non-blocking or watched.
     pub fn new(config: Config, udp: UdpSocket, listener: TcpListener) -> Result<Self, ServerError> {
-        let failed = |action| move |source| ServerError::Socket { action, source };
-        udp.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
-        listener.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
+        let socket_error = |action| move |source| ServerError::Socket { action, source };
+        udp.set_nonblocking(true).map_err(socket_error("make a socket non-blocking"))?;
+        listener.set_nonblocking(true).map_err(socket_error("make a socket non-blocking"))?;
         // Without the privilege, the default size stays.
         socket::setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).ok();
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)
             .map_err(io::Error::from)
-            .map_err(failed("create an epoll instance"))?;
+            .map_err(socket_error("create an epoll instance"))?;
         let server = Self {
             upstream: config.upstream,
             zones: Zones::new(config.record_files, config.links),
@@ -185,9 +185,10 @@ impl Server {
             round_robin: RoundRobin::default(),
             silence: UpstreamHealth::default(),
         };
-        add_to_epoll(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
+        add_to_epoll(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN)
+            .map_err(socket_error("watch a socket"))?;
         add_to_epoll(&server.epoll, &server.listener, TOKEN_LISTENER, EpollFlags::EPOLLIN)
-            .map_err(failed("watch a socket"))?;
+            .map_err(socket_error("watch a socket"))?;
         Ok(server)
     }
 
@@ -287,18 +288,18 @@ impl Server {
         );
     }
 
-    fn try_next_upstream(&mut self, inquiry: PendingQuery, now: Instant) {
-        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = inquiry;
+    fn try_next_upstream(&mut self, pending: PendingQuery, now: Instant) {
+        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = pending;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
                 let id = random_u64() as u16;
-                let sent = match self.upstream {
+                let send_result = match self.upstream {
                     Upstream::Servers(_) => netns::in_namespace_of_socket(&self.udp, || {
                         send_upstream_query(server, &raw_query, id, origin.transport())
                     }),
                     _ => send_upstream_query(server, &raw_query, id, origin.transport()),
                 };
-                let Ok(socket) = sent else { continue };
+                let Ok(socket) = send_result else { continue };
                 let token = self.allocate_epoll_token();
                 let interest = match &socket {
                     UpstreamSocket::Udp(_) => EpollFlags::EPOLLIN,
@@ -308,13 +309,13 @@ impl Server {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
-                let inquiry = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
-                self.forwards.insert(token, Forward { inquiry, id, server, socket, deadline });
+                let pending = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
+                self.forwards.insert(token, Forward { inquiry: pending, id, server, socket, deadline });
                 return;
             }
         }
-        let failure = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
-        self.send_reply(origin, &fallback.or(upstream_error).unwrap_or_else(failure));
+        let servfail_response = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
+        self.send_reply(origin, &fallback.or(upstream_error).unwrap_or_else(servfail_response));
     }
 
     fn handle_upstream_response(&mut self, token: u64, now: Instant) {
@@ -403,9 +404,9 @@ impl Server {
         let has_buffered_query = stream.has_complete_message();
         interest.set(EpollFlags::EPOLLOUT, stream.has_pending_output() || has_buffered_query);
         interest.set(EpollFlags::EPOLLIN, !stream.is_closed() && !stream.is_backlogged() && !has_buffered_query);
-        let is_over =
+        let is_finished =
             interest.is_empty() && !self.forwards.values().any(|forward| forward.inquiry.origin.is_tcp_client(token));
-        if is_over || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
+        if is_finished || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
             self.clients.remove(&token);
         }
     }
@@ -482,11 +483,11 @@ fn send_upstream_query(
     bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());
     match transport {
         Transport::Udp => {
-            let any = match server {
+            let unspecified = match server {
                 SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
                 SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
             };
-            let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
+            let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0))?;
             socket.set_nonblocking(true)?;
             socket.connect(server)?;
             socket.send(&bytes)?;

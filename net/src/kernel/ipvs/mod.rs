@@ -122,10 +122,10 @@ fn scheduler_names(balance: Balance) -> [&'static str; 2] {
 
 /// Changes a virtual service's balancing method.
 pub(crate) fn set_balancing_method(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
-    let [preferred, other] = scheduler_names(balance);
+    let [preferred, fallback] = scheduler_names(balance);
     match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, preferred)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => {
-            socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, other))
+            socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, fallback))
         }
         result => result,
     }

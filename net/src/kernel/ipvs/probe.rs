@@ -22,14 +22,14 @@ pub(crate) fn is_usable() -> bool {
 
 fn probe_ipvs() -> io::Result<bool> {
     let socket = NetlinkSocket::open(Protocol::Generic)?;
-    // Without that setting (CONFIG_IP_VS_NFCT), rules cannot SNAT IPVS traffic, and replies bypass the balancer.
+    // Without the `net/ipv4/vs/conntrack` sysctl (`CONFIG_IP_VS_NFCT`), rules cannot SNAT IPVS traffic, and replies bypass the balancer.
     let Some(family) = resolve_family_id(&socket)?.filter(|_| sysctl::read("net/ipv4/vs/conntrack").is_ok()) else {
         return Ok(false);
     };
-    let tried = std::thread::Builder::new().spawn(move || create_probe_service(family))?.join();
+    let probe_result = std::thread::Builder::new().spawn(move || create_probe_service(family))?.join();
     // The round-robin scheduler is a separate module. Without permission to probe, as in rootless mode, assume that it
     // exists.
-    Ok(!matches!(tried, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
+    Ok(!matches!(probe_result, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
 }
 
 /// Leaves the calling thread in a new network namespace.

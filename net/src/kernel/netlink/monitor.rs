@@ -70,18 +70,18 @@ fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
     /// Limit of messages per drain. It exceeds the buffer's capacity, so reaching it means that changes arrive as fast
     /// as they are read.
     const MESSAGES_MAX: usize = RECEIVE_BUFFER_BYTES / 128;
-    let number = |control| match control {
+    let parse_nsid = |control| match control {
         ControlMessageOwned::Unknown(cmsg) if cmsg.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
             Some(i32::from_ne_bytes(cmsg.data_bytes.try_into().ok()?))
         }
         _ => None,
     };
-    let (mut senders, mut control, mut head) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
+    let (mut nsids, mut control, mut head) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
     for _ in 0..MESSAGES_MAX {
-        let mut parts = [IoSliceMut::new(&mut head)];
-        match socket::recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_DONTWAIT) {
-            Err(Errno::EAGAIN) => return Ok(senders),
-            received => senders.insert(received?.cmsgs()?.find_map(number)),
+        let mut iov = [IoSliceMut::new(&mut head)];
+        match socket::recvmsg::<()>(socket.as_raw_fd(), &mut iov, Some(&mut control), MsgFlags::MSG_DONTWAIT) {
+            Err(Errno::EAGAIN) => return Ok(nsids),
+            received => nsids.insert(received?.cmsgs()?.find_map(parse_nsid)),
         };
     }
     Err(Errno::ENOBUFS.into())

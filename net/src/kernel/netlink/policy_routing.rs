@@ -21,10 +21,10 @@ use crate::model::Family;
 const PRIORITY: u32 = 10;
 
 /// The fwmark and routing table ID: the IPv4 address in network byte order, or the last four bytes of an IPv6 address.
-fn mark_and_table_id(entry: IpAddr) -> u32 {
-    let ipv4 = match entry {
-        IpAddr::V4(entry) => entry,
-        IpAddr::V6(entry) => Ipv4Addr::from_bits(entry.to_bits() as u32),
+fn mark_and_table_id(balancer: IpAddr) -> u32 {
+    let ipv4 = match balancer {
+        IpAddr::V4(balancer) => balancer,
+        IpAddr::V6(balancer) => Ipv4Addr::from_bits(balancer.to_bits() as u32),
     };
     u32::from_ne_bytes(ipv4.octets())
 }
@@ -38,23 +38,24 @@ fn empty_rule(family: Family) -> RuleMessage {
 /// The addresses, in one family, of the balancers that have a return route over a link.
 pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
     let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
-    let marked: BTreeSet<u32> = socket.dump_objects(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
-    if marked.is_empty() {
+    let rule_marks: BTreeSet<u32> =
+        socket.dump_objects(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
+    if rule_marks.is_empty() {
         return Ok(Vec::new());
     }
     list_all_table_routes(socket, family, |route| {
-        return_route_gateway(&route, index).filter(|entry| marked.contains(&mark_and_table_id(*entry)))
+        return_route_gateway(&route, index).filter(|entry| rule_marks.contains(&mark_and_table_id(*entry)))
     })
 }
 
 /// The mark of a rule that selects the table of the same number.
 fn rule_mark(rule: &RuleMessage) -> Option<u32> {
-    let find = |of: fn(&RuleAttribute) -> Option<u32>| rule.attributes.iter().find_map(of);
-    let mark = find(|attribute| match attribute {
+    let find_attribute = |extract: fn(&RuleAttribute) -> Option<u32>| rule.attributes.iter().find_map(extract);
+    let mark = find_attribute(|attribute| match attribute {
         RuleAttribute::FwMark(mark) => Some(*mark),
         _ => None,
     });
-    let table = find(|attribute| match attribute {
+    let table = find_attribute(|attribute| match attribute {
         RuleAttribute::Table(table) => Some(*table),
         _ => None,
     });
@@ -63,31 +64,31 @@ fn rule_mark(rule: &RuleMessage) -> Option<u32> {
 
 /// The balancer's address, if this is a return route over the link.
 fn return_route_gateway(route: &RouteMessage, index: u32) -> Option<IpAddr> {
-    let find = |of: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(of);
+    let find_attribute = |extract: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(extract);
     let gateway = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::from(*address)),
         RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(IpAddr::from(*address)),
         _ => None,
     })?;
-    let table = find(|attribute| match attribute {
+    let table = find_attribute(|attribute| match attribute {
         RouteAttribute::Table(table) => Some(*table),
         _ => None,
     });
-    let link = find(|attribute| match attribute {
+    let link = find_attribute(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,
     });
     (table == Some(mark_and_table_id(gateway)) && link == Some(index)).then_some(gateway)
 }
 
-fn route_message(index: u32, entry: IpAddr) -> RouteMessage {
-    let table = mark_and_table_id(entry);
-    match entry {
-        IpAddr::V4(entry) => {
-            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).gateway(entry).table_id(table).build()
+fn route_message(index: u32, balancer: IpAddr) -> RouteMessage {
+    let table = mark_and_table_id(balancer);
+    match balancer {
+        IpAddr::V4(balancer) => {
+            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).gateway(balancer).table_id(table).build()
         }
-        IpAddr::V6(entry) => {
-            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).gateway(entry).table_id(table).build()
+        IpAddr::V6(balancer) => {
+            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).gateway(balancer).table_id(table).build()
         }
     }
 }
@@ -110,7 +111,7 @@ pub(crate) fn add_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) 
     let mut request = socket.handle.rule().add();
     *request.message_mut() = rule_message(entry);
     match socket.execute_request(request.execute()) {
-        // The rule outlives a link and its route.
+        // The rule may already exist, because it outlives a removed link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
         result => result,
     }

@@ -99,21 +99,21 @@ impl RouteSocket {
             let mut request = NetlinkMessage::from(query.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
             let replies = self.handle.clone().request(request).map_err(to_io_error)?;
-            let (mut found, mut changed) = (Vec::new(), false);
+            let (mut objects, mut was_interrupted) = (Vec::new(), false);
             self.await_response(async {
                 let mut replies = std::pin::pin!(replies);
                 while let Some(reply) = replies.next().await {
-                    changed |= reply.header.flags & NLM_F_DUMP_INTR != 0;
+                    was_interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
                     match reply.payload {
-                        NetlinkPayload::InnerMessage(packet) => found.extend(parse(packet)),
+                        NetlinkPayload::InnerMessage(packet) => objects.extend(parse(packet)),
                         NetlinkPayload::Error(error) => return Err(error.to_io()),
                         _ => {}
                     }
                 }
                 Ok(())
             })??;
-            if !changed {
-                return Ok(found);
+            if !was_interrupted {
+                return Ok(objects);
             }
         }
         Err(io::ErrorKind::Interrupted.into())
@@ -219,7 +219,7 @@ pub(crate) fn link_by_index(socket: &RouteSocket, index: u32) -> io::Result<Opti
 fn get_one_link(socket: &RouteSocket, request: LinkGetRequest) -> io::Result<Option<KernelLink>> {
     let mut replies = std::pin::pin!(request.execute());
     match socket.await_response(replies.next())?.transpose().map_err(to_io_error) {
-        Ok(found) => Ok(found.and_then(parse_link)),
+        Ok(message) => Ok(message.and_then(parse_link)),
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
         Err(failure) => Err(failure),
     }
@@ -449,13 +449,15 @@ pub(crate) fn list_link_addresses(socket: &RouteSocket, family: Family) -> io::R
 
 /// A link's permanent addresses of global scope.
 pub(crate) fn permanent_addresses(socket: &RouteSocket, index: u32) -> io::Result<Vec<IpNet>> {
-    let lasts = |header: &AddressHeader| {
+    let is_permanent_global = |header: &AddressHeader| {
         header.flags.contains(AddressHeaderFlags::Permanent) && header.scope == AddressScope::Universe
     };
-    let of_link = |header: &AddressHeader, address: IpNet| (header.index == index && lasts(header)).then_some(address);
-    let mut found = list_addresses(socket, Family::Ipv4, of_link)?;
-    found.extend(list_addresses(socket, Family::Ipv6, of_link)?);
-    Ok(found)
+    let select_address = |header: &AddressHeader, address: IpNet| {
+        (header.index == index && is_permanent_global(header)).then_some(address)
+    };
+    let mut addresses = list_addresses(socket, Family::Ipv4, select_address)?;
+    addresses.extend(list_addresses(socket, Family::Ipv6, select_address)?);
+    Ok(addresses)
 }
 
 fn list_addresses<T>(
@@ -531,7 +533,7 @@ pub(super) fn list_all_table_routes<T>(
 
 fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
     let header = &message.header;
-    let any: IpAddr = match family {
+    let unspecified: IpAddr = match family {
         Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
         Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
     };
@@ -540,7 +542,7 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
         RouteAddress::Inet6(address) => Some(IpAddr::from(*address)),
         _ => None,
     };
-    let (mut table, mut destination) = (u32::from(header.table), any);
+    let (mut table, mut destination) = (u32::from(header.table), unspecified);
     let (mut gateway, mut link) = (None, 0);
     for attribute in &message.attributes {
         match attribute {

@@ -85,12 +85,12 @@ impl NetlinkSocket {
     pub(crate) fn dump_all(&self, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
         for _ in 0..DUMP_ATTEMPTS {
-            let (mut payloads, mut changed) = (Vec::new(), false);
+            let (mut payloads, mut was_interrupted) = (Vec::new(), false);
             self.send_and_read_replies(message.clone(), |flags, payload| {
-                changed |= flags & NLM_F_DUMP_INTR != 0;
+                was_interrupted |= flags & NLM_F_DUMP_INTR != 0;
                 payloads.push(payload.to_vec());
             })?;
-            if !changed {
+            if !was_interrupted {
                 return Ok(payloads);
             }
         }
@@ -112,8 +112,8 @@ impl NetlinkSocket {
     ) -> Result<(), BatchError> {
         let batch_error = |source| BatchError { index: None, source };
         let count = messages.len();
-        let first = self.next_sequence();
-        let mut datagram = begin.finish(first);
+        let first_sequence = self.next_sequence();
+        let mut datagram = begin.finish(first_sequence);
         for mut message in messages {
             message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
             datagram.extend(message.finish(self.next_sequence()));
@@ -127,7 +127,9 @@ impl NetlinkSocket {
         while acked < count {
             let datagram = self.receive_datagram().map_err(batch_error)?;
             for received in wire::parse_datagram_messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
-                let Some(index) = received.sequence.checked_sub(first).map(|offset| offset as usize) else { continue };
+                let Some(index) = received.sequence.checked_sub(first_sequence).map(|offset| offset as usize) else {
+                    continue;
+                };
                 let result = parse_ack(received.flags, received.payload);
                 match (index, result) {
                     (0, Err(source)) => return Err(batch_error(source)),
@@ -144,7 +146,7 @@ impl NetlinkSocket {
         failure.map_or(Ok(()), Err)
     }
 
-    fn send_and_read_replies(&self, message: Message, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+    fn send_and_read_replies(&self, message: Message, mut on_reply: impl FnMut(u16, &[u8])) -> io::Result<()> {
         let sequence = self.next_sequence();
         self.send_datagram(&message.finish(sequence))?;
         loop {
@@ -153,7 +155,7 @@ impl NetlinkSocket {
                 match received.kind {
                     NLMSG_ERROR => return parse_ack(received.flags, received.payload),
                     NLMSG_DONE => return parse_done_message(received.payload),
-                    _ => each(received.flags, received.payload),
+                    _ => on_reply(received.flags, received.payload),
                 }
             }
         }
@@ -197,9 +199,9 @@ pub(super) fn open_bound_socket(protocol: Protocol, groups: u32) -> io::Result<O
         Protocol::Xfrm => nix::libc::NETLINK_XFRM,
     };
     // socket2 sets close-on-exec; nix has no constant for the XFRM protocol.
-    let opened =
+    let raw_socket =
         Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
-    let descriptor = OwnedFd::from(opened);
+    let descriptor = OwnedFd::from(raw_socket);
     socket::bind(descriptor.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
     Ok(descriptor)
 }
@@ -234,18 +236,19 @@ fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     if number == 0 {
         return Ok(());
     }
-    let plain = io::Error::from_raw_os_error(number);
+    let os_error = io::Error::from_raw_os_error(number);
     if flags & NLM_F_ACK_TLVS == 0 {
-        return Err(plain);
+        return Err(os_error);
     }
     // The kernel echoes the whole rejected message unless `NLM_F_CAPPED` is set; the attributes follow.
-    let request = payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
-    let repeated = if flags & NLM_F_CAPPED == 0 { request } else { wire::HEADER_LENGTH };
-    match Attributes::after_header(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
+    let request_length =
+        payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
+    let echoed_length = if flags & NLM_F_CAPPED == 0 { request_length } else { wire::HEADER_LENGTH };
+    match Attributes::after_header(payload, 4 + echoed_length).get(NLMSGERR_ATTR_MSG) {
         Some(reason) => {
-            Err(io::Error::new(plain.kind(), ExtendedAckError { number, reason: reason.string_attribute() }))
+            Err(io::Error::new(os_error.kind(), ExtendedAckError { number, reason: reason.string_attribute() }))
         }
-        None => Err(plain),
+        None => Err(os_error),
     }
 }
 
@@ -267,7 +270,7 @@ impl std::error::Error for ExtendedAckError {}
 /// An error's errno, with or without an extended ACK message.
 pub(crate) fn errno(failure: &io::Error) -> Option<i32> {
     let inner = failure.get_ref().and_then(|inner| inner.downcast_ref::<ExtendedAckError>());
-    inner.map(|refusal| refusal.number).or_else(|| failure.raw_os_error())
+    inner.map(|ack_error| ack_error.number).or_else(|| failure.raw_os_error())
 }
 
 #[cfg(test)]

@@ -89,8 +89,8 @@ impl Message {
     }
 
     pub(crate) fn add_flags(&mut self, flags: u16) {
-        let old = u16::from_ne_bytes([self.octets[6], self.octets[7]]);
-        self.octets[6..8].copy_from_slice(&(old | flags).to_ne_bytes());
+        let old_flags = u16::from_ne_bytes([self.octets[6], self.octets[7]]);
+        self.octets[6..8].copy_from_slice(&(old_flags | flags).to_ne_bytes());
     }
 
     /// Finishes the message and returns its bytes.

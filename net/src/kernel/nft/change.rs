@@ -1,8 +1,8 @@
 //! Incremental updates of skep's nftables table: only differences are sent, so counters keep counting and the cost
 //! depends on the change, not on the number of services.
 //!
-//! Used by apply when the table's content is known. It is one transaction, so a packet sees either the old rules or the
-//! new ones. Each lookup uses the elements current at that moment, though, which plans allow for.
+//! The apply step uses this when the table's content is known. An update is one transaction, so a packet sees either the old rules or the
+//! new ones. However, each map lookup uses the elements that are current at that moment, and plans take that into account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,15 +38,15 @@ struct Maps<'a> {
 
 impl<'a> Maps<'a> {
     fn new(ruleset: &'a Ruleset) -> Self {
-        let all = (1..).zip(&ruleset.maps).map(|(id, map)| (map.name.as_str(), (id, map)));
-        let (anonymous, named) = all.partition(|(_, (_, map))| map.is_anonymous());
+        let numbered_maps = (1..).zip(&ruleset.maps).map(|(id, map)| (map.name.as_str(), (id, map)));
+        let (anonymous, named) = numbered_maps.partition(|(_, (_, map))| map.is_anonymous());
         Self { named, anonymous }
     }
 
     /// The anonymous maps of a chain's rules.
     fn anonymous_maps_of(&self, chain: &'a Chain) -> Vec<(u32, &'a Map)> {
-        let used = chain.rules.iter().flatten().filter_map(|expression| expression.lookup_set_name());
-        used.filter_map(|name| self.anonymous.get(name).copied()).collect()
+        let used_map_names = chain.rules.iter().flatten().filter_map(|expression| expression.lookup_set_name());
+        used_map_names.filter_map(|name| self.anonymous.get(name).copied()).collect()
     }
 }
 
@@ -69,7 +69,7 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
             None => messages.push(encode::add_map(TABLE, map, *id)),
         }
     }
-    // Jump targets come first.
+    // Add the chains first, because jump targets must exist before the rules and map elements that refer to them.
     for chain in &new.chains {
         let chain_maps = new_maps.anonymous_maps_of(chain);
         messages.push(match old_chains.get(chain.name.as_str()) {
@@ -90,11 +90,13 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
         messages.extend(chain.rules.iter().map(|rule| encode::add_rule(TABLE, &chain.name, rule, &new.maps)));
     }
     for (name, (id, map)) in &new_maps.named {
-        let before = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
-        let removed = elements_not_in(before, &map.elements).into_iter().map(|(key, _)| key).collect();
+        let old_elements = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
+        let removed = elements_not_in(old_elements, &map.elements).into_iter().map(|(key, _)| key).collect();
         messages.extend(encode::remove_elements(TABLE, map, *id, removed));
-        let added =
-            Map { elements: elements_not_in(&map.elements, before), ..Map::new(map.name.as_str(), &map.key, map.data) };
+        let added = Map {
+            elements: elements_not_in(&map.elements, old_elements),
+            ..Map::new(map.name.as_str(), &map.key, map.data)
+        };
         messages.extend(encode::add_elements(TABLE, &added, *id));
     }
     let removed: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();

@@ -84,38 +84,38 @@ pub(crate) fn delete_stale_connections(
     if count_tracked_connections(socket) == Some(0) {
         return Ok(0);
     }
-    let mut stale = Vec::new();
+    let mut stale_entries = Vec::new();
     // Stream the dump: a busy host tracks half a million connections.
     socket.stream_dump(
         reply_source.map_or_else(|| new_conntrack_message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
         |payload| {
             let attributes = Attributes::after_header(payload, HEADER);
             if !is_time_wait(attributes) && parse_connection(attributes).is_some_and(|it| is_stale(&it)) {
-                stale.push(payload.to_vec());
+                stale_entries.push(payload.to_vec());
             }
         },
     )?;
-    let mut deleted = 0;
-    for payload in stale {
+    let mut deleted_count = 0;
+    for payload in stale_entries {
         let Some(original) = Attributes::after_header(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
         let mut request = new_conntrack_message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
         request.put_nested(CTA_TUPLE_ORIG, |nest| {
-            for part in original.nested() {
-                if part.kind == CTA_TUPLE_ZONE {
-                    nest.put_bytes(part.kind, part.payload);
+            for tuple_part in original.nested() {
+                if tuple_part.kind == CTA_TUPLE_ZONE {
+                    nest.put_bytes(tuple_part.kind, tuple_part.payload);
                     continue;
                 }
-                nest.put_nested(part.kind, |inner| {
-                    for value in part.nested() {
+                nest.put_nested(tuple_part.kind, |inner| {
+                    for value in tuple_part.nested() {
                         inner.put_bytes(value.kind, value.payload);
                     }
                 });
             }
         });
         // Ignore failures: the entry may have expired in the meantime.
-        deleted += usize::from(socket.request_with_ack(request).is_ok());
+        deleted_count += usize::from(socket.request_with_ack(request).is_ok());
     }
-    Ok(deleted)
+    Ok(deleted_count)
 }
 
 /// A dump request filtered by reply source. IPv4 only: many kernels invert the comparison for IPv6.
@@ -154,7 +154,7 @@ fn parse_tuple_port(tuple: Attributes<'_>, attribute_type: u16) -> Option<u16> {
     tuple.get(CTA_TUPLE_PROTO)?.nested().get(attribute_type)?.payload.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Whether it is in TIME_WAIT, as nearly all of a busy server's are. Reusing its ports starts a new connection.
+/// Whether the connection is in TIME_WAIT, as nearly all of a busy server's connections are. Reusing its ports starts a new connection.
 fn is_time_wait(attributes: Attributes<'_>) -> bool {
     let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
     tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])

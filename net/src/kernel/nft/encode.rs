@@ -96,7 +96,7 @@ const NFT_SET_MAP: u32 = 0x8;
 /// The name template for anonymous maps, which the kernel numbers. Each belongs to the one rule that uses it.
 const ANONYMOUS: &str = "__map%d";
 const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
-/// `NFT_REG32_00`: word n is register 8 + n.
+/// The number of the first 32-bit register, `NFT_REG32_00`. The 32-bit word n is register 8 + n.
 const FIRST_WORD: u32 = 8;
 
 /// The `NFPROTO_*` family of a layer.
@@ -127,8 +127,8 @@ pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
 pub(super) fn batch_delimiters() -> (Message, Message) {
     let subsystem = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     let header = [0, 0, subsystem[0], subsystem[1]];
-    let bracket = |kind| Message::new(kind, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
-    (bracket(NFNL_MSG_BATCH_BEGIN), bracket(NFNL_MSG_BATCH_END))
+    let new_delimiter = |kind| Message::new(kind, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
+    (new_delimiter(NFNL_MSG_BATCH_BEGIN), new_delimiter(NFNL_MSG_BATCH_END))
 }
 
 pub(super) fn add_table(name: &str) -> Message {
@@ -281,10 +281,10 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         Data::Verdict => Some((NFT_DATA_VERDICT_TYPE, 0)),
     };
     let mut request = new_nft_message(NFT_MSG_NEWSET, NLM_F_CREATE);
-    let anonymous = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
+    let anonymous_flags = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
     request.string_attribute(1, table);
     request.string_attribute(2, kernel_map_name(map));
-    request.u32_be_attribute(3, anonymous | if data.is_some() { NFT_SET_MAP } else { 0 });
+    request.u32_be_attribute(3, anonymous_flags | if data.is_some() { NFT_SET_MAP } else { 0 });
     request.u32_be_attribute(4, kind);
     request.u32_be_attribute(5, length);
     if let Some((kind, length)) = data {
@@ -309,8 +309,14 @@ pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>
     element_messages(&new_nft_message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
 }
 
-fn element_messages(template: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
-    let one = |elements: &[(Vec<u8>, Value)]| {
+fn element_messages(
+    template: &Message,
+    table: &str,
+    map: &Map,
+    id: u32,
+    all_elements: &[(Vec<u8>, Value)],
+) -> Vec<Message> {
+    let build_message = |elements: &[(Vec<u8>, Value)]| {
         let mut request = template.clone();
         request.string_attribute(1, table);
         request.string_attribute(2, kernel_map_name(map));
@@ -329,7 +335,7 @@ fn element_messages(template: &Message, table: &str, map: &Map, id: u32, all: &[
         });
         request
     };
-    all.chunks(400).map(one).collect()
+    all_elements.chunks(400).map(build_message).collect()
 }
 
 /// Builds a request for a map's elements.
@@ -342,7 +348,7 @@ pub(super) fn list_elements(table: &str, map: &str) -> Message {
 
 /// Parses the elements in a response: each key and its value's bytes (for a verdict, its code and chain).
 pub(super) fn parse_map_elements(reply: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let read = |element: Attributes<'_>| {
+    let parse_element = |element: Attributes<'_>| {
         let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
         let data = element.get(2).map(Attribute::nested);
         let value = data.and_then(|data| data.get(NFTA_DATA_VALUE)).map(|value| value.payload.to_vec());
@@ -353,7 +359,7 @@ pub(super) fn parse_map_elements(reply: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>
         });
         Some((key, value.or(verdict).unwrap_or_default()))
     };
-    reply.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| read(element.nested())).collect()
+    reply.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| parse_element(element.nested())).collect()
 }
 
 fn put_expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
@@ -490,13 +496,13 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
 }
 
 fn put_lookup_expression(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) {
-    let found = (1..).zip(maps).find(|(_, map)| map.name == set);
-    data.string_attribute(1, found.map_or(set, |(_, map)| kernel_map_name(map)));
+    let numbered_map = (1..).zip(maps).find(|(_, map)| map.name == set);
+    data.string_attribute(1, numbered_map.map_or(set, |(_, map)| kernel_map_name(map)));
     data.u32_be_attribute(2, FIRST_WORD);
     if let Some(register) = target {
         data.u32_be_attribute(3, register);
     }
-    if let Some((id, _)) = found {
+    if let Some((id, _)) = numbered_map {
         data.u32_be_attribute(4, id);
     }
 }

@@ -24,7 +24,7 @@ const HEADER: usize = 4;
 /// `NFPROTO_INET`: tables for both families.
 const INET: u8 = 1;
 
-/// A tagged rule of ours in the foreign chain.
+/// A rule that skep added to another program's chain, identified by its tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TaggedRule {
     /// The traffic that the rule accepts: `i:LINK` or `o:LINK`.
@@ -55,13 +55,14 @@ fn read_forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<Forw
     if !exists {
         return Ok(ForwardChain::default());
     }
-    let drops =
-        foreign_chains::find_blocking_chains(socket)?.iter().any(|barrier| barrier.matches_chain(family, TABLE, CHAIN));
+    let drops = foreign_chains::find_blocking_chains(socket)?
+        .iter()
+        .any(|blocking_chain| blocking_chain.matches_chain(family, TABLE, CHAIN));
     let mut request = encode::new_nft_message(encode::NFT_MSG_GETRULE, 0);
     request.string_attribute(NFTA_RULE_TABLE, TABLE);
     request.string_attribute(NFTA_RULE_CHAIN, CHAIN);
     let rules = socket.dump_all(request.with_address_family(number))?;
-    let ours = rules.iter().filter_map(|payload| {
+    let tagged_rules = rules.iter().filter_map(|payload| {
         let attributes = Attributes::after_header(payload, HEADER);
         let in_chain = attributes.get(NFTA_RULE_TABLE)?.string_attribute() == TABLE
             && attributes.get(NFTA_RULE_CHAIN)?.string_attribute() == CHAIN;
@@ -70,10 +71,10 @@ fn read_forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<Forw
         let subject = comment.strip_prefix(TAG).filter(|_| in_chain)?.to_owned();
         Some(TaggedRule { subject, handle: attributes.get(NFTA_RULE_HANDLE)?.payload.to_vec() })
     });
-    Ok(ForwardChain { drops, ours: ours.collect() })
+    Ok(ForwardChain { drops, ours: tagged_rules.collect() })
 }
 
-/// Whether it is one of the two chains that [`sync_accept_rules`] adds rules to.
+/// Whether the blocking chain is one of the two FORWARD chains (IPv4 and IPv6) that [`sync_accept_rules`] adds rules to.
 pub(crate) fn is_forward_chain(barrier: &BlockingChain) -> bool {
     [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.matches_chain(*family, TABLE, CHAIN))
 }
@@ -89,9 +90,9 @@ pub(crate) fn has_accept_rules(socket: &NetlinkSocket, family: Family, links: &[
 pub(crate) fn names_skep_bridge(socket: &NetlinkSocket, chain: &BlockingChain) -> io::Result<bool> {
     let rules = socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETRULE))?;
     Ok(rules.iter().any(|rule| {
-        let text = |kind| Attributes::after_header(rule, HEADER).get(kind).map(|it| it.string_attribute());
-        text(NFTA_RULE_TABLE).as_ref() == Some(&chain.table)
-            && text(NFTA_RULE_CHAIN).as_ref() == Some(&chain.chain)
+        let string_of = |kind| Attributes::after_header(rule, HEADER).get(kind).map(|it| it.string_attribute());
+        string_of(NFTA_RULE_TABLE).as_ref() == Some(&chain.table)
+            && string_of(NFTA_RULE_CHAIN).as_ref() == Some(&chain.chain)
             && rule.windows(4).any(|octets| octets == b"skep")
     }))
 }
@@ -148,11 +149,11 @@ pub(crate) fn links_absent_from_table<'a>(
     let is_of_table =
         |attributes: Attributes<'_>| attributes.get(NFTA_RULE_TABLE).is_some_and(|it| it.string_attribute() == table);
     rules.retain(|payload| is_of_table(Attributes::after_header(payload, HEADER)));
-    let is_named = |link: &&str| {
+    let is_mentioned = |link: &&str| {
         let name = ruleset::link_key(link);
         rules.iter().any(|rule| rule.windows(name.len()).any(|octets| octets == name))
     };
-    Ok(links.iter().map(String::as_str).filter(|link| !is_named(link)).collect())
+    Ok(links.iter().map(String::as_str).filter(|link| !is_mentioned(link)).collect())
 }
 
 /// Names of all tables, of every family, to recognise firewall managers by.

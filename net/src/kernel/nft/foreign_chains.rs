@@ -49,7 +49,7 @@ pub(crate) fn find_blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<Blo
     find_blocking_chains_on(socket, Hook::Forward)
 }
 
-/// A blocking IPv4 chain on the input hook whose table has no rule that may be for this destination port.
+/// Finds a blocking IPv4 chain on the input hook whose table has no rule that could match this destination port.
 pub(crate) fn find_input_chain_closing(socket: &NetlinkSocket, port: u16) -> io::Result<Option<BlockingChain>> {
     for chain in find_blocking_chains_on(socket, Hook::Input)? {
         let family = FAMILIES.iter().find(|(_, name)| *name == chain.family && matches!(*name, "inet" | "ip"));
@@ -90,13 +90,13 @@ fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
 }
 
 fn find_blocking_chains_on(socket: &NetlinkSocket, target_hook: Hook) -> io::Result<Vec<BlockingChain>> {
-    let mut found = Vec::new();
+    let mut blocking_chains = Vec::new();
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let attributes = Attributes::after_header(&payload, HEADER);
         let number = payload.first().copied().unwrap_or_default();
-        let text = |kind| attributes.get(kind).map(|attribute| attribute.string_attribute()).unwrap_or_default();
+        let string_of = |kind| attributes.get(kind).map(|attribute| attribute.string_attribute()).unwrap_or_default();
         let Some((_, family)) = FAMILIES.iter().find(|(nfproto, _)| *nfproto == number) else { continue };
-        let (table, chain) = (text(NFTA_CHAIN_TABLE), text(NFTA_CHAIN_NAME));
+        let (table, chain) = (string_of(NFTA_CHAIN_TABLE), string_of(NFTA_CHAIN_NAME));
         let hook =
             attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be_attribute());
         if hook != Some(target_hook as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
@@ -104,10 +104,10 @@ fn find_blocking_chains_on(socket: &NetlinkSocket, target_hook: Hook) -> io::Res
         }
         let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be_attribute()) == Some(NF_DROP);
         if by_policy || last_rule_drops_all(socket, number, &table, &chain)? {
-            found.push(BlockingChain { family, table, chain, by_policy });
+            blocking_chains.push(BlockingChain { family, table, chain, by_policy });
         }
     }
-    Ok(found)
+    Ok(blocking_chains)
 }
 
 fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &str) -> io::Result<bool> {
@@ -116,21 +116,21 @@ fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &
     request.string_attribute(NFTA_RULE_CHAIN, chain);
     let rules = socket.dump_all(request)?;
     // Some kernels ignore the filter and dump every chain.
-    let last = rules.iter().map(|payload| Attributes::after_header(payload, HEADER)).rfind(|attributes| {
+    let last_rule = rules.iter().map(|payload| Attributes::after_header(payload, HEADER)).rfind(|attributes| {
         let attribute_equals =
             |kind, expected| attributes.get(kind).is_some_and(|name| name.string_attribute() == expected);
         attribute_equals(NFTA_RULE_TABLE, table) && attribute_equals(NFTA_RULE_CHAIN, chain)
     });
-    Ok(last.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
+    Ok(last_rule.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
 }
 
 /// Whether a rule drops or rejects unconditionally, apart from counting and logging.
 fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
-    let mut ends = false;
+    let mut drops = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
         let expression = element.nested();
         let data = || expression.get(NFTA_EXPR_DATA).map(|data| data.nested());
-        ends = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
+        drops = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
             "counter" | "log" => false,
             "reject" => true,
             // The form in which iptables writes a reject.
@@ -142,5 +142,5 @@ fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
             _ => return Some(false),
         };
     }
-    Some(ends)
+    Some(drops)
 }

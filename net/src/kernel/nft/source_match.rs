@@ -83,9 +83,9 @@ pub(crate) fn match_untagged_ipv4() -> Rule {
 
 /// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
 pub(crate) fn match_other_ethertypes(with_ipv6: bool) -> Rule {
-    let standard = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
-    let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
-    standard.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
+    let allowed_ethertypes = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
+    let not_equal_to = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
+    allowed_ethertypes.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), not_equal_to(kind)]).collect()
 }
 
 /// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.

@@ -49,20 +49,20 @@ pub(crate) fn read_table_fingerprint(
     let rules = socket.dump_all(request.with_address_family(family))?;
     let rules = filter_own_table(&rules, NFTA_RULE_TABLE);
     // skep's chains have the policy accept.
-    let lets_through = |chain: &Attributes<'_>| {
+    let has_accept_policy = |chain: &Attributes<'_>| {
         chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be_attribute() == Some(NF_ACCEPT))
     };
-    let is_ours =
+    let has_owner_tag =
         |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
-    let is_unmodified = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
+    let is_unmodified = flags & DORMANT == 0 && chains.iter().all(has_accept_policy) && rules.iter().all(has_owner_tag);
     // A table without the chain has skep's name but is not as skep created it, so its digest must never match a plan's.
     let digest = digest.filter(|_| is_unmodified).unwrap_or(0);
     let maps = desired.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
-    let mut elements = 0_u64;
+    let mut elements_digest = 0_u64;
     for map in maps {
-        elements = elements.wrapping_add(map_elements_digest(socket, family, &map.name)?);
+        elements_digest = elements_digest.wrapping_add(map_elements_digest(socket, family, &map.name)?);
     }
-    Ok(Some(Fingerprint { digest, rules: rules.len(), elements }))
+    Ok(Some(Fingerprint { digest, rules: rules.len(), elements: elements_digest }))
 }
 
 /// The digest recorded in the table, regardless of external changes; `None` if there is none.
@@ -81,10 +81,12 @@ fn parse_digest_chain(chain: &Attributes<'_>) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
 }
 
-/// Filters a dump to skep's table by the attribute `of_table`, as the kernel may dump all tables.
-fn filter_own_table(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
-    let all = payloads.iter().map(|payload| Attributes::after_header(payload, HEADER));
-    all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string_attribute() == TABLE)).collect()
+/// Filters a dump to skep's table, because the kernel may dump all tables. `table_attribute` is the attribute that holds the table name.
+fn filter_own_table(payloads: &[Vec<u8>], table_attribute: u16) -> Vec<Attributes<'_>> {
+    let entries = payloads.iter().map(|payload| Attributes::after_header(payload, HEADER));
+    entries
+        .filter(|attributes| attributes.get(table_attribute).is_some_and(|table| table.string_attribute() == TABLE))
+        .collect()
 }
 
 /// The digest of a map's elements; 0 if the map does not exist.

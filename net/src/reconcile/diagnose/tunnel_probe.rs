@@ -31,8 +31,8 @@ pub enum TunnelState {
 }
 
 impl Net {
-    /// Pings the nodes with these data path addresses through the ingress network. Omits those that it does not lead to
-    /// yet. Blocks.
+    /// Pings the nodes with these data path addresses through the ingress network. Omits the nodes that are not on the ingress network yet.
+    /// Blocks.
     ///
     /// # Errors
     /// The node's record cannot be read, or the network's namespace is missing.
@@ -53,8 +53,8 @@ impl Net {
         })
     }
 
-    /// As [`Net::probe_tunnels`], for a caller that repeats it: it does not wait for a change in progress, and uses any
-    /// shared overlay for a node that the ingress network does not lead to.
+    /// As [`Net::probe_tunnels`], for callers that probe repeatedly. It does not wait for a network change in progress, and uses any shared
+    /// overlay for a node that is not on the ingress network.
     ///
     /// # Errors
     /// The node's record cannot be read, or a network's namespace is missing.
@@ -72,7 +72,7 @@ impl Net {
         Ok(states)
     }
 
-    /// Pings those of `nodes` that are on the network and not in `states`, and adds them.
+    /// Pings each of `nodes` that is on the network and not yet in `states`, and adds the results to `states`.
     fn ping_balancers(
         &self,
         record: &NodeRecord,
@@ -97,9 +97,9 @@ impl Net {
                 Some(reply) if reply.large => TunnelState::Working,
                 Some(_) => TunnelState::SmallPacketsOnly,
             };
-            // A host that has rejoined also has the dead balancer of its former ID.
-            let best = states.entry(node).or_insert(state);
-            *best = state.max(*best);
+            // Keep the best result, because a host that has rejoined is also listed with the dead load balancer of its former node ID.
+            let best_state = states.entry(node).or_insert(state);
+            *best_state = state.max(*best_state);
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use crate::model::{Family, Layer, Link, LinkKind, NetnsId, NetnsState, Plan};
 /// The operations that turn `observed` into `desired`.
 pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     let mut ops = Vec::new();
-    let nothing = NetnsState::default();
+    let empty_state = NetnsState::default();
     for netns in desired.namespaces.keys().filter(|netns| !observed.namespaces.contains_key(netns)) {
         if let NetnsId::Named(name) = netns {
             ops.push(Op::AddNamespace { name: name.clone() });
@@ -25,7 +25,7 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     namespaces.dedup();
     let pairs = namespaces.into_iter().map(|netns| {
         let (old, new) = (observed.namespaces.get(netns), desired.namespaces.get(netns));
-        (netns, old.unwrap_or(&nothing), new.unwrap_or(&nothing))
+        (netns, old.unwrap_or(&empty_state), new.unwrap_or(&empty_state))
     });
     let pairs: Vec<(&NetnsId, &NetnsState, &NetnsState)> = pairs.collect();
     for (netns, old, new) in &pairs {
@@ -92,10 +92,10 @@ fn keeps_serving_backend(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr,
 }
 
 fn remove_stale_forwarding_state(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || netns.clone();
+    let clone_netns = || netns.clone();
     for (mark, backends) in &old.services {
         let Some(desired) = new.services.get(mark) else {
-            ops.push(Op::RemoveService { netns: at(), mark: *mark });
+            ops.push(Op::RemoveService { netns: clone_netns(), mark: *mark });
             continue;
         };
         if keeps_serving_backend(backends, desired) {
@@ -105,27 +105,29 @@ fn remove_stale_forwarding_state(netns: &NetnsId, old: &NetnsState, new: &NetnsS
     let is_retained = |link: &String| link_is_kept(link, old, new);
     for ((link, address), mac) in &old.neighbours {
         if is_retained(link) && !new.neighbours.contains_key(&(link.clone(), *address)) {
-            ops.push(Op::RemoveNeighbour { netns: at(), link: link.clone(), address: *address, mac: *mac });
+            ops.push(Op::RemoveNeighbour { netns: clone_netns(), link: link.clone(), address: *address, mac: *mac });
         }
     }
     for ((link, mac), node) in &old.forwarding {
         if is_retained(link) && new.forwarding.get(&(link.clone(), *mac)) != Some(node) {
-            ops.push(Op::RemoveForwarding { netns: at(), link: link.clone(), mac: *mac, node: *node });
+            ops.push(Op::RemoveForwarding { netns: clone_netns(), link: link.clone(), mac: *mac, node: *node });
         }
     }
     for route in old.routes.difference(&new.routes).filter(|route| is_retained(&route.link)) {
-        ops.push(Op::RemoveRoute { netns: at(), route: route.clone() });
+        ops.push(Op::RemoveRoute { netns: clone_netns(), route: route.clone() });
     }
     for return_route in
         old.return_routes.difference(&new.return_routes).filter(|return_route| is_retained(&return_route.link))
     {
-        ops.push(Op::RemoveWayBack { netns: at(), return_route: return_route.clone() });
+        ops.push(Op::RemoveWayBack { netns: clone_netns(), return_route: return_route.clone() });
     }
     for (link, address) in old.addresses.difference(&new.addresses).filter(|(link, _)| is_retained(link)) {
-        ops.push(Op::RemoveAddress { netns: at(), link: link.clone(), address: *address });
+        ops.push(Op::RemoveAddress { netns: clone_netns(), link: link.clone(), address: *address });
     }
     let is_removed = |layer: &Layer| old.table(*layer).is_some() && new.table(*layer).is_none();
-    ops.extend(Layer::ALL.into_iter().filter(is_removed).map(|layer| Op::RemoveFirewall { netns: at(), layer }));
+    ops.extend(
+        Layer::ALL.into_iter().filter(is_removed).map(|layer| Op::RemoveFirewall { netns: clone_netns(), layer }),
+    );
 }
 
 /// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
@@ -145,11 +147,11 @@ fn set_firewalls(
     ops: &mut Vec<Op>,
 ) {
     for layer in Layer::ALL.into_iter().filter(|layer| chosen(*layer)) {
-        let before = old.table(layer);
-        if let Some(firewall) = new.table(layer).filter(|desired| before != Some(*desired)) {
-            let before = before.and_then(|firewall| firewall.ruleset.clone());
+        let old_rules = old.table(layer);
+        if let Some(firewall) = new.table(layer).filter(|desired| old_rules != Some(*desired)) {
+            let old_rules = old_rules.and_then(|firewall| firewall.ruleset.clone());
             let ruleset = firewall.ruleset.clone().unwrap_or_default();
-            ops.push(Op::SetFirewall { netns: netns.clone(), ruleset, before });
+            ops.push(Op::SetFirewall { netns: netns.clone(), ruleset, before: old_rules });
         }
     }
 }
@@ -204,9 +206,9 @@ fn remove_links(
 /// Sets the namespace's sysctls, which new links inherit, and the encryption that must exist before a tunnel carries
 /// traffic.
 fn set_ipsec_and_early_sysctls(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let before = old.ipsec.clone().unwrap_or_default();
-    if let Some(ipsec) = new.ipsec.clone().filter(|ipsec| !ipsec.is_met_by(&before)) {
-        ops.push(Op::SetSealing { netns: netns.clone(), ipsec, before });
+    let old_ipsec = old.ipsec.clone().unwrap_or_default();
+    if let Some(ipsec) = new.ipsec.clone().filter(|ipsec| !ipsec.is_met_by(&old_ipsec)) {
+        ops.push(Op::SetSealing { netns: netns.clone(), ipsec, before: old_ipsec });
     }
     let is_early = |name: &str| link_of_sysctl(name, new).is_none() && !needs_netfilter_module(name);
     let differs = |name: &str, value: &String| is_early(name) && old.sysctls.get(name) != Some(value);
@@ -227,8 +229,8 @@ fn needs_netfilter_module(sysctl: &str) -> bool {
 }
 
 /// The link that a sysctl belongs to.
-fn link_of_sysctl<'a>(sysctl: &str, space: &'a NetnsState) -> Option<&'a String> {
-    sysctl.split('/').find_map(|part| space.links.get_key_value(part)).map(|(link, _)| link)
+fn link_of_sysctl<'a>(sysctl: &str, netns_state: &'a NetnsState) -> Option<&'a String> {
+    sysctl.split('/').find_map(|part| netns_state.links.get_key_value(part)).map(|(link, _)| link)
 }
 
 fn add_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan, ops: &mut Vec<Op>) {
@@ -237,19 +239,21 @@ fn add_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
     let mut links: Vec<(&String, &Link)> = new.links.iter().collect();
     links.sort_by_key(|(name, link)| (rank(link), *name));
     for (name, link) in links {
-        let fresh = !link_is_kept(name, old, new);
-        let inner = matches!(link.kind, LinkKind::Veth { outer: false, .. });
-        if fresh && !inner && link.kind != LinkKind::Loopback {
+        let is_new = !link_is_kept(name, old, new);
+        let is_inner_end = matches!(link.kind, LinkKind::Veth { outer: false, .. });
+        if is_new && !is_inner_end && link.kind != LinkKind::Loopback {
             let inner_mac = match &link.kind {
-                LinkKind::Veth { peer: Some((other, peer)), .. } => {
-                    desired.namespaces.get(other).and_then(|space| space.links.get(peer)).and_then(|peer| peer.mac)
-                }
+                LinkKind::Veth { peer: Some((other, peer)), .. } => desired
+                    .namespaces
+                    .get(other)
+                    .and_then(|netns_state| netns_state.links.get(peer))
+                    .and_then(|peer| peer.mac),
                 _ => None,
             };
             ops.push(Op::AddLink { netns: netns.clone(), name: name.clone(), link: link.clone(), inner_mac });
         }
-        let change = match old.links.get(name).filter(|_| !fresh) {
-            Some(before) => link_needs_update(before, link),
+        let change = match old.links.get(name).filter(|_| !is_new) {
+            Some(old_link) => link_needs_update(old_link, link),
             None => link.master.is_some(),
         };
         if change {
@@ -259,7 +263,7 @@ fn add_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
 }
 
 fn configure_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || netns.clone();
+    let clone_netns = || netns.clone();
     let is_retained = |link: &String| link_is_kept(link, old, new);
     // A recreated link has default sysctls, and they determine which addresses it may have.
     let differs = |name: &str, value: &String| {
@@ -268,17 +272,17 @@ fn configure_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mu
     set_sysctls(netns, new, differs, ops);
     for (link, address) in &new.addresses {
         if !(is_retained(link) && old.addresses.contains(&(link.clone(), *address))) {
-            ops.push(Op::AddAddress { netns: at(), link: link.clone(), address: *address });
+            ops.push(Op::AddAddress { netns: clone_netns(), link: link.clone(), address: *address });
         }
     }
     for ((link, address), mac) in &new.neighbours {
         if !(is_retained(link) && old.neighbours.get(&(link.clone(), *address)) == Some(mac)) {
-            ops.push(Op::SetNeighbour { netns: at(), link: link.clone(), address: *address, mac: *mac });
+            ops.push(Op::SetNeighbour { netns: clone_netns(), link: link.clone(), address: *address, mac: *mac });
         }
     }
     for ((link, mac), node) in &new.forwarding {
         if !(is_retained(link) && old.forwarding.get(&(link.clone(), *mac)) == Some(node)) {
-            ops.push(Op::SetForwarding { netns: at(), link: link.clone(), mac: *mac, node: *node });
+            ops.push(Op::SetForwarding { netns: clone_netns(), link: link.clone(), mac: *mac, node: *node });
         }
     }
     set_firewalls(netns, old, new, |layer| !rules_precede_link_changes(old, new, layer), ops);
@@ -286,22 +290,22 @@ fn configure_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mu
 }
 
 fn bring_up_links_and_routes(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    let at = || netns.clone();
+    let clone_netns = || netns.clone();
     let is_retained = |link: &String| link_is_kept(link, old, new);
     for (name, link) in &new.links {
-        let before = old.links.get(name).filter(|_| is_retained(name));
-        if before.map_or(link.up, |before| before.up != link.up) {
-            ops.push(Op::RaiseLink { netns: at(), link: name.clone(), up: link.up });
+        let old_link = old.links.get(name).filter(|_| is_retained(name));
+        if old_link.map_or(link.up, |old_link| old_link.up != link.up) {
+            ops.push(Op::RaiseLink { netns: clone_netns(), link: name.clone(), up: link.up });
         }
     }
     for route in &new.routes {
         if !(is_retained(&route.link) && old.routes.contains(route)) {
-            ops.push(Op::AddRoute { netns: at(), route: route.clone() });
+            ops.push(Op::AddRoute { netns: clone_netns(), route: route.clone() });
         }
     }
     for return_route in &new.return_routes {
         if !(is_retained(&return_route.link) && old.return_routes.contains(return_route)) {
-            ops.push(Op::AddWayBack { netns: at(), return_route: return_route.clone() });
+            ops.push(Op::AddWayBack { netns: clone_netns(), return_route: return_route.clone() });
         }
     }
     sync_virtual_services(netns, old, new, |mark| !service_precedes_link_changes(old, new, mark), ops);
@@ -312,28 +316,30 @@ fn sync_virtual_services(
     netns: &NetnsId,
     old: &NetnsState,
     new: &NetnsState,
-    chosen: impl Fn(u32) -> bool,
+    is_selected: impl Fn(u32) -> bool,
     ops: &mut Vec<Op>,
 ) {
-    let at = || netns.clone();
-    for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
-        let before = old.services.get(mark);
-        if before.is_none() {
-            ops.push(Op::AddService { netns: at(), mark: *mark });
+    let clone_netns = || netns.clone();
+    for (mark, backends) in new.services.iter().filter(|(mark, _)| is_selected(**mark)) {
+        let old_backends = old.services.get(mark);
+        if old_backends.is_none() {
+            ops.push(Op::AddService { netns: clone_netns(), mark: *mark });
         }
-        let current = if before.is_some() { old.balances.get(mark).copied() } else { Some(Balance::default()) };
+        let current = if old_backends.is_some() { old.balances.get(mark).copied() } else { Some(Balance::default()) };
         if let Some(balance) = new.balances.get(mark).copied().filter(|balance| current != Some(*balance)) {
-            ops.push(Op::SetBalance { netns: at(), mark: *mark, balance });
+            ops.push(Op::SetBalance { netns: clone_netns(), mark: *mark, balance });
         }
         for (backend, weight) in backends {
-            let current = before.and_then(|before| before.get(backend));
-            let drained = *weight == 0 && current.is_some();
-            if current != Some(weight) && !drained {
-                ops.push(Op::SetBackend { netns: at(), mark: *mark, backend: *backend, weight: *weight });
+            let current = old_backends.and_then(|old_backends| old_backends.get(backend));
+            let is_draining = *weight == 0 && current.is_some();
+            if current != Some(weight) && !is_draining {
+                ops.push(Op::SetBackend { netns: clone_netns(), mark: *mark, backend: *backend, weight: *weight });
             }
         }
-        if let Some(replaced) = before.filter(|before| !keeps_serving_backend(before, backends)) {
-            remove_or_drain_backends(netns, *mark, replaced, backends, ops);
+        if let Some(replaced_backends) =
+            old_backends.filter(|old_backends| !keeps_serving_backend(old_backends, backends))
+        {
+            remove_or_drain_backends(netns, *mark, replaced_backends, backends, ops);
         }
     }
 }
