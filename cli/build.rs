@@ -9,34 +9,37 @@ fn main() -> std::io::Result<()> {
     println!("cargo:rerun-if-env-changed=SKEP_COMMIT");
     let commit = std::env::var("SKEP_COMMIT").ok().or_else(checked_out_commit);
     println!("cargo:rustc-env=SKEP_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
-    let variable = |name| std::env::var(name).unwrap_or_default();
+    let env_var = |name| std::env::var(name).unwrap_or_default();
     // Folding identical functions saves 7 %. Only for this target does rustc link with lld; GNU ld has no such option.
-    if variable("TARGET").starts_with("x86_64") && variable("HOST").starts_with("x86_64") {
+    if env_var("TARGET").starts_with("x86_64") && env_var("HOST").starts_with("x86_64") {
         println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
     }
-    let is_static = variable("CARGO_CFG_TARGET_FEATURE").split(',').any(|feature| feature == "crt-static");
-    if variable("CARGO_CFG_TARGET_ENV") == "gnu" && !is_static {
-        link_statically(Path::new(&variable("OUT_DIR")))?;
+    let is_static = env_var("CARGO_CFG_TARGET_FEATURE").split(',').any(|feature| feature == "crt-static");
+    if env_var("CARGO_CFG_TARGET_ENV") == "gnu" && !is_static {
+        link_statically(Path::new(&env_var("OUT_DIR")))?;
     }
     Ok(())
 }
 
-/// `None` for a source archive, even if it was unpacked inside another repository.
+/// The commit that is checked out. `None` for a source archive, even if it was unpacked inside another repository.
 fn checked_out_commit() -> Option<String> {
     let rev_parse = |arguments: &[&str]| {
         let output = Command::new("git").args(["--git-dir=../.git", "rev-parse"]).args(arguments).output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     // The reflog grows whenever HEAD moves, but is optional. For a missing path, cargo would rebuild the binary every time.
-    let existing = |name| rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists());
-    for path in [existing("HEAD"), existing("logs/HEAD").or_else(|| existing("refs/heads"))].into_iter().flatten() {
+    let existing_git_path = |name| rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists());
+    for path in [existing_git_path("HEAD"), existing_git_path("logs/HEAD").or_else(|| existing_git_path("refs/heads"))]
+        .into_iter()
+        .flatten()
+    {
         println!("cargo:rerun-if-changed={path}");
     }
     rev_parse(&["--short=12", "HEAD"])
 }
 
-/// The binary is also the init of containers, whose images lack the host's libraries. A build script cannot turn `crt-static` on, so
-/// linker scripts stand in for the shared libraries that rustc names, and lead to their archives.
+/// Links the binary statically, because it is also the init of containers, whose images lack the host's libraries. A build script cannot
+/// enable `crt-static`, so linker scripts replace the shared libraries that rustc names and redirect the linker to the static archives.
 fn link_statically(directory: &Path) -> std::io::Result<()> {
     for library in ["c", "dl", "m", "pthread", "rt", "util", "gcc_s"] {
         let archive = if library == "gcc_s" { "gcc" } else { library };

@@ -23,7 +23,7 @@ pub(crate) struct Node {
 impl Node {
     /// Creates the context from the global flags.
     pub(crate) fn new(global: &Global, log_level: String) -> Result<Self> {
-        let absolute = |path: &PathBuf| {
+        let to_absolute = |path: &PathBuf| {
             std::path::absolute(path).with_context(|| format!("{} cannot be made an absolute path", path.display()))
         };
         let cgroup_parent = match global.cgroup_parent.starts_with('/') {
@@ -33,7 +33,7 @@ impl Node {
         if cgroup_parent.split('/').any(|part| part == "..") {
             bail!("invalid cgroup parent {cgroup_parent}: it must not lead out of the cgroup tree");
         }
-        let roots = Roots { root: absolute(&global.root)?, run_root: absolute(&global.run_root)?, cgroup_parent };
+        let roots = Roots { root: to_absolute(&global.root)?, run_root: to_absolute(&global.run_root)?, cgroup_parent };
         Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer_from_env()), log_level })
     }
 
@@ -78,9 +78,9 @@ pub(crate) fn current_binary() -> Result<PathBuf> {
 
 /// The number of sockets passed by socket activation; see sd_listen_fds(3).
 pub(crate) fn listen_fds_count() -> u32 {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
-    match number("LISTEN_PID") {
-        Some(pid) if pid == std::process::id() => number("LISTEN_FDS").unwrap_or(0),
+    let env_number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
+    match env_number("LISTEN_PID") {
+        Some(pid) if pid == std::process::id() => env_number("LISTEN_FDS").unwrap_or(0),
         _ => 0,
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn block_on_current_thread<T>(future: impl Future<Output = Result<T>>
 /// only pass messages, and are few because each is woken for every message.
 pub(crate) fn run_on_agent_runtime<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     const THREADS_MAX: usize = 4;
-    let threads = std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).clamp(1, THREADS_MAX));
+    let threads = std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() / 2).clamp(1, THREADS_MAX));
     run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
 }
 

@@ -49,11 +49,11 @@ pub(crate) fn current_docker_context() -> Option<String> {
 /// The engine address of a Docker context, if the context exists and has one.
 pub(crate) fn host_of_docker_context(name: &str) -> Option<String> {
     let contexts = context::registry_environment().docker_config_file()?.with_file_name("contexts").join("meta");
-    let described = fs::read_dir(contexts).ok()?.flatten().find_map(|entry| {
+    let context_meta = fs::read_dir(contexts).ok()?.flatten().find_map(|entry| {
         let text = fs::read(entry.path().join("meta.json")).ok()?;
         serde_json::from_slice::<Value>(&text).ok().filter(|context| context["Name"] == name)
     })?;
-    described.pointer("/Endpoints/docker/Host")?.as_str().map(str::to_owned)
+    context_meta.pointer("/Endpoints/docker/Host")?.as_str().map(str::to_owned)
 }
 
 /// Fills in the defaults for a command's unset flags.
@@ -78,9 +78,9 @@ fn apply_default_settings(command: &mut Command, settings: &Settings, default_pl
     if let Some(keys) = detach_keys_flag_mut(command)
         && keys.is_none()
     {
-        let read =
+        let parse_keys =
             |text| options::parse_detach_keys(text).map_err(|error| anyhow!("invalid detach keys ({text}): {error}"));
-        *keys = settings.detach_keys.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
+        *keys = settings.detach_keys.as_deref().filter(|text| !text.is_empty()).map(parse_keys).transpose()?;
     }
     if let Some(variables) = env_flags_mut(command) {
         settings.add_proxy_variables(variables);

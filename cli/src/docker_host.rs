@@ -28,14 +28,14 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
     if ignores_docker_host(command) {
         return Ok(());
     }
-    let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+    let env_var = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let session = context::registry_environment().runtime_directory;
     let directories = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
     let contexts = Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
-    let sockets = || {
+    let list_sockets = || {
         directories.clone().map(|directory| directory.join(SOCKET)).chain(read_registered_sockets(run_root)).collect()
     };
-    require_local_target(variable, &contexts, &sockets)
+    require_local_target(env_var, &contexts, &list_sockets)
 }
 
 /// Records a socket as this node's, so that a `DOCKER_HOST` pointing to it is accepted.
@@ -48,8 +48,8 @@ pub(crate) fn register_own_socket(socket: &Path, run_root: &Path) -> io::Result<
         return Ok(());
     }
     skep_common::files::make_directory(run_root).map_err(|error| error.source)?;
-    let mut list = fs::File::options().create(true).append(true).open(run_root.join(EXTRA_SOCKETS_FILE))?;
-    list.write_all(format!("{}\n", socket.display()).as_bytes())
+    let mut sockets_file = fs::File::options().create(true).append(true).open(run_root.join(EXTRA_SOCKETS_FILE))?;
+    sockets_file.write_all(format!("{}\n", socket.display()).as_bytes())
 }
 
 fn read_registered_sockets(run_root: &Path) -> Vec<PathBuf> {
@@ -87,14 +87,16 @@ struct Contexts<'a> {
     host_of: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// As in Docker, the host takes precedence over the context, and the environment over the file.
+/// Fails unless Docker's settings select this host. As in Docker, `DOCKER_HOST` takes precedence over the context, and the environment over
+/// the configuration file.
 fn require_local_target(
-    variable: impl Fn(&str) -> Option<String>,
+    env_var: impl Fn(&str) -> Option<String>,
     contexts: &Contexts<'_>,
     sockets: &dyn Fn() -> Vec<PathBuf>,
 ) -> Result<()> {
-    let set = |name: &str| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
-    if let Some(host) = set(HOST) {
+    let non_empty_var =
+        |name: &str| env_var(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+    if let Some(host) = non_empty_var(HOST) {
         if !is_local_socket(&host, &sockets()) {
             bail!(
                 "{HOST} is {host}, but skep manages only this host's own containers: unset {HOST} to use them, or \
@@ -103,11 +105,11 @@ fn require_local_target(
         }
         return Ok(());
     }
-    let in_file = || Some(("docker's currentContext", (contexts.current)()?));
-    let chosen = set(CONTEXT).map(|context| (CONTEXT, context)).or_else(in_file);
+    let context_from_file = || Some(("docker's currentContext", (contexts.current)()?));
+    let selected_context = non_empty_var(CONTEXT).map(|context| (CONTEXT, context)).or_else(context_from_file);
     let is_local = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
     if let Some((name, context)) =
-        chosen.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local(context))
+        selected_context.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local(context))
     {
         bail!(
             "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={DEFAULT_CONTEXT} to use \
@@ -121,11 +123,11 @@ fn require_local_target(
 fn is_local_socket(address: &str, sockets: &[PathBuf]) -> bool {
     let Some(path) = address.strip_prefix("unix://") else { return false };
     // `/var/run` is the same directory as `/run`.
-    let plain = |path: &Path| match path.strip_prefix("/var/run") {
-        Ok(rest) => Path::new("/run").join(rest),
+    let normalize_path = |path: &Path| match path.strip_prefix("/var/run") {
+        Ok(relative_path) => Path::new("/run").join(relative_path),
         Err(_) => path.to_owned(),
     };
-    sockets.iter().any(|socket| plain(socket) == plain(Path::new(path)))
+    sockets.iter().any(|socket| normalize_path(socket) == normalize_path(Path::new(path)))
 }
 
 #[cfg(test)]

@@ -36,8 +36,8 @@ pub(crate) fn to_run_command_failure(command: &str, error: &anyhow::Error) -> an
     }
     let cause = error.chain().find_map(as_runtime_error);
     let code = match cause {
-        // These concern another container whose network or volumes were requested: this one was not created or not
-        // started.
+        // These errors are about another container, whose network or volumes were requested. The container that the command targets was
+        // therefore not created or not started.
         Some(
             skep_runtime::Error::NoSuchContainer(_)
             | skep_runtime::Error::NotRunning(_)
@@ -78,10 +78,10 @@ pub(crate) fn engine_error_kind(error: &anyhow::Error) -> Option<skep_engine::Er
 }
 
 fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a skep_runtime::Error> {
-    let of_engine = cause
+    let engine_error = cause
         .downcast_ref::<skep_engine::Error>()
         .or_else(|| cause.downcast_ref::<Box<skep_engine::Error>>().map(|error| &**error));
-    match of_engine {
+    match engine_error {
         Some(skep_engine::Error::Runtime(inner)) => Some(inner),
         _ => cause.downcast_ref(),
     }
@@ -141,8 +141,8 @@ pub(crate) fn for_each_name_parallel(
         CONCURRENCY,
         |name| action(name),
         |result| {
-            if let Ok(before) = outcome {
-                outcome = print_outcome(result).map(|code| code.max(before));
+            if let Ok(previous_code) = outcome {
+                outcome = print_outcome(result).map(|code| code.max(previous_code));
             }
         },
     );

@@ -48,7 +48,7 @@ pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<Flu
     let mut errors = Vec::new();
     let filter = filter_from_environment().map_err(|error| errors.push(("log filter", format!("{error:#}"))));
     let filter = filter.unwrap_or_default().map_or_else(|| filter_for_level(level), Ok)?;
-    // Without the causes, which may quote the endpoint's credentials.
+    // Omit the error's causes, which may quote the endpoint's credentials.
     let traces = traces::exporter_from_environment().map_err(|error| errors.push((traces::FEATURE, error.to_string())));
     let log_file = Arc::new(OnceLock::new());
     let queue = Queue::spawn_writer_thread(Writer(AgentLog(log_file.clone())));
@@ -60,7 +60,7 @@ pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<Flu
                 std::thread::sleep(OPEN_RETRY_DELAY);
             }
         };
-        // Without the thread, the failure stays reported.
+        // If the retry thread cannot be spawned, the log file failure simply stays reported.
         std::thread::Builder::new().name("log file".to_owned()).spawn(retry).ok();
     }
     errors.into_iter().for_each(|(feature, error)| liveness().set_feature_error(feature, Some(error)));
@@ -68,8 +68,9 @@ pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<Flu
 }
 
 fn open_log_file(path: &Path, slot: &OnceLock<File>) -> bool {
-    let opened = open_without_waiting(path).map(|file| slot.get_or_init(|| file));
-    let error = opened.err().map(|error| format!("cannot open {}: {error}; the log goes to STDERR", path.display()));
+    let open_result = open_without_waiting(path).map(|file| slot.get_or_init(|| file));
+    let error =
+        open_result.err().map(|error| format!("cannot open {}: {error}; the log goes to STDERR", path.display()));
     liveness().set_feature_error("log file", error);
     slot.get().is_some()
 }

@@ -5,7 +5,7 @@
 //! Invariant: only the panic hook comes before [`skep_engine::dispatch_hidden_commands`], which turns this process into a helper
 //! while it is single-threaded; and commands that touch this machine only never start an async runtime.
 
-// First, so that all modules get its `eprintln!`, which removes control characters.
+// Declared first, so that all other modules get its `eprintln!`, which removes control characters.
 #[macro_use]
 mod format;
 

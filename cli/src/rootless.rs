@@ -77,7 +77,7 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
     Ok(())
 }
 
-/// Refuses an unusable data root, or the run directory of another one, before the command starts or calls an agent.
+/// Rejects an unusable data root, or a run directory that belongs to another data root, before the command starts or calls an agent.
 pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
     match (Requirement::for_command(command), command) {
         (Requirement::Nothing | Requirement::Place, _) => Ok(()),
@@ -90,15 +90,16 @@ pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
     }
 }
 
-/// The remedy for root stops the host's containers, and does nothing for another user's run directory.
+/// Rejects a run directory that belongs to another data root. Unprivileged users get a different hint, because the one for root stops the
+/// host's containers and does not fix a user's run directory.
 fn refuse_other_data_root(roots: &Roots) -> Result<()> {
     if geteuid().is_root() {
         return Ok(roots.check_run_root()?);
     }
-    let Some(owner) = roots.conflicting_root() else { return Ok(()) };
-    let (run_root, root, owner) = (roots.run_root.display(), roots.root.display(), owner.display());
+    let Some(owning_root) = roots.conflicting_root() else { return Ok(()) };
+    let (run_root, root, owning_root) = (roots.run_root.display(), roots.root.display(), owning_root.display());
     bail!(
-        "{run_root} belongs to the data root {owner}, and cannot be shared with {root}: use --root {owner}, or \
+        "{run_root} belongs to the data root {owning_root}, and cannot be shared with {root}: use --root {owning_root}, or \
          another --run-root (SKEP_RUN_ROOT)"
     )
 }
@@ -112,9 +113,9 @@ pub(crate) fn enter_rootless_namespaces(command: &Command, roots: &Roots) -> Res
         Requirement::Root => bail!("permission denied: swarm commands require root (try: sudo skep …)"),
         Requirement::Containers => {}
     }
-    let login = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
-    let entered = rootless::enter(roots, login.as_deref());
-    let (presence, warnings) = entered.map_err(|error| to_command_failure(command, error.into()))?;
+    let username = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
+    let enter_result = rootless::enter(roots, username.as_deref());
+    let (presence, warnings) = enter_result.map_err(|error| to_command_failure(command, error.into()))?;
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -134,7 +135,7 @@ fn to_command_failure(command: &Command, error: anyhow::Error) -> anyhow::Error 
 
 /// Whether another user owns a directory, as with a session's directory after `su`.
 fn is_owned_by_other_user(directory: &Path) -> bool {
-    std::fs::metadata(directory).is_ok_and(|found| found.uid() != getuid().as_raw())
+    std::fs::metadata(directory).is_ok_and(|metadata| metadata.uid() != getuid().as_raw())
 }
 
 /// Reads a directory from an environment variable, ignoring an empty or relative value (XDG Base Directory Specification).
@@ -152,8 +153,8 @@ fn user_data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBu
 fn fallback_runtime_directory() -> Result<PathBuf> {
     let uid = getuid().as_raw();
     let is_owned_by_user = |path: &Path| {
-        let found = std::fs::symlink_metadata(path);
-        found.is_ok_and(|found| found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0)
+        let metadata = std::fs::symlink_metadata(path);
+        metadata.is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0)
     };
     let run_dir = PathBuf::from(format!("/run/user/{uid}"));
     if is_owned_by_user(&run_dir) {

@@ -78,10 +78,10 @@ fn build_http_client() -> Result<Client> {
     let timeout = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
-    let builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
-    builder().build().or_else(|_| {
+    let new_builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
+    new_builder().build().or_else(|_| {
         let tls = skep_http::tls_client(&[], None, true).map_err(Error::msg)?;
-        Ok(builder().tls_backend_preconfigured(tls).build()?)
+        Ok(new_builder().tls_backend_preconfigured(tls).build()?)
     })
 }
 
@@ -99,7 +99,7 @@ fn agent_resource_attributes() -> Resource {
     }
 }
 
-/// Wraps the exporter to report a collector that takes no traces.
+/// Wraps the exporter to report when the collector does not accept traces.
 #[derive(Debug)]
 struct Exporter {
     exporter: opentelemetry_otlp::SpanExporter,

@@ -283,10 +283,10 @@ pub(crate) struct Exec {
 }
 
 fn parse_uid_gid(text: &str) -> Result<(u32, Option<u32>), String> {
-    let id = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a numeric user or group ID"));
+    let parse_id = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a numeric user or group ID"));
     match text.split_once(':') {
-        Some((uid, gid)) => Ok((id(uid)?, Some(id(gid)?))),
-        None => Ok((id(text)?, None)),
+        Some((uid, gid)) => Ok((parse_id(uid)?, Some(parse_id(gid)?))),
+        None => Ok((parse_id(text)?, None)),
     }
 }
 

@@ -69,12 +69,12 @@ fn parse_with_partial_tree(tree: Command, argv: &[OsString]) -> Option<(Cli, Arg
     let names: Vec<&str> = path.split(' ').skip(1).collect();
     names.first()?;
     let matches = build_subcommand_path(tree, &names).try_get_matches_from(argv).ok()?;
-    let mut inner = Some(&matches);
+    let mut subcommand_matches = Some(&matches);
     for name in names {
-        inner = inner?.subcommand_matches(name);
+        subcommand_matches = subcommand_matches?.subcommand_matches(name);
     }
-    let is_read = inner?.subcommand_name().is_none() && !is_rollback_with_other_flags(&matches);
-    Some((is_read.then(|| Cli::from_arg_matches(&matches).ok())??, matches))
+    let is_fully_parsed = subcommand_matches?.subcommand_name().is_none() && !is_rollback_with_other_flags(&matches);
+    Some((is_fully_parsed.then(|| Cli::from_arg_matches(&matches).ok())??, matches))
 }
 
 /// The root command, for callers that descend one argument at a time with [`build_subcommand`]. Its subcommands have only their
@@ -101,12 +101,12 @@ fn build_subcommand_path(command: Command, names: &[&str]) -> Command {
 /// Parses the command line of the OCI runtime, invoked as `name`.
 pub(crate) fn parse_oci(name: &'static str, argv: &[OsString]) -> Result<Oci, UsageOutput> {
     let command = oci_command(name);
-    let refused = |error: clap::Error| {
-        let refusal = error_to_usage_output(&command, argv, &error);
-        UsageOutput { code: refusal.code.min(1), ..refusal }
+    let to_usage_output = |error: clap::Error| {
+        let usage_output = error_to_usage_output(&command, argv, &error);
+        UsageOutput { code: usage_output.code.min(1), ..usage_output }
     };
-    let matches = command.clone().try_get_matches_from(argv).map_err(refused)?;
-    Oci::from_arg_matches(&matches).map_err(refused)
+    let matches = command.clone().try_get_matches_from(argv).map_err(to_usage_output)?;
+    Oci::from_arg_matches(&matches).map_err(to_usage_output)
 }
 
 /// The OCI runtime's command tree, with pflag's conventions.
@@ -188,15 +188,15 @@ fn render_usage_line(command: &mut Command) -> Option<String> {
 /// The subcommand that the arguments select, and its path (`skep service create`). Stops at an unknown flag.
 fn resolve_subcommand<'a>(tree: &'a Command, argv: &[OsString]) -> (&'a Command, String) {
     let (mut command, mut path) = (tree, tree.get_name().to_owned());
-    let mut rest = argv.iter().skip(1);
-    while let Some(arg) = rest.next() {
+    let mut remaining_args = argv.iter().skip(1);
+    while let Some(arg) = remaining_args.next() {
         let arg = arg.to_string_lossy();
         if arg.starts_with('-') {
             let mut flags = command.get_arguments().chain(tree.get_arguments());
             let Some(flag) = flags.find(|flag| matches_flag(flag, &arg)) else { break };
             let has_value = arg.contains('=') || !arg.starts_with("--") && arg.len() > 2;
             if !has_value && !flag.is_require_equals_set() && flag.get_action().takes_values() {
-                rest.next();
+                remaining_args.next();
             }
             continue;
         }
@@ -270,19 +270,20 @@ fn error_to_usage_output(tree: &Command, argv: &[OsString], error: &clap::Error)
 
 /// What the user may have meant by an unknown command or flag.
 fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
-    let typed = match error.kind() {
+    let user_input = match error.kind() {
         ErrorKind::InvalidSubcommand => error_context_text(error, ContextKind::InvalidSubcommand),
         ErrorKind::UnknownArgument => error_context_text(error, ContextKind::InvalidArg),
         _ => return None,
     };
-    if let Some(name) = typed.strip_prefix("--").and_then(|name| name.split('=').next()) {
-        let global = tree.get_arguments().filter(|flag| flag.is_global_set());
-        let flags = command.get_arguments().chain(global).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
+    if let Some(name) = user_input.strip_prefix("--").and_then(|name| name.split('=').next()) {
+        let global_flags = tree.get_arguments().filter(|flag| flag.is_global_set());
+        let flags =
+            command.get_arguments().chain(global_flags).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
         let flag =
             closest_match(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
         return Some(format!("Did you mean --{flag}?"));
     }
-    let remedy = match (path, typed.as_str()) {
+    let remedy = match (path, user_input.as_str()) {
         ("skep service", "restart") => "To restart a service, run `skep service update --force NAME`.",
         ("skep service", "stop") => "To stop a service, run `skep service scale NAME=0`.",
         ("skep service", "start") => "To start a service, run `skep service scale NAME=1`.",
@@ -290,7 +291,7 @@ fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &cla
         _ => {
             let commands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
             let names = commands.flat_map(|sub| sub.get_all_aliases().chain([sub.get_name()]));
-            return closest_match(&typed, names).map(|name| format!("Did you mean `{path} {name}`?"));
+            return closest_match(&user_input, names).map(|name| format!("Did you mean `{path} {name}`?"));
         }
     };
     Some(remedy.to_owned())
@@ -306,8 +307,8 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
         }
         ErrorKind::UnknownArgument if invalid_arg.starts_with('-') => {
             let letter: String = invalid_arg.chars().skip(1).take(1).collect();
-            let unknown = || format!("unknown shorthand flag: '{letter}' in {invalid_arg}");
-            (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown), 125)
+            let unknown_flag_message = || format!("unknown shorthand flag: '{letter}' in {invalid_arg}");
+            (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown_flag_message), 125)
         }
         ErrorKind::InvalidSubcommand => {
             (format!("skep: unknown command: {path} {}", error_context_text(error, ContextKind::InvalidSubcommand)), 1)
@@ -342,7 +343,7 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
         ErrorKind::ArgumentConflict if !invalid_arg.is_empty() && error.get(ContextKind::PriorArg).is_some() => {
             let other = error_context_text(error, ContextKind::PriorArg);
             let [first, second] =
-                [invalid_arg, other].map(|it| extract_flag_name(it.trim_matches(['[', ']', '<', '>'])));
+                [invalid_arg, other].map(|arg_text| extract_flag_name(arg_text.trim_matches(['[', ']', '<', '>'])));
             (format!("skep: {first} cannot be combined with {second}"), 1)
         }
         _ => (format!("skep: {}", argument_count_message(command, path)), 1),
@@ -392,7 +393,7 @@ fn flag_display_name(command: &Command, invalid_arg: &str) -> String {
 
 /// `'skep run' requires at least 1 argument`.
 fn argument_count_message(command: &Command, path: &str) -> String {
-    let count = |minimum: usize| match minimum {
+    let format_count = |minimum: usize| match minimum {
         1 => "1 argument".to_owned(),
         minimum => format!("{minimum} arguments"),
     };
@@ -402,15 +403,15 @@ fn argument_count_message(command: &Command, path: &str) -> String {
         .filter(|positional| positional.is_required_set())
         .map(|positional| positional.get_num_args().map_or(1, |range| range.min_values().max(1)))
         .sum();
-    let open = positionals.iter().any(|positional| matches!(positional.get_action(), ArgAction::Append));
+    let is_variadic = positionals.iter().any(|positional| matches!(positional.get_action(), ArgAction::Append));
     match (positionals.len(), minimum) {
         (0, _) => format!("'{path}' accepts no arguments"),
-        (_, minimum) if open => format!("'{path}' requires at least {}", count(minimum)),
-        (all, minimum) if all > minimum => {
-            let at = if minimum == 0 { "at most" } else { "at least" };
-            format!("'{path}' requires {at} {}", count(minimum.max(1)))
+        (_, minimum) if is_variadic => format!("'{path}' requires at least {}", format_count(minimum)),
+        (maximum, minimum) if maximum > minimum => {
+            let qualifier = if minimum == 0 { "at most" } else { "at least" };
+            format!("'{path}' requires {qualifier} {}", format_count(minimum.max(1)))
         }
-        (_, minimum) => format!("'{path}' requires {}", count(minimum)),
+        (_, minimum) => format!("'{path}' requires {}", format_count(minimum)),
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     }
     skep_net::raise_open_file_limit();
     spawn_memory_trimmer(TRIM_INTERVAL);
-    // An agent started by a command has only inherited `NOTIFY_SOCKET`.
+    // An agent started by a skep command, not by systemd, has merely inherited `NOTIFY_SOCKET` and must not use it.
     let notify_socket = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
     let systemd = notify_socket
         .as_deref()
@@ -58,24 +58,24 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode require --api");
     }
-    let notified = systemd.clone();
-    let serving = AgentOptions {
+    let ready_notifier = systemd.clone();
+    let agent_options = AgentOptions {
         registries: Box::new(|| PullOptions::for_environment(&context::registry_environment())),
         time_scale: time_scale_from_env(),
         advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         exit_when_idle: args.exit_when_idle,
-        // The API would exit with the agent. And until systemd restarted the agent, `swarm join` would start one of its
-        // own.
+        // Keep running with `--api`, because the API would exit with the agent. Do the same under systemd, because `swarm join` would start
+        // another agent before systemd restarted this one.
         stays: args.api || notify_socket.is_some(),
         metrics: args.metrics.clone(),
         started: Box::new(move || {
-            if let Some(systemd) = notified {
+            if let Some(systemd) = ready_notifier {
                 systemd.notify_ready(watchdog_timeout);
             }
         }),
     };
     let exit = context::run_on_agent_runtime(async {
-        Ok(node.engine().serve_swarm_with_image_gc(serving, binary.clone(), image_gc).await?)
+        Ok(node.engine().serve_swarm_with_image_gc(agent_options, binary.clone(), image_gc).await?)
     })?;
     if let Some(systemd) = systemd {
         systemd.stop_watchdog();
@@ -84,7 +84,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     let binary = skep_engine::release::installed_binary(&binary);
     match exit {
         AgentExit::Stopped => Ok(0),
-        // The process id stays, so this works with and without a service manager.
+        // `exec` keeps the process ID, so this works with and without a service manager.
         AgentExit::Restart => Err(Command::new(&binary).args(std::env::args_os().skip(1)).exec())
             .with_context(|| format!("cannot execute the upgraded binary {}", binary.display())),
     }
@@ -106,9 +106,9 @@ fn optional<T>(feature: &'static str, result: Result<T>) -> Option<T> {
 
 /// Returns the timeout for systemd, or `None` if it must not restart the agent.
 fn start_watchdog(node: &Node, args: &Agent, systemd: Option<Arc<Systemd>>) -> Option<Duration> {
-    let default = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
+    let default_timeout = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
     let setting = args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));
-    let timeout = setting.filter(|timeout| !timeout.is_zero()).unwrap_or(default).max(WATCHDOG_TIMEOUT_MIN);
+    let timeout = setting.filter(|timeout| !timeout.is_zero()).unwrap_or(default_timeout).max(WATCHDOG_TIMEOUT_MIN);
     let feed = move || systemd.iter().for_each(|systemd| systemd.feed_watchdog());
     optional("watchdog", node.engine().start_agent_watchdog(timeout, feed).context("cannot start its thread"))?;
     (setting != Some(Duration::ZERO)).then_some(timeout)

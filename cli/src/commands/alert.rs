@@ -50,15 +50,15 @@ async fn create_target(swarm: &Swarm, Create { format, heartbeat, url_secret, na
 }
 
 async fn create_silence(swarm: &Swarm, args: Silence) -> Result<()> {
-    let single = |flag: &str, mut values: Vec<String>| {
+    let single_value = |flag: &str, mut values: Vec<String>| {
         ensure!(values.len() <= 1, "a silence takes one --{flag}: create a silence for each");
         Ok(values.pop())
     };
     let request = CreateAlertSilenceRequest {
-        kind: single("kind", args.kind)?,
-        node: single("node", args.node)?,
-        stack: single("stack", args.stack)?,
-        service: single("service", args.service)?,
+        kind: single_value("kind", args.kind)?,
+        node: single_value("node", args.node)?,
+        stack: single_value("stack", args.stack)?,
+        service: single_value("service", args.service)?,
         all: args.all,
         duration_ns: args.duration,
         comment: args.comment.unwrap_or_default(),
@@ -136,6 +136,6 @@ async fn list_kinds(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
 }
 
 fn print_list(columns: &[Column], rows: Vec<Value>, flags: &ListFlags) -> Result<()> {
-    let quiet = columns.first().filter(|_| flags.quiet).map(|(_, field)| *field);
-    List { columns, extra_columns: &[], rows }.print(flags.format.as_deref(), quiet)
+    let quiet_field = columns.first().filter(|_| flags.quiet).map(|(_, field)| *field);
+    List { columns, extra_columns: &[], rows }.print(flags.format.as_deref(), quiet_field)
 }

@@ -18,7 +18,7 @@ pub(super) fn prune_volumes(node: &Node, request: &PruneVolumes, force: bool) ->
     prune(node, PruneSelection { volumes: Some(request.filters.clone()), ..PruneSelection::default() }, warning, force)
 }
 
-/// Prunes on every node after one confirmation. `warning` is that of the command on one host.
+/// Prunes on every node after one confirmation. `warning` is the text that the single-host command shows.
 pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force: bool) -> Result<i32> {
     let selection = selection.normalize()?;
     if !force && !prompt_confirmation(&extend_warning(warning, &selection))? {
@@ -59,7 +59,7 @@ fn extend_warning(warning: &str, selection: &PruneSelection) -> String {
 /// Values with the host names of their nodes.
 pub(super) type ByNode<T> = Vec<(String, T)>;
 
-/// Separates the answers from the error messages.
+/// Separates the nodes' successful responses from their error messages.
 pub(super) fn split_results<T>(results: Vec<NodeResult<T>>) -> (ByNode<T>, ByNode<String>) {
     let (mut responses, mut errors) = (Vec::new(), Vec::new());
     for NodeResult { hostname, result, .. } in results {

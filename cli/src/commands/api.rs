@@ -39,33 +39,33 @@ pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     if let Some(agent) = args.agent {
         exit_with_parent(agent)?;
     }
-    let open = match args.listen_stdin {
+    let inherited_fds = match args.listen_stdin {
         true => vec![take_stdin_socket().context("cannot take over the socket on the standard input")?],
         false => {
             inherited_sockets(context::listen_fds_count()).context("cannot take over the sockets of $LISTEN_FDS")?
         }
     };
-    let terms = ServeOptions {
+    let serve_options = ServeOptions {
         group: resolve_socket_gid(args.group.as_deref())?,
         mode: args.mode,
         tcp: tcp_client_policy(args)?,
         idle: args
             .idle
             .and_then(positive_duration)
-            .or((!open.is_empty() && args.listen.is_empty()).then_some(IDLE_TIMEOUT)),
+            .or((!inherited_fds.is_empty() && args.listen.is_empty()).then_some(IDLE_TIMEOUT)),
     };
-    let mut listening: Vec<Listening> = open.into_iter().map(Listening::Open).collect();
-    listening.extend(args.listen.iter().map(|address| match address {
+    let mut listeners: Vec<Listening> = inherited_fds.into_iter().map(Listening::Open).collect();
+    listeners.extend(args.listen.iter().map(|address| match address {
         Address::Unix(path) => Listening::Unix(path.clone()),
         Address::Tcp(address) => Listening::Tcp(*address),
     }));
-    if listening.is_empty() {
-        listening.push(Listening::Unix(node.engine().roots().run_root.join("docker.sock")));
+    if listeners.is_empty() {
+        listeners.push(Listening::Unix(node.engine().roots().run_root.join("docker.sock")));
     }
     if !args.listen_stdin {
-        mark_own_sockets(node, &listening);
+        mark_own_sockets(node, &listeners);
     }
-    let served = skep_api::Node {
+    let api_node = skep_api::Node {
         engine: node.engine().clone(),
         program: swarm::agent_launch_settings(node)?,
         environment: context::registry_environment(),
@@ -75,7 +75,7 @@ pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     agent::spawn_memory_trimmer(TRIM_INTERVAL);
     context::block_on(async {
         let stop = shutdown_signal()?;
-        Ok(skep_api::serve(served, listening, &terms, stop).await?)
+        Ok(skep_api::serve(api_node, listeners, &serve_options, stop).await?)
     })?;
     Ok(0)
 }
@@ -109,12 +109,12 @@ fn mark_own_sockets(node: &Node, listening: &[Listening]) {
 /// # Errors
 /// The signal handlers cannot be installed.
 pub(super) fn shutdown_signal() -> Result<impl Future<Output = ()>> {
-    let (mut ended, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (mut sigterm, mut sigint) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
         // Cancel safe: both branches only wait for a signal.
         tokio::select! {
-            _ = ended.recv() => {}
-            _ = interrupted.recv() => {}
+            _ = sigterm.recv() => {}
+            _ = sigint.recv() => {}
         }
     })
 }
@@ -157,8 +157,8 @@ pub(super) fn resolve_socket_gid(requested: Option<&str>) -> Result<Option<u32>>
 
 /// Looks up a group's GID in the contents of group(5).
 fn find_gid(groups: &str, name: &str) -> Option<u32> {
-    let rest = groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    rest.split(':').nth(1)?.parse().ok()
+    let fields = groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    fields.split(':').nth(1)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ pub(super) fn repository_files(args: &Repository) -> Option<RepositoryFiles> {
     })
 }
 
-/// The repository of `--url`; `None` with a target.
+/// The repository given by `--url`; `None` if a backup target is used instead.
 pub(super) fn local_repository(
     target: Option<&str>,
     repository: &Repository,
@@ -110,9 +110,10 @@ fn put_target(node: &Node, args: &TargetSettings, replace: bool) -> Result<i32> 
         let swarm = node.engine().swarm().await?;
         let mut stored = BackupTarget::default();
         if replace {
-            let found = swarm.list_backup_targets().await?.into_iter().find(|target| target.name == args.name);
-            stored =
-                found.with_context(|| format!("backup target {} not found: see `skep backup target ls`", args.name))?;
+            let existing_target =
+                swarm.list_backup_targets().await?.into_iter().find(|target| target.name == args.name);
+            stored = existing_target
+                .with_context(|| format!("backup target {} not found: see `skep backup target ls`", args.name))?;
         }
         let target = merge_target(args, stored)?;
         let saves_state = target.swarm_snapshots.is_some();
@@ -128,7 +129,7 @@ fn put_target(node: &Node, args: &TargetSettings, replace: bool) -> Result<i32> 
 
 fn list_targets(node: &Node, args: &Output) -> Result<i32> {
     let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) })?;
-    let row = |target: BackupTarget| {
+    let to_row = |target: BackupTarget| {
         json!({
             "Name": target.name,
             "URL": target.url,
@@ -140,7 +141,7 @@ fn list_targets(node: &Node, args: &Output) -> Result<i32> {
     let list = List {
         columns: &[("NAME", "Name"), ("URL", "URL"), ("SWARM SCHEDULE", "SwarmSchedule")],
         extra_columns: &[("PASSWORD", "Password"), ("CREDENTIALS", "Credentials")],
-        rows: targets.into_iter().map(row).collect(),
+        rows: targets.into_iter().map(to_row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("Name"))?;
     Ok(0)

@@ -40,8 +40,8 @@ pub(super) fn run_secret_command(node: &Node, command: Command<Secret>) -> Resul
 /// Runs a `config` subcommand.
 pub(super) fn run_config_command(node: &Node, command: Command<Config>) -> Result<i32> {
     run_secret_or_config_command(node, BlobKind::Config, command, |args| {
-        let failed = || format!("error reading content from {}", human::quote_like_go(&args.file));
-        let data = Some(read_payload(BlobKind::Config, &args.file).with_context(failed)?);
+        let read_error_message = || format!("error reading content from {}", human::quote_like_go(&args.file));
+        let data = Some(read_payload(BlobKind::Config, &args.file).with_context(read_error_message)?);
         Ok(BlobSpec { data, ..build_blob_spec(args.name, &args.label, args.template_driver) })
     })
 }
@@ -128,16 +128,16 @@ fn print_version_history(node: &Node, kind: BlobKind, name: &str, format: Option
         Ok(node.engine().swarm().await?.list_content_versions(kind, name).await?)
     })?;
     let now = jiff::Timestamp::now();
-    let row = |used: &UsedVersion| {
+    let to_row = |version_usage: &UsedVersion| {
         json!({
-            "Version": used.version.number.to_string(),
-            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|created| human::format_time_ago(created, now)).unwrap_or_default(),
-            "Current": if used.is_in_force { "*" } else { "" },
-            "Services": used.services.join(","),
+            "Version": version_usage.version.number.to_string(),
+            "CreatedAt": docker::parse_json_time(&version_usage.version.created_at).map(|created| human::format_time_ago(created, now)).unwrap_or_default(),
+            "Current": if version_usage.is_in_force { "*" } else { "" },
+            "Services": version_usage.services.join(","),
         })
     };
     let columns = [("VERSION", "Version"), ("CREATED", "CreatedAt"), ("CURRENT", "Current"), ("SERVICES", "Services")];
-    let list = List { columns: &columns, extra_columns: &[], rows: versions.iter().map(row).collect() };
+    let list = List { columns: &columns, extra_columns: &[], rows: versions.iter().map(to_row).collect() };
     list.print(format, quiet.then_some("Version"))?;
     Ok(0)
 }
@@ -169,7 +169,7 @@ fn inspect_secrets_or_configs(
 
 /// Formats a secret or config for `inspect --pretty`.
 fn format_pretty(kind: BlobKind, object: &Blob) -> String {
-    let time = |text: &str| docker::parse_json_time(text).map(human::format_local_time).unwrap_or_default();
+    let format_time = |text: &str| docker::parse_json_time(text).map(human::format_local_time).unwrap_or_default();
     let labels = object.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
         "" => format!("\n - {key}"),
         value => format!("\n - {key}={value}"),
@@ -177,7 +177,7 @@ fn format_pretty(kind: BlobKind, object: &Blob) -> String {
     let labels: String = labels.collect();
     let labels = if labels.is_empty() { labels } else { format!("\nLabels:{labels}") };
     let (id, name) = (&object.id, object.name());
-    let (created, updated) = (time(&object.created_at), time(&object.updated_at));
+    let (created, updated) = (format_time(&object.created_at), format_time(&object.updated_at));
     match kind {
         BlobKind::Secret | BlobKind::Login => format!(
             "ID:              {id}\nName:              {name}{labels}\nDriver:            \n\
@@ -213,17 +213,17 @@ fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Res
 
 fn build_table_row(kind: BlobKind, object: &Blob) -> Value {
     let now = jiff::Timestamp::now();
-    let ago = |text: &str| {
+    let format_age = |text: &str| {
         docker::parse_json_time(text).map(|timestamp| human::format_time_ago(timestamp, now)).unwrap_or_default()
     };
     let labels = object.spec.labels.clone().unwrap_or_default();
-    let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let label_pairs: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut row = json!({
         "ID": object.id,
         "Name": object.name(),
-        "CreatedAt": ago(&object.created_at),
-        "UpdatedAt": ago(&object.updated_at),
-        "Labels": listed.join(","),
+        "CreatedAt": format_age(&object.created_at),
+        "UpdatedAt": format_age(&object.updated_at),
+        "Labels": label_pairs.join(","),
         "Label": labels,
     });
     if kind == BlobKind::Secret {

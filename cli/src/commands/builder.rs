@@ -18,8 +18,8 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 }
 
 fn prune_build_cache(node: &Node, args: &Prune) -> Result<i32> {
-    let going = if args.all { "all build cache" } else { "all dangling build cache" };
-    if !args.force && !prompt_confirmation(&format!("WARNING! This will remove {going}."))? {
+    let prune_scope = if args.all { "all build cache" } else { "all dangling build cache" };
+    if !args.force && !prompt_confirmation(&format!("WARNING! This will remove {prune_scope}."))? {
         return Ok(0);
     }
     print_reclaimed_space(node.engine().prune_builds(&filter::to_filters(&args.filter))?)?;

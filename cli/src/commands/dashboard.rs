@@ -41,7 +41,7 @@ pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
             Some(Address::Unix(path)) => listen_unix(path.clone(), args)?,
             None => listen_unix(node.engine().roots().run_root.join("dashboard.sock"), args)?,
         };
-        let terms = ServeOptions {
+        let serve_options = ServeOptions {
             group: api::resolve_socket_gid(args.group.as_deref())?,
             mode: 0o660,
             tcp: listener.tcp,
@@ -52,9 +52,9 @@ pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
             may_change: args.allow_changes,
             token: listener.token,
         };
-        let stop = api::shutdown_signal()?;
+        let shutdown = api::shutdown_signal()?;
         output::print(&listener.instructions)?;
-        Ok(skep_dashboard::serve(dashboard, listener.listening, &terms, stop).await?)
+        Ok(skep_dashboard::serve(dashboard, listener.listening, &serve_options, shutdown).await?)
     })?;
     Ok(0)
 }
@@ -80,17 +80,17 @@ fn listen_tcp(address: SocketAddr, node_address: &str, args: &Dashboard) -> Resu
         bail!("--group is for a unix socket: over TCP, the token controls access");
     }
     let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on tcp://{address}"))?;
-    let reached =
+    let url_address =
         reachable_address(listener.local_addr().context("cannot get the listening socket's address")?, node_address);
     let server_cert = match (&args.tlscert, &args.tlskey) {
         (Some(certificate), Some(key)) => Some(Certificate::read(certificate, key)?),
         (None, None) if address.ip().is_loopback() => None,
-        (None, None) => Some(Certificate::self_signed(vec![hostname(), reached.ip().to_string()])?),
+        (None, None) => Some(Certificate::self_signed(vec![hostname(), url_address.ip().to_string()])?),
         _ => bail!("--tlscert and --tlskey must be used together"),
     };
     let token = Token::random();
     let scheme = if server_cert.is_some() { "https" } else { "http" };
-    let mut instructions = format!("The dashboard is at\n\n    {scheme}://{reached}/?token={}\n\n", token.as_str());
+    let mut instructions = format!("The dashboard is at\n\n    {scheme}://{url_address}/?token={}\n\n", token.as_str());
     if let Some(fingerprint) = server_cert.as_ref().and_then(|server_cert| server_cert.fingerprint.as_ref()) {
         instructions += &format!(
             "The certificate is self-signed, so your browser will show a warning (use --tlscert and --tlskey to \
@@ -102,10 +102,10 @@ fn listen_tcp(address: SocketAddr, node_address: &str, args: &Dashboard) -> Resu
 }
 
 /// The address to print for a listener: for a wildcard address, the node's swarm address.
-fn reachable_address(listening: SocketAddr, node_address: &str) -> SocketAddr {
-    let ip = listening.ip();
-    let reached = if ip.is_unspecified() { node_address.parse().unwrap_or(ip) } else { ip };
-    SocketAddr::new(reached, listening.port())
+fn reachable_address(listen_address: SocketAddr, node_address: &str) -> SocketAddr {
+    let ip = listen_address.ip();
+    let reachable_ip = if ip.is_unspecified() { node_address.parse().unwrap_or(ip) } else { ip };
+    SocketAddr::new(reachable_ip, listen_address.port())
 }
 
 #[cfg(test)]

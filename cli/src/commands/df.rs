@@ -44,7 +44,7 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
     match (verbose, format) {
         (false, _) => {
             let mut totals: Vec<_> = nodes.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
-            // A script that adds up the rows would count everything twice.
+            // Omit the totals with `--format`, or a script that adds up the rows would count everything twice.
             if format.is_none() {
                 let sums = std::array::from_fn(|kind| nodes.iter().map(|(_, usage)| usage.totals[kind]).sum());
                 totals.push(("(total)", sums));
@@ -75,9 +75,9 @@ fn with_node(mut row: Value, hostname: &str) -> Value {
 
 /// One line of the summary.
 fn summary_row(kind: Kind, Totals { active, total, reclaimable, size }: Totals) -> Value {
-    let mut free = human::size(reclaimable as f64, 4);
+    let mut reclaimable_text = human::size(reclaimable as f64, 4);
     if size > 0 {
-        free.push_str(&format!(" ({}%)", reclaimable.saturating_mul(100) / size));
+        reclaimable_text.push_str(&format!(" ({}%)", reclaimable.saturating_mul(100) / size));
     }
     json!({
         "Type": match kind {
@@ -89,7 +89,7 @@ fn summary_row(kind: Kind, Totals { active, total, reclaimable, size }: Totals) 
         "TotalCount": total.to_string(),
         "Active": active.to_string(),
         "Size": human::size(size as f64, 4),
-        "Reclaimable": free,
+        "Reclaimable": reclaimable_text,
     })
 }
 

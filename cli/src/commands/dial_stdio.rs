@@ -21,7 +21,7 @@ pub(super) fn relay_stdio_to_api(node: &Node) -> Result<i32> {
     let socket = connect_or_start_api(node)?;
     let (input, sender) = (File::from(io::stdin().as_fd().try_clone_to_owned()?), socket.try_clone()?);
     let send = move || {
-        // The response shows why the API has stopped reading.
+        // Ignore errors here. If the API has stopped reading, its response gives the reason.
         copy_without_splice(&input, &sender).ok();
         sender.shutdown(Shutdown::Write).ok();
     };
@@ -49,28 +49,31 @@ fn copy_without_splice(mut from: impl Read, mut to: impl Write) -> io::Result<()
 /// client have to reach the same process, which keeps its exec sessions.
 fn connect_or_start_api(node: &Node) -> Result<UnixStream> {
     let run_root = &node.engine().roots().run_root;
-    let (public, private) = (run_root.join("docker.sock"), run_root.join(DIAL_STDIO_SOCKET));
-    match UnixStream::connect(&public) {
+    let (public_socket, private_socket) = (run_root.join("docker.sock"), run_root.join(DIAL_STDIO_SOCKET));
+    match UnixStream::connect(&public_socket) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            bail!("permission denied for {}: log in as root, or as a member of the group docker", public.display())
+            bail!(
+                "permission denied for {}: log in as root, or as a member of the group docker",
+                public_socket.display()
+            )
         }
         Err(_) => {}
         Ok(socket) => return Ok(socket),
     }
-    if let Ok(socket) = UnixStream::connect(&private) {
+    if let Ok(socket) = UnixStream::connect(&private_socket) {
         return Ok(socket);
     }
     node.engine().require_root()?;
     let mut api = Command::new(context::current_binary()?);
     api.args(node.child_process_flags())
         .args(["api", "--idle=1m", "--mode=0600"])
-        .arg(format!("--listen=unix://{}", private.display()));
+        .arg(format!("--listen=unix://{}", private_socket.display()));
     api.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/").process_group(0);
-    // If two commands start one each, the second exits.
+    // If two commands each start an API process, the second process exits.
     drop(api.spawn().context("cannot start `skep api`")?);
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        match UnixStream::connect(&private) {
+        match UnixStream::connect(&private_socket) {
             Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(10)),
             result => return result.context("the Engine API did not start: run `skep api` to see why"),
         }

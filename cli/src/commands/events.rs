@@ -24,17 +24,19 @@ use crate::parse::filter;
 
 /// Implements `skep events`.
 pub(super) fn stream_events(node: &Node, args: &Events) -> Result<i32> {
-    let (form, request) = read(&args.flags)?;
+    let (event_format, request) = read(&args.flags)?;
     if args.swarm {
         return context::block_on(async {
-            form.print_event_stream(node.engine().swarm().await?.all_events(request).await?).await
+            event_format.print_event_stream(node.engine().swarm().await?.all_events(request).await?).await
         });
     }
     if node.engine().is_in_swarm() {
-        return context::block_on(async { form.print_event_stream(node.engine().events(request).await?).await });
+        return context::block_on(async {
+            event_format.print_event_stream(node.engine().events(request).await?).await
+        });
     }
     for event in node.engine().begin_events(request)? {
-        if !form.print_event(&event?)? {
+        if !event_format.print_event(&event?)? {
             break;
         }
     }
@@ -43,27 +45,29 @@ pub(super) fn stream_events(node: &Node, args: &Events) -> Result<i32> {
 
 /// Implements `skep service events`.
 pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> {
-    let (form, request) = read(&args.flags)?;
+    let (event_format, request) = read(&args.flags)?;
     context::block_on(async {
-        form.print_event_stream(node.engine().swarm().await?.service_events(&args.services, request).await?).await
+        event_format
+            .print_event_stream(node.engine().swarm().await?.service_events(&args.services, request).await?)
+            .await
     })
 }
 
 /// Implements `skep node events`.
 pub(super) fn run_node_events(node: &Node, args: &OfNodes) -> Result<i32> {
-    let (form, request) = read(&args.flags)?;
+    let (event_format, request) = read(&args.flags)?;
     context::block_on(async {
-        form.print_event_stream(node.engine().swarm().await?.node_events(&args.nodes, request).await?).await
+        event_format.print_event_stream(node.engine().swarm().await?.node_events(&args.nodes, request).await?).await
     })
 }
 
 fn read(flags: &EventFlags) -> Result<(EventFormat, ReadEvents)> {
     let now = Timestamp::now();
-    let at =
+    let parse_time =
         |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(|text| parse_time_arg(text, now));
     let request = ReadEvents {
-        since: at(&flags.since).transpose()?,
-        until: at(&flags.until).transpose()?,
+        since: parse_time(&flags.since).transpose()?,
+        until: parse_time(&flags.until).transpose()?,
         filters: filter::to_filters(&flags.filter),
     };
     Ok((EventFormat::read(flags.format.as_deref())?, request))
@@ -85,7 +89,7 @@ impl EventFormat {
     /// # Errors
     /// An invalid template, with exit code 64 as in Docker.
     fn read(format: Option<&str>) -> Result<Self> {
-        let refused = |reason: String| {
+        let template_error = |reason: String| {
             let reason = reason.trim_start_matches("template parsing error: ");
             anyhow::Error::from(Failure { message: format!("Error parsing format: {reason}"), code: 64 })
         };
@@ -93,8 +97,8 @@ impl EventFormat {
             None => Ok(Self::Line),
             Some("json" | "{{json .}}") => Ok(Self::Json),
             Some(text) => {
-                let template = template::compile(text, Data::Object).map_err(refused)?;
-                template.render(&event_template_fields(&Message::default())).map_err(refused)?;
+                let template = template::compile(text, Data::Object).map_err(template_error)?;
+                template.render(&event_template_fields(&Message::default())).map_err(template_error)?;
                 Ok(Self::Template(template))
             }
         }
@@ -124,7 +128,7 @@ impl EventFormat {
         let mut out = std::io::stdout().lock();
         match out.write_all(format!("{text}\n").as_bytes()).and_then(|()| out.flush()) {
             Err(failure) if failure.kind() == ErrorKind::BrokenPipe => Ok(false),
-            written => Ok(written.map(|()| true)?),
+            write_result => Ok(write_result.map(|()| true)?),
         }
     }
 }

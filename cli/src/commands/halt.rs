@@ -13,7 +13,7 @@ use crate::install::{environment, systemd};
 pub(super) fn halt_host(node: &Node, args: &Halt) -> Result<i32> {
     let (roots, configured) = (node.engine().roots(), environment::configured_roots()?);
     let engine = match roots.conflicting_root() {
-        // skep.env was edited after the containers had started.
+        // skep.env was edited after the containers had started, so use the data root that they were started with.
         Some(root) if roots.root == configured.root => Engine::new(Roots { root, ..roots.clone() }),
         _ => node.engine().clone(),
     };
@@ -38,7 +38,7 @@ fn release_data_root(engine: &Engine, has_units: bool) -> Result<()> {
         systemd::stop_units_until_installed(state)?;
     }
     engine.shut_down()?;
-    let next = if has_units { " Run `skep system install` to start skep again." } else { "" };
-    output::print_line(format!("{} is no longer in use.{next}", engine.roots().root.display()))?;
+    let restart_hint = if has_units { " Run `skep system install` to start skep again." } else { "" };
+    output::print_line(format!("{} is no longer in use.{restart_hint}", engine.roots().root.display()))?;
     Ok(())
 }

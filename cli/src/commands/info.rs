@@ -54,11 +54,11 @@ pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
         None if engine.is_in_swarm() => context::block_on(async { Ok(engine.info().await?) })?,
         None => engine.machine_info()?,
     };
-    let facts = info_json(&info)?;
+    let document = info_json(&info)?;
     match format {
-        Some(format) => output::print_single_object(facts, format)?,
+        Some(format) => output::print_single_object(document, format)?,
         None => {
-            output::print(&format_info(&facts))?;
+            output::print(&format_info(&document))?;
             for warning in info.warnings.iter().flatten() {
                 eprintln!("WARNING: {warning}");
             }
@@ -68,27 +68,27 @@ pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
 }
 
 fn info_json(info: &docker::Info) -> Result<Value> {
-    let mut facts = order_fields(serde_json::to_value(info)?, &FIELD_ORDER);
-    if let Some(swarm) = facts.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
+    let mut document = order_fields(serde_json::to_value(info)?, &FIELD_ORDER);
+    if let Some(swarm) = document.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
         *swarm = order_fields(swarm.take(), &ORDER_WITHOUT_SWARM);
     }
-    Ok(facts)
+    Ok(document)
 }
 
 /// Orders the listed fields first, then the others.
 fn order_fields(object: Value, order: &[&str]) -> Value {
     let Value::Object(mut fields) = object else { return object };
-    let first: Vec<_> = order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();
-    Value::Object(first.into_iter().chain(fields).collect())
+    let leading_fields: Vec<_> = order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();
+    Value::Object(leading_fields.into_iter().chain(fields).collect())
 }
 
-fn format_info(facts: &Value) -> String {
-    let get = |name: &str| match facts.get(name) {
+fn format_info(info: &Value) -> String {
+    let get = |name: &str| match info.get(name) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
         None => String::new(),
     };
-    let memory = facts.get("MemTotal").and_then(Value::as_u64).unwrap_or(0);
+    let memory = info.get("MemTotal").and_then(Value::as_u64).unwrap_or(0);
     let mut text = format!("Client: skep\n Version:    {VERSION}\n\nServer:\n");
     for (title, field) in [
         ("Containers", "Containers"),
@@ -105,11 +105,11 @@ fn format_info(facts: &Value) -> String {
     ] {
         text.push_str(&format!(" {title}: {}\n", get(field)));
     }
-    text.push_str(&format_plugins(facts));
-    text.push_str(&format_devices(facts));
-    text.push_str(&format_swarm(facts.get("Swarm").unwrap_or(&Value::Null)));
+    text.push_str(&format_plugins(info));
+    text.push_str(&format_devices(info));
+    text.push_str(&format_swarm(info.get("Swarm").unwrap_or(&Value::Null)));
     text.push_str(&format!(" Load Balancer: {}\n", get("LoadBalancer")));
-    text.push_str(&format_security_options(facts));
+    text.push_str(&format_security_options(info));
     for (title, field) in [
         ("Kernel Version", "KernelVersion"),
         ("Operating System", "OperatingSystem"),
@@ -128,10 +128,10 @@ fn format_info(facts: &Value) -> String {
     text
 }
 
-fn format_plugins(facts: &Value) -> String {
+fn format_plugins(info: &Value) -> String {
     let mut text = " Plugins:\n".to_owned();
     for kind in ["Volume", "Network", "Log"] {
-        let drivers = facts.pointer(&format!("/Plugins/{kind}")).and_then(Value::as_array).cloned().unwrap_or_default();
+        let drivers = info.pointer(&format!("/Plugins/{kind}")).and_then(Value::as_array).cloned().unwrap_or_default();
         let names: Vec<&str> = drivers.iter().filter_map(Value::as_str).collect();
         text.push_str(&format!("  {kind}: {}\n", names.join(" ")));
     }
@@ -139,9 +139,9 @@ fn format_plugins(facts: &Value) -> String {
 }
 
 /// For `name=seccomp,profile=builtin`, the profile is printed on a separate line.
-fn format_security_options(facts: &Value) -> String {
+fn format_security_options(info: &Value) -> String {
     let mut text = " Security Options:\n".to_owned();
-    for option in facts.get("SecurityOptions").and_then(Value::as_array).into_iter().flatten() {
+    for option in info.get("SecurityOptions").and_then(Value::as_array).into_iter().flatten() {
         for part in option.as_str().unwrap_or_default().split(',') {
             text.push_str(&match part.split_once('=') {
                 Some(("name", name)) => format!("  {name}\n"),
@@ -154,12 +154,12 @@ fn format_security_options(facts: &Value) -> String {
 }
 
 fn format_devices(info: &Value) -> String {
-    let listed = |name: &str| info.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
+    let array_field = |name: &str| info.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
     let mut text = " CDI spec directories:\n".to_owned();
-    for directory in listed("CDISpecDirs") {
+    for directory in array_field("CDISpecDirs") {
         text.push_str(&format!("  {}\n", directory.as_str().unwrap_or_default()));
     }
-    let devices = listed("DiscoveredDevices");
+    let devices = array_field("DiscoveredDevices");
     if !devices.is_empty() {
         text.push_str(" Discovered Devices:\n");
     }
@@ -195,9 +195,12 @@ fn format_swarm(swarm: &Value) -> String {
             get("IsLeader"),
             get("PlacementStrategy")
         ));
-        let parts = ["/Cluster/Spec/Proxy", "/Cluster/Spec/ProxyOptions"].map(|path| swarm.pointer(path)?.as_object());
-        if parts.iter().any(Option::is_some) {
-            text.push_str(&format_proxy(&Value::Object(parts.into_iter().flatten().flat_map(Clone::clone).collect())));
+        let proxy_sections =
+            ["/Cluster/Spec/Proxy", "/Cluster/Spec/ProxyOptions"].map(|path| swarm.pointer(path)?.as_object());
+        if proxy_sections.iter().any(Option::is_some) {
+            text.push_str(&format_proxy(&Value::Object(
+                proxy_sections.into_iter().flatten().flat_map(Clone::clone).collect(),
+            )));
         }
         let authorities = swarm.pointer("/Cluster/Spec/CAConfig/ExternalCAs").and_then(Value::as_array);
         if let Some(authorities) = authorities {

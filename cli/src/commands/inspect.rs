@@ -26,18 +26,18 @@ pub(super) fn print_objects(
     format: Option<&str>,
     object: impl Fn(&str) -> Result<Value>,
 ) -> Result<i32> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     let mut code = 0;
     for name in names {
         match object(name) {
-            Ok(object) => found.push(object),
+            Ok(object) => objects.push(object),
             Err(error) => {
                 eprintln!("{}", failure::to_printable_failure(&error).message);
                 code = 1;
             }
         }
     }
-    output::print_inspect_output(&found, format)?;
+    output::print_inspect_output(&objects, format)?;
     Ok(code)
 }
 
@@ -50,7 +50,7 @@ fn find_any_object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
             continue;
         }
         match find_object_of_kind(node, name, kind, args.size) {
-            Ok(found) => return Ok(found),
+            Ok(object) => return Ok(object),
             Err(error) if failure::engine_error_kind(&error).is_none_or(may_be_of_another_kind) => {}
             Err(error) => return Err(error),
         }

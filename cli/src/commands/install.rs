@@ -61,7 +61,8 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     systemd::reload_systemd_config()?;
     if let Err(conflict) = node.engine().roots().check_run_root() {
         let message = format!("no service was started or restarted, and the agent may not start again: {conflict}");
-        // The failure stops `swarm upgrade` while the old agent still runs. In a package, it would block the package manager.
+        // Failing here stops `swarm upgrade` while the old agent still runs. A packaged installation does not fail, because that would
+        // block the package manager.
         ensure!(layout.is_packaged(), "the files are installed, but {message}");
         eprintln!("WARNING: {message}");
     } else {
@@ -97,20 +98,23 @@ fn install_files(layout: &Layout, args: &Install) -> Result<bool> {
 
 /// Restarts outdated API servers, even on a manager: the API has no part in the quorum.
 fn restart_outdated_servers(layout: &Layout) {
-    let print = |warnings: Vec<String>| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    warn_if_step_failed("look for outdated API servers", servers::restart_outdated(&layout.binary_path()).map(print));
+    let print_warnings = |warnings: Vec<String>| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    warn_if_step_failed(
+        "look for outdated API servers",
+        servers::restart_outdated(&layout.binary_path()).map(print_warnings),
+    );
 }
 
 /// Never restarts `skep.service`, whose stop halts all containers, nor a manager's agent: unattended upgrades could restart all
 /// managers at the same time.
 fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
     let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(state) };
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    let device_and_inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     if !systemd::is_agent_active() {
         output::print_line(format!(
             "An agent that systemd did not start is running. Hand over with: kill {pid} && systemctl start skep-agent"
         ))?;
-    } else if identity(Path::new(&format!("/proc/{pid}/exe"))) == identity(&layout.binary_path()) {
+    } else if device_and_inode(Path::new(&format!("/proc/{pid}/exe"))) == device_and_inode(&layout.binary_path()) {
         systemd::start_units_once(state)?;
     } else if may_be_manager(node) {
         output::print_line(
@@ -145,7 +149,7 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     } else if !prompt_confirmation(&summary)? {
         bail!("nothing was changed; use --force to skip the confirmation");
     }
-    // Before the lock: a rollback runs the installer.
+    // Cancel the rollback before taking the lock, because a rollback runs the installer.
     engine.cancel_upgrade_rollback()?;
     let mut state = State::lock_and_load()?;
     if args.purge && engine.is_in_swarm() {
@@ -160,8 +164,8 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     needrestart::remove_exemption(args.purge)?;
     data_root::remove_drop_ins()?;
     if args.purge {
-        for left in engine.delete_stored_data()? {
-            eprintln!("WARNING: {} is not skep's, and was not deleted", left.display());
+        for foreign_path in engine.delete_stored_data()? {
+            eprintln!("WARNING: {} is not skep's, and was not deleted", foreign_path.display());
         }
         migrate::remove_overrides()?;
     } else if layout.is_packaged() && engine.roots().root != Roots::default().root {
@@ -181,8 +185,9 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
 
 /// Notifies the managers, if they are reachable. The node's state is deleted either way.
 fn leave_swarm(node: &Node) {
-    let left = context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_launch_settings(node)?).await?) });
-    match left {
+    let leave_result =
+        context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_launch_settings(node)?).await?) });
+    match leave_result {
         Ok(warning) => warning.iter().for_each(|warning| eprintln!("WARNING: {warning}")),
         Err(error) => eprintln!(
             "WARNING: cannot leave the swarm ({}): remove this node on a manager with `skep node rm --force`",
@@ -192,7 +197,7 @@ fn leave_swarm(node: &Node) {
 }
 
 fn format_uninstall_summary(root: &Path, data: Option<&StoredData>, purges: bool) -> String {
-    let size = |bytes: u64| binary_size(bytes as f64);
+    let format_size = |bytes: u64| binary_size(bytes as f64);
     let mut lines = vec![
         "This stops all containers on this host and removes skep's services, network links and firewall rules."
             .to_owned(),
@@ -201,8 +206,8 @@ fn format_uninstall_summary(root: &Path, data: Option<&StoredData>, purges: bool
     ];
     if let Some(data) = data {
         lines.push(format!("  - the data in {}:", root.display()));
-        lines.push(format!("    - {} containers, and {} of images", data.containers, size(data.image_bytes)));
-        lines.extend(data.volumes.iter().map(|(name, bytes)| format!("    - volume {name} ({})", size(*bytes))));
+        lines.push(format!("    - {} containers, and {} of images", data.containers, format_size(data.image_bytes)));
+        lines.extend(data.volumes.iter().map(|(name, bytes)| format!("    - volume {name} ({})", format_size(*bytes))));
         if data.has_swarm {
             lines
                 .push("    - this node's swarm membership and, on a manager, its copy of the swarm's state".to_owned());

@@ -21,7 +21,7 @@ pub(super) fn dispatch(node: &Node, command: &Command) -> Result<i32> {
     }
 }
 
-/// The nodes' reports, and the errors of the others.
+/// Sends the request. Returns the reports of the nodes that succeeded and the errors of those that failed.
 fn send(
     node: &Node,
     all_nodes: bool,

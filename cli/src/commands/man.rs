@@ -13,11 +13,11 @@ use crate::args::{system, usage};
 /// Implements `skep man`.
 pub(super) fn write_man_pages(args: &system::Man) -> Result<i32> {
     let directory = &args.directory;
-    let write = || {
+    let write_pages = || {
         create_dir_all(directory)?;
         generate_man_pages()?.into_iter().try_for_each(|(name, page)| std::fs::write(directory.join(name), page))
     };
-    write().with_context(|| format!("cannot write manual pages to {}", directory.display()))?;
+    write_pages().with_context(|| format!("cannot write manual pages to {}", directory.display()))?;
     Ok(0)
 }
 
@@ -33,8 +33,8 @@ pub(crate) fn generate_man_pages() -> io::Result<Vec<(String, Vec<u8>)>> {
 }
 
 fn render_pages_recursively(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
-    for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        render_pages_recursively(sub, pages)?;
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        render_pages_recursively(subcommand, pages)?;
     }
     let (page, mut text) = (Man::new(command.clone()).source(format!("skep {VERSION}")).manual("skep"), Vec::new());
     page.render(&mut text)?;

@@ -75,11 +75,11 @@ async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
 }
 
 fn plan_table(plan: &Plan) -> List<'static> {
-    let row = |item: &Item| json!({ "Kind": item.kind.word(), "Name": item.name, "Action": item.fate.word(), "Note": item.note });
+    let to_row = |item: &Item| json!({ "Kind": item.kind.word(), "Name": item.name, "Action": item.fate.word(), "Note": item.note });
     List {
         columns: &[("KIND", "Kind"), ("NAME", "Name"), ("ACTION", "Action"), ("NOTE", "Note")],
         extra_columns: &[],
-        rows: plan.items.iter().map(row).collect(),
+        rows: plan.items.iter().map(to_row).collect(),
     }
 }
 
@@ -90,24 +90,24 @@ fn format_plan(plan: &Plan) -> String {
         (MigrationAction::Here, "This is here already:"),
         (MigrationAction::Stays, "This cannot be brought over:"),
     ];
-    let mut parts = Vec::new();
+    let mut sections = Vec::new();
     for (action, title) in titles {
         let items = plan.items.iter().filter(|item| item.fate == action);
         let lines: String = items.map(format_plan_item).collect();
         if !lines.is_empty() {
-            parts.push(format!("{title}\n{lines}"));
+            sections.push(format!("{title}\n{lines}"));
         }
     }
     if plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == MigrationAction::Comes) {
-        parts.push(
+        sections.push(
             "Files that containers wrote outside of volumes are not migrated: save them as images with docker \
              commit.\n"
                 .to_owned(),
         );
     }
-    match parts.is_empty() {
+    match sections.is_empty() {
         true => "There is nothing to bring over.\n".to_owned(),
-        false => parts.join("\n"),
+        false => sections.join("\n"),
     }
 }
 

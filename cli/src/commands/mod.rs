@@ -51,7 +51,7 @@ use crate::{defaults, docker_host, failure, logging, remote, rootless};
 
 /// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
-    // `main` has handled every other way to write the flag.
+    // `main` has already handled every other spelling of the `-H` flag.
     ensure!(cli.host.is_none(), "write -H as a separate argument, not combined with other flags");
     if cli.version {
         return version::print_short_version();

@@ -123,12 +123,12 @@ pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
 
 fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
     let mut code = 0;
-    let mut found = Vec::new();
+    let mut swarm_nodes = Vec::new();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         for name in &args.nodes {
             match swarm.node(name).await {
-                Ok(one) => found.push(one),
+                Ok(swarm_node) => swarm_nodes.push(swarm_node),
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error.into()).message);
                     code = 1;
@@ -138,11 +138,11 @@ fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
         Ok(())
     })?;
     if args.pretty {
-        let pages: Vec<String> = found.iter().map(format_node_pretty).collect();
+        let pages: Vec<String> = swarm_nodes.iter().map(format_node_pretty).collect();
         output::print(&pages.join("\n"))?;
     } else {
         output::print_inspect_output(
-            &found.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?,
+            &swarm_nodes.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?,
             args.format.as_deref(),
         )?;
     }
@@ -174,9 +174,9 @@ fn format_node_pretty(node: &SwarmNode) -> String {
     if let Some(manager) = &node.manager_status {
         let leader = if manager.leader == Some(true) { "Yes" } else { "No" };
         let is_reachable = manager.reachability.as_deref() == Some("reachable");
-        let reach = if is_reachable { "Reachable" } else { "Unreachable" };
+        let reachability_text = if is_reachable { "Reachable" } else { "Unreachable" };
         page.push_str(&format!(
-            "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{reach}\n Leader:\t\t{leader}\n",
+            "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{reachability_text}\n Leader:\t\t{leader}\n",
             or_empty(&manager.addr)
         ));
     }
@@ -210,12 +210,15 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     };
     change.check()?;
     let is_drain = args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
-    let waits = args.wait || args.timeout.is_some();
-    ensure!(is_drain || !waits, "--wait and --timeout require --availability drain");
-    ensure!(args.role.is_none() || !waits, "--wait cannot be combined with --role: drain first, then change the role");
+    let should_wait = args.wait || args.timeout.is_some();
+    ensure!(is_drain || !should_wait, "--wait and --timeout require --availability drain");
+    ensure!(
+        args.role.is_none() || !should_wait,
+        "--wait cannot be combined with --role: drain first, then change the role"
+    );
     context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
-        let watch = if waits { Some(swarm.watch_drain(&args.node).await?) } else { None };
+        let watch = if should_wait { Some(swarm.watch_drain(&args.node).await?) } else { None };
         let warnings =
             if is_drain { swarm.data_left_on_node(&args.node, NodeDeparture::Drain).await? } else { Vec::new() };
         swarm.change_node(&args.node, &change).await?;
@@ -261,7 +264,7 @@ fn remove_nodes(node: &Node, args: &Remove) -> Result<i32> {
 
 fn list_node_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let names = if args.nodes.is_empty() { vec!["self".to_owned()] } else { args.nodes.clone() };
-    let found = context::block_on(async {
+    let listed_tasks = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let mut node_ids = Vec::new();
         for name in &names {
@@ -270,6 +273,6 @@ fn list_node_tasks(node: &Node, args: &Tasks) -> Result<i32> {
         let filters = filter::to_filters(&args.shown.list.filter);
         Ok(swarm.list_tasks(&ListTasks { node_ids, filters, ..ListTasks::default() }).await?)
     })?;
-    tasks::print_task_table(found, &args.shown)?;
+    tasks::print_task_table(listed_tasks, &args.shown)?;
     Ok(0)
 }

@@ -87,11 +87,11 @@ fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
         filter_lines.flat_map(|key| filters.values(key).iter().map(move |value| format!("{key}={value}")));
     let mut filter_lines: Vec<String> = filter_lines.collect();
     filter_lines.sort();
-    let filtered = match filter_lines.is_empty() {
+    let filter_note = match filter_lines.is_empty() {
         true => String::new(),
         false => format!("\n  Items to be pruned will be filtered with:{}\n", lines(&filter_lines)),
     };
-    format!("WARNING! This will remove:{}\n{filtered}", lines(&removals))
+    format!("WARNING! This will remove:{}\n{filter_note}", lines(&removals))
 }
 
 #[cfg(test)]

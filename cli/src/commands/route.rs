@@ -77,13 +77,13 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
         // A failed write must not stop the command between a revocation and its renewal.
         _ => code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
     };
-    let listed = context::block_on(async {
+    let route_list = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         swarm.renew_route_keys(&options, &mut report).await?;
         Ok(swarm.list_routes(&filter::to_filters(&[])).await?)
     })?;
     // The warnings name the disconnected proxies, which keep the old keys.
-    for warning in &listed.warnings {
+    for warning in &route_list.warnings {
         eprintln!("WARNING: {warning}");
     }
     Ok(code)
@@ -96,7 +96,8 @@ fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
 
 fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     let filters = filter::to_filters(&args.list.filter);
-    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_and_probe_routes(&filters).await?) })?;
+    let route_list =
+        context::block_on(async { Ok(node.engine().swarm().await?.list_and_probe_routes(&filters).await?) })?;
     let format = output::non_empty_format(args.list.format.as_deref());
     // A truncated name is of no use to a script.
     let truncates = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
@@ -111,10 +112,10 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
             ("ERROR", "Error"),
         ],
         extra_columns: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
-        rows: listed.routes.iter().map(|route| route_row(route, truncates, now)).collect(),
+        rows: route_list.routes.iter().map(|route| route_row(route, truncates, now)).collect(),
     };
     list.print(format, args.list.quiet.then_some("Route"))?;
-    for warning in &listed.warnings {
+    for warning in &route_list.warnings {
         eprintln!("WARNING: {warning}");
     }
     Ok(())

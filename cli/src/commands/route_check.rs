@@ -23,10 +23,10 @@ pub(super) fn check(node: &Node, args: &Check) -> Result<i32> {
         Some(services) => RouteContext::default().check(&services, &sources(&args.inputs)).0,
         None => context::block_on(async {
             let swarm = node.engine().swarm().await?;
-            let seen = swarm.route_context().await?;
+            let route_context = swarm.route_context().await?;
             let services = swarm.services_to_check(args.inputs.traefik_service.as_deref()).await?;
-            let (mut report, configuration) = seen.check(&services, &sources(&args.inputs));
-            swarm.import_traefik(&seen, configuration, ImportMode::DryRun, &mut report).await?;
+            let (mut report, configuration) = route_context.check(&services, &sources(&args.inputs));
+            swarm.import_traefik(&route_context, configuration, ImportMode::DryRun, &mut report).await?;
             Ok(report)
         })?,
     };
@@ -45,16 +45,16 @@ pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
     let from_files = load_stacks(&args.inputs)?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let seen = swarm.route_context().await?;
+        let route_context = swarm.route_context().await?;
         if args.show {
-            return print_configuration(&seen.imported.redacted());
+            return print_configuration(&route_context.imported.redacted());
         }
         let (mut report, configuration) = match from_files {
             _ if args.clear => Default::default(),
-            Some(services) => seen.check(&services, &sources(&args.inputs)),
+            Some(services) => route_context.check(&services, &sources(&args.inputs)),
             None => {
                 let services = swarm.services_to_check(args.inputs.traefik_service.as_deref()).await?;
-                seen.check(&services, &sources(&args.inputs))
+                route_context.check(&services, &sources(&args.inputs))
             }
         };
         if !args.clear && configuration == Configuration::default() {
@@ -63,13 +63,13 @@ pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
                 "there is nothing to import: name Traefik's files with --traefik-static and --traefik-dynamic"
             );
         }
-        let outcome = match configuration == seen.imported {
+        let outcome = match configuration == route_context.imported {
             true => "The imported configuration is unchanged.",
             false if args.clear => "Removed the imported configuration.",
             false => "Imported Traefik's configuration.",
         };
         let mode = if args.force { ImportMode::Force } else { ImportMode::IfSafe };
-        let is_stored = swarm.import_traefik(&seen, configuration, mode, &mut report).await?;
+        let is_stored = swarm.import_traefik(&route_context, configuration, mode, &mut report).await?;
         print_differences(&report)?;
         let cause = match report.is_incomplete {
             true => "a part of the configuration could not be read",
@@ -92,24 +92,26 @@ fn load_stacks(inputs: &Inputs) -> Result<Option<Vec<Service>>> {
     let has_options = !inputs.env_file.is_empty() || !inputs.profile.is_empty();
     ensure!(!has_options || !inputs.compose_file.is_empty(), "--env-file and --profile require -c");
     let (mut services, mut names) = (Vec::new(), BTreeSet::new());
-    for (index, list) in inputs.compose_file.iter().enumerate() {
-        let name = inputs.stack.get(index).cloned().unwrap_or_else(|| default_stack_name(list));
+    for (index, file_list) in inputs.compose_file.iter().enumerate() {
+        let name = inputs.stack.get(index).cloned().unwrap_or_else(|| default_stack_name(file_list));
         stacks::check_name(&name)?;
         ensure!(
             names.insert(name.clone()),
             "two stacks are named {name}: use --stack, or -c FILE,OVERRIDE for one stack"
         );
-        let compose_file = list.split(',').map(str::to_owned).collect();
+        let compose_file = file_list.split(',').map(str::to_owned).collect();
         let flags = FileFlags { compose_file, env_file: inputs.env_file.clone(), profile: inputs.profile.clone() };
         services.extend(stacks::services_to_check(&load_stack_project(&flags, &name)?)?);
     }
     Ok((!names.is_empty()).then_some(services))
 }
 
-/// The first file's name up to a dot, or its directory's if that is a generic one.
+/// Derives a stack name from the first file's name up to the first dot, or from its directory's name if the file name is generic.
 fn default_stack_name(files: &str) -> String {
-    let parts = files.split(',').take(1).flat_map(|path| path.rsplit('/')).filter_map(|part| part.split('.').next());
-    let mut names = parts.filter(|name| !["compose", "docker-compose", "stack", "docker-stack"].contains(name));
+    let name_candidates =
+        files.split(',').take(1).flat_map(|path| path.rsplit('/')).filter_map(|part| part.split('.').next());
+    let mut names =
+        name_candidates.filter(|name| !["compose", "docker-compose", "stack", "docker-stack"].contains(name));
     names.find(|name| stacks::check_name(name).is_ok()).unwrap_or("stack").to_ascii_lowercase()
 }
 
@@ -127,8 +129,8 @@ fn read_named(path: &str) -> Result<Entry, String> {
     if !remote::is_active() {
         return read_local(Path::new(path)).map_err(|error| error.to_string());
     }
-    let read = remote::read_file(path, FILE_BYTES_MAX + 1);
-    read.map(Entry::File).map_err(|error| format!("{error} (through --host, only files can be named)"))
+    let read_result = remote::read_file(path, FILE_BYTES_MAX + 1);
+    read_result.map(Entry::File).map_err(|error| format!("{error} (through --host, only files can be named)"))
 }
 
 fn read_on_host(path: &str) -> Result<Entry, String> {
@@ -143,7 +145,7 @@ fn read_on_host(path: &str) -> Result<Entry, String> {
     }
 }
 
-/// Opens no pipe or device, which could block.
+/// Reads a local path. Pipes and devices are not opened, because that could block.
 fn read_local(path: &Path) -> io::Result<Entry> {
     let kind = fs::metadata(path)?.file_type();
     if kind.is_dir() {
@@ -170,8 +172,8 @@ fn print_differences(report: &Report) -> Result<()> {
 }
 
 fn print_summary(report: &Report) -> Result<()> {
-    let served = report.routes.iter().filter(|route| route.served).count();
-    output::print_line(format!("Routes that skep can serve: {served} of {}", report.routes.len()))?;
+    let served_count = report.routes.iter().filter(|route| route.served).count();
+    output::print_line(format!("Routes that skep can serve: {served_count} of {}", report.routes.len()))?;
     if !report.restarts.is_empty() {
         output::print_line(format!(
             "Services that restart when the proxy serves them: {}",

@@ -34,8 +34,8 @@ pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
         None if code == 0 => output::print_line("No matching problems.")?,
         format => print_problems(&status, format)?,
     }
-    for sentence in &status.unchecked {
-        eprintln!("WARNING: not checked: {}", printable::line(sentence));
+    for skipped_check in &status.unchecked {
+        eprintln!("WARNING: not checked: {}", printable::line(skipped_check));
     }
     Ok(code)
 }

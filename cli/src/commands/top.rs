@@ -30,11 +30,11 @@ pub(super) fn run_node_top(node: &Node, args: &OfNodes) -> Result<i32> {
 fn watch_task_usage(node: &Node, scope: UsageOf, names: &[String], flags: &TopFlags) -> Result<i32> {
     context::block_on(async {
         let mut samples = node.engine().swarm().await?.watch_usage(scope, names).await?.enumerate();
-        while let Some((number, usages)) = samples.next().await {
+        while let Some((sample_index, usages)) = samples.next().await {
             let usages = usages?;
             if flags.no_stream {
                 // A node on an earlier release never reports usage.
-                if number + 1 < SAMPLES_MAX && usages.iter().any(|usage| usage.measured < usage.running) {
+                if sample_index + 1 < SAMPLES_MAX && usages.iter().any(|usage| usage.measured < usage.running) {
                     continue;
                 }
                 print_usage_table(&usages, flags)?;

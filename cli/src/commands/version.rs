@@ -19,7 +19,7 @@ pub(crate) fn is_version_only(args: &[OsString]) -> bool {
     matches!(args, [_, word] if word == "--version" || word == "-v")
 }
 
-/// `-v`. Scripts take the third word for the version.
+/// Prints the output of `skep -v`. Scripts parse the third word as the version.
 pub(crate) fn print_short_version() -> Result<i32> {
     output::print_line(format!("skep version {VERSION} (commit {COMMIT})"))?;
     Ok(0)

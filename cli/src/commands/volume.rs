@@ -91,13 +91,13 @@ pub(super) fn volume_table_row(volume: &Volume) -> Value {
     let usage = volume.usage_data;
     let size = usage.filter(|usage| usage.size >= 0).map(|usage| human::size(usage.size as f64, 4));
     let labels = volume.labels.clone().unwrap_or_default();
-    let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let label_pairs: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     json!({
         "Driver": volume.driver,
         "Name": volume.name,
         "Scope": volume.scope,
         "Mountpoint": volume.mountpoint,
-        "Labels": listed.join(","),
+        "Labels": label_pairs.join(","),
         "Label": labels,
         "Links": usage.map_or_else(|| "N/A".to_owned(), |usage| usage.ref_count.to_string()),
         "Size": size.unwrap_or_else(|| "N/A".to_owned()),
@@ -112,7 +112,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     let (volumes, warnings) =
         context::block_on(async { Ok(node.engine().swarm().await?.list_identified_volumes(&filters).await?) })?;
     let now = Timestamp::now();
-    let row = |IdentifiedVolume { volume, data_id, .. }: &IdentifiedVolume| {
+    let to_row = |IdentifiedVolume { volume, data_id, .. }: &IdentifiedVolume| {
         json!({
             "Node": volume.node,
             "Name": volume.name,
@@ -134,7 +134,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             ("PROBLEM", "Problem"),
         ],
         extra_columns: &[("DATA ID", "DataID")],
-        rows: volumes.iter().map(row).collect(),
+        rows: volumes.iter().map(to_row).collect(),
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
     warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));

@@ -42,8 +42,8 @@ impl From<FileError> for WriteError {
     }
 }
 
-/// Validates and resolves an output path. A symlink is followed, and anything but a regular file is rejected, so that
-/// neither is replaced: `/dev/stdout` can be either.
+/// Validates and resolves an output path. A symlink is followed and anything but a regular file is rejected, so that writing never replaces
+/// a symlink or a special file. `/dev/stdout` can be either of those.
 ///
 /// # Errors
 /// The path cannot be a regular file.
@@ -54,9 +54,9 @@ pub(crate) fn resolve_output_path(path: &Path) -> Result<PathBuf> {
         return Err(anyhow!("invalid output path: directory {directory:?} does not exist"));
     }
     match path.metadata() {
-        Ok(found) if found.is_dir() => Err(anyhow!("invalid output path: {path:?} is a directory")),
-        Ok(found) if !found.is_file() => {
-            let is_device = found.file_type().is_block_device() || found.file_type().is_char_device();
+        Ok(metadata) if metadata.is_dir() => Err(anyhow!("invalid output path: {path:?} is a directory")),
+        Ok(metadata) if !metadata.is_file() => {
+            let is_device = metadata.file_type().is_block_device() || metadata.file_type().is_char_device();
             let kind = if is_device { "a device" } else { "an irregular file" };
             Err(anyhow!("invalid output path: {path:?} must be a directory or a regular file: got {kind}"))
         }

@@ -21,8 +21,8 @@ pub(crate) fn local_time_zone() -> TimeZone {
     if std::env::var_os("TZ").is_some() {
         return TimeZone::system();
     }
-    let read = || TimeZone::tzif("Local", &std::fs::read("/etc/localtime").ok()?).ok();
-    ZONE.get_or_init(|| read().unwrap_or_else(TimeZone::system)).clone()
+    let read_localtime = || TimeZone::tzif("Local", &std::fs::read("/etc/localtime").ok()?).ok();
+    ZONE.get_or_init(|| read_localtime().unwrap_or_else(TimeZone::system)).clone()
 }
 
 /// Formats a time as Go does: `2026-01-02 03:04:05 +0000 UTC`.

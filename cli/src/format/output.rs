@@ -37,8 +37,10 @@ impl List<'_> {
                 .map(|row| printable::json(&format!("{}\n", strip_template_method_field(row))))
                 .collect(),
             (_, Some(format)) => match format.strip_prefix("table") {
-                Some(rest) if rest.starts_with([' ', '\t']) || rest.starts_with("\\t") => {
-                    self.render_template_as_table(rest.trim_start())?
+                Some(table_template)
+                    if table_template.starts_with([' ', '\t']) || table_template.starts_with("\\t") =>
+                {
+                    self.render_template_as_table(table_template.trim_start())?
                 }
                 _ => self.render_with_template(format)?,
             },
@@ -163,7 +165,8 @@ pub(crate) fn print_json(encoded: impl std::fmt::Display) -> Result<()> {
     print_verbatim(&printable::json(&format!("{encoded}\n")))
 }
 
-/// As [`print()`], for a document that must stay exact, or clean text with escape sequences added.
+/// As [`print()`], but keeps control characters. Use it for a document that must stay exact, or for sanitized text to which escape
+/// sequences were added.
 pub(crate) fn print_verbatim(text: &str) -> Result<()> {
     use std::io::Write;
     match std::io::stdout().lock().write_all(text.as_bytes()).and_then(|()| std::io::stdout().lock().flush()) {

@@ -6,18 +6,18 @@ use std::io::{self, Write};
 
 use serde_json::Value;
 
-/// Shadows the standard macro. `std::eprint!` writes unchanged.
+/// Shadows the standard macro to remove control characters. Use `std::eprint!` to write text unchanged.
 macro_rules! eprint {
     ($($argument:tt)*) => { std::eprint!("{}", $crate::format::printable::lines(&format!($($argument)*))) };
 }
 
-/// Shadows the standard macro. `std::eprintln!` writes unchanged.
+/// Shadows the standard macro to remove control characters. Use `std::eprintln!` to write text unchanged.
 macro_rules! eprintln {
     () => { std::eprintln!() };
     ($($argument:tt)*) => { std::eprintln!("{}", $crate::format::printable::lines(&format!($($argument)*))) };
 }
 
-/// C0, DEL, C1, and Unicode's line separators and bidirectional controls.
+/// Whether the character is a C0 or C1 control, DEL, or one of Unicode's line separators and bidirectional controls.
 pub(crate) fn is_control(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -30,8 +30,8 @@ pub(crate) fn line(text: &str) -> String {
 
 /// Like [`line()`], but keeps tabs and line endings.
 pub(crate) fn lines(text: &str) -> String {
-    let clean = |part: &str| part.replace(|c| is_control(c) && !matches!(c, '\n' | '\t'), " ");
-    Vec::from_iter(text.split("\r\n").map(clean)).join("\r\n")
+    let sanitize = |part: &str| part.replace(|c| is_control(c) && !matches!(c, '\n' | '\t'), " ");
+    Vec::from_iter(text.split("\r\n").map(sanitize)).join("\r\n")
 }
 
 /// Escapes the control characters that JSON allows in strings. The value stays the same.
@@ -46,12 +46,12 @@ pub(crate) fn json(encoded: &str) -> String {
     escaped
 }
 
-/// Cleans all strings and keys of a value.
-pub(crate) fn value(data: &Value, clean: fn(&str) -> String) -> Value {
+/// Sanitizes all strings and keys of a JSON value.
+pub(crate) fn value(data: &Value, sanitize: fn(&str) -> String) -> Value {
     match data {
-        Value::String(text) => clean(text).into(),
-        Value::Array(items) => items.iter().map(|item| value(item, clean)).collect(),
-        Value::Object(fields) => fields.iter().map(|(key, field)| (clean(key), value(field, clean))).collect(),
+        Value::String(text) => sanitize(text).into(),
+        Value::Array(items) => items.iter().map(|item| value(item, sanitize)).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, field)| (sanitize(key), value(field, sanitize))).collect(),
         other => other.clone(),
     }
 }

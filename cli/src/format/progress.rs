@@ -60,15 +60,15 @@ impl PullProgress {
             bar.set_prefix(name.to_owned());
             bar
         });
-        let counted = event.bytes_done_and_total();
-        let template = match counted {
+        let byte_progress = event.bytes_done_and_total();
+        let template = match byte_progress {
             Some(_) => "{prefix}: {msg} [{bar:50}] {bytes}/{total_bytes}",
             None => "{prefix}: {msg}",
         };
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        if let Some((current, total)) = counted {
+        if let Some((current, total)) = byte_progress {
             bar.set_length(total);
             bar.set_position(current);
         }

@@ -12,17 +12,17 @@ pub(crate) fn format_aligned_rows(rows: &[Vec<String>]) -> String {
 
 /// Like [`format_aligned_rows`], with columns at least `width_min` wide.
 pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> String {
-    let clean = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
-    align(width_min, &Vec::from_iter(rows.iter().map(clean)))
+    let sanitize_row = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
+    align(width_min, &Vec::from_iter(rows.iter().map(sanitize_row)))
 }
 
 fn align(width_min: usize, rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
+    let column_width = |column: usize| {
         let longest = rows.iter().filter(|row| column + 1 < row.len()).map(|row| cell_char_count(&row[column])).max();
         longest.map_or(0, |longest| (longest + PADDING).max(width_min))
     };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+    let widths: Vec<usize> = (0..columns).map(column_width).collect();
     let mut text = String::new();
     for row in rows {
         for (column, cell) in row.iter().enumerate() {

@@ -13,22 +13,23 @@ use skep_runtime::Roots;
 
 use super::{environment, state, systemd};
 
-/// Read by the Debian package's postrm, which runs without the binary.
+/// The file that records the data root. The Debian package's postrm script reads it, because that script runs without the binary.
 const PURGE_RECORD: &str = "/etc/skep/data-root";
 /// The directories of a data root that may have a separate disk.
 const MOUNTABLE_ENTRIES: [&str; 4] = ["containers", "images", "swarm", "volumes"];
 
-/// Refuses a data root in which crash recovery would do harm: it deletes Docker's containers, and kills those of a missing disk.
+/// Rejects a data root in which crash recovery would do harm. In Docker's data root, recovery would delete Docker's containers. If the data
+/// root's disk is not mounted, it would kill the containers stored on that disk.
 pub(crate) fn require_usable(root: &Path) -> Result<()> {
     let name = root.display();
-    if let Some(point) = missing_mount(root) {
-        let point = point.display();
-        bail!("the data root {name} needs {point}, which is not mounted: mount it, or remove it from /etc/fstab");
+    if let Some(mount_point) = missing_mount(root) {
+        let mount_point = mount_point.display();
+        bail!("the data root {name} needs {mount_point}, which is not mounted: mount it, or remove it from /etc/fstab");
     }
-    let is_dockers =
+    let is_docker_root =
         root.join("volumes/metadata.db").is_file() && ["engine-id", "image"].iter().any(|it| root.join(it).exists());
     ensure!(
-        !is_dockers,
+        !is_docker_root,
         "{name} is Docker's data root, and skep would delete Docker's containers in it: choose another directory \
          with --root, or with SKEP_ROOT in {}. If Docker's data is no longer needed, delete {name}/volumes/metadata.db",
         environment::FILE
@@ -53,25 +54,29 @@ pub(crate) fn require_host_roots(roots: &Roots) -> Result<()> {
     Ok(())
 }
 
-/// The mount point in /etc/fstab for which the units would wait.
+/// A mount point in `/etc/fstab` that the data root needs but that is not mounted. The units would wait for it.
 fn missing_mount(root: &Path) -> Option<PathBuf> {
     // While a system image is built, its fstab describes another machine.
     if !systemd::is_systemd_running() {
         return None;
     }
-    let real = real_path(root);
+    let resolved_root = real_path(root);
     fstab_mount_points()
         .into_iter()
-        .filter(|point| [root, &real].iter().any(|root| root.starts_with(point) || is_mountable_entry(point, root)))
-        .find(|point| is_unmounted(&real_path(point)))
+        .filter(|mount_point| {
+            [root, &resolved_root]
+                .iter()
+                .any(|root| root.starts_with(mount_point) || is_mountable_entry(mount_point, root))
+        })
+        .find(|mount_point| is_unmounted(&real_path(mount_point)))
 }
 
 fn fstab_mount_points() -> Vec<PathBuf> {
     let parse = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
-        let (device, point, kind) = (fields.next()?, fields.next()?, fields.next());
-        let is_mount = !device.starts_with('#') && !matches!(kind, Some("swap" | "ignore"));
-        is_mount.then(|| files::unescape_mount_path(point.as_bytes()))
+        let (device, mount_point, fs_type) = (fields.next()?, fields.next()?, fields.next());
+        let is_mount = !device.starts_with('#') && !matches!(fs_type, Some("swap" | "ignore"));
+        is_mount.then(|| files::unescape_mount_path(mount_point.as_bytes()))
     };
     String::from_utf8_lossy(&fs::read("/etc/fstab").unwrap_or_default()).lines().filter_map(parse).collect()
 }
@@ -80,14 +85,15 @@ fn is_mountable_entry(point: &Path, root: &Path) -> bool {
     MOUNTABLE_ENTRIES.iter().any(|name| point == root.join(name))
 }
 
-/// The devices are compared first, because the mount table is long on a host with many containers.
-fn is_unmounted(point: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
-    point.parent().is_some_and(|parent| device(point).is_none_or(|it| Some(it) == device(parent)))
-        && files::mounts_in_tree(point).is_ok_and(|points| points.iter().all(|it| it != point))
+/// Whether nothing is mounted at this path. Device numbers are compared first, because the mount table is long on a host with many
+/// containers.
+fn is_unmounted(mount_point: &Path) -> bool {
+    let device_id = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
+    mount_point.parent().is_some_and(|parent| device_id(mount_point).is_none_or(|it| Some(it) == device_id(parent)))
+        && files::mounts_in_tree(mount_point).is_ok_and(|mount_points| mount_points.iter().all(|it| it != mount_point))
 }
 
-/// Makes the units wait for the file system of `root`. They always wait for that of the default root.
+/// Makes the systemd units wait for the file system of `root`. They always wait for the file system of the default data root.
 pub(crate) fn require_mounts(root: &Path) -> Result<()> {
     let Some(content) = drop_in(root) else { return remove_drop_ins() };
     for path in drop_in_paths() {
@@ -116,11 +122,11 @@ pub(crate) fn diagnose() -> Result<Vec<Finding>> {
     Ok(Vec::from_iter(is_outdated.then(|| Finding::new(problem, "run `skep system install`"))))
 }
 
-/// Warns of data that root's commands and the units, which use `configured`, will not see.
-pub(crate) fn warn_of_other_roots(configured: &Path, of_this_command: &Path) {
+/// Warns about data in another data root. The root user's commands and the systemd units use `configured`, and will not see that data.
+pub(crate) fn warn_of_other_roots(configured: &Path, command_root: &Path) {
     let (default, file) = (Roots::default().root, environment::FILE);
-    if real_path(of_this_command) != real_path(configured) {
-        let (configured, other) = (configured.display(), of_this_command.display());
+    if real_path(command_root) != real_path(configured) {
+        let (configured, other) = (configured.display(), command_root.display());
         eprintln!("WARNING: the units use the data root {configured}. For {other}, set SKEP_ROOT in {file}");
     }
     let engine = skep_engine::Engine::new(Roots::default());
@@ -148,7 +154,8 @@ fn drop_in_paths() -> impl Iterator<Item = PathBuf> {
     systemd::SERVICES.into_iter().map(|unit| format!("/etc/systemd/system/{unit}.d/10-data-root.conf").into())
 }
 
-/// systemd does not follow symbolic links in this setting.
+/// The drop-in with `RequiresMountsFor=` for `root`, if one is needed. It also lists the resolved path, because systemd does not follow
+/// symbolic links in that setting.
 fn drop_in(root: &Path) -> Option<String> {
     let mut paths = BTreeSet::from([root.to_owned(), real_path(root)]);
     let mut entries = fstab_mount_points();
@@ -162,8 +169,9 @@ fn drop_in(root: &Path) -> Option<String> {
 
 /// Resolves the links in the part of the path that exists, including a link to a missing directory.
 fn real_path(path: &Path) -> PathBuf {
-    let follow =
-        |part: &Path| fs::canonicalize(part).ok().or_else(|| Some(part.parent()?.join(fs::read_link(part).ok()?)));
-    let resolve = |part: &Path| Some(follow(part)?.join(path.strip_prefix(part).ok()?));
+    let follow_link = |ancestor: &Path| {
+        fs::canonicalize(ancestor).ok().or_else(|| Some(ancestor.parent()?.join(fs::read_link(ancestor).ok()?)))
+    };
+    let resolve = |ancestor: &Path| Some(follow_link(ancestor)?.join(path.strip_prefix(ancestor).ok()?));
     path.ancestors().find_map(resolve).as_deref().unwrap_or(path).components().collect()
 }

@@ -17,8 +17,8 @@ const RUN_ROOT: &str = "SKEP_RUN_ROOT";
 
 /// Sets the file's `SKEP_` variables that the environment lacks, and returns warnings. No thread may have been started.
 ///
-/// Other variables are for the units only: Compose files and builds can read a command's environment, and a proxy's address may hold
-/// a password. So is `SKEP_LOG`, which would add log lines to each command's output.
+/// Other variables apply only to the systemd units, because Compose files and builds can read a command's environment, and a proxy's
+/// address may hold a password. `SKEP_LOG` also applies only to the units, because it would add log lines to each command's output.
 pub(crate) fn apply() -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for (name, value) in load()? {
@@ -42,7 +42,7 @@ pub(crate) fn apply() -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// The directories of the units, whatever this command's flags and environment say.
+/// The root directories that the systemd units use, regardless of this command's flags and environment.
 pub(crate) fn configured_roots() -> Result<Roots> {
     let (mut variables, default) = (load()?, Roots::default());
     Ok(Roots {
@@ -52,7 +52,7 @@ pub(crate) fn configured_roots() -> Result<Roots> {
     })
 }
 
-/// A rootless user's processes have user ID 0 too, but do not own /etc.
+/// Whether this process runs as the host's real root user. A rootless user's processes have user ID 0 too, but do not own `/etc`.
 pub(crate) fn is_host_root() -> bool {
     nix::unistd::geteuid().is_root() && skep_common::files::is_own(Path::new("/etc"))
 }
@@ -62,14 +62,14 @@ fn load() -> Result<BTreeMap<String, String>> {
     if is_host_root() {
         match File::open(FILE).and_then(|file| file.take(SIZE_MAX as u64 + 1).read_to_end(&mut bytes)) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            read => _ = read.with_context(|| format!("cannot read {FILE}"))?,
+            read_result => _ = read_result.with_context(|| format!("cannot read {FILE}"))?,
         }
     }
     ensure!(bytes.len() <= SIZE_MAX && !bytes.contains(&0), "{FILE} must be UTF-8 text of at most 1 MiB");
     Ok(parse(&String::from_utf8_lossy(&bytes)))
 }
 
-/// The last assignment of a name counts. Lines without `=` are ignored.
+/// Parses an environment file. The last assignment to a name wins, and lines without `=` are ignored.
 fn parse(text: &str) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let mut input = text.trim_start_matches('\u{feff}').chars().peekable();
@@ -87,7 +87,7 @@ fn parse(text: &str) -> BTreeMap<String, String> {
     variables
 }
 
-/// Any number of quoted parts, and then unquoted text up to the end of the line.
+/// Parses a value, which is any number of quoted parts followed by unquoted text up to the end of the line.
 fn parse_value(input: &mut Peekable<Chars<'_>>) -> String {
     let mut value = String::new();
     while let Some(c) = input.next_if(|c| matches!(c, ' ' | '\t' | '\'' | '"')) {

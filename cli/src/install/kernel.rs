@@ -13,13 +13,13 @@ use super::warn_if_step_failed;
 pub(super) const MODULES: &str = include_str!("data/modules.conf");
 pub(super) const SYSCTLS: &str = include_str!("data/sysctl.conf");
 const BRIDGE_SYSCTLS: &str = include_str!("data/bridge-sysctl.conf");
-/// For kernels before 5.3 only. The module is loaded at boot so that its sysctls exist when they are applied.
+/// Configuration files that only kernels before 5.3 need. `br_netfilter` is loaded at boot so that its sysctls exist when they are applied.
 const BRIDGE_FILES: [(&str, &str); 2] =
     [("/etc/modules-load.d/skep-bridge.conf", "br_netfilter\n"), ("/etc/sysctl.d/90-skep-bridge.conf", BRIDGE_SYSCTLS)];
 
 /// Containers can run without any of these steps, so a failure is only a warning.
 pub(crate) fn apply_settings() {
-    // Before the module is loaded, which turns it on.
+    // Check this before loading `br_netfilter`, because loading the module turns bridge filtering on.
     let was_filtered = is_bridged_traffic_filtered();
     warn_if_step_failed("load kernel modules", load_modules());
     warn_if_step_failed("apply sysctls", apply_sysctls().context("run `sysctl --system`, or reboot"));
@@ -35,20 +35,20 @@ pub(crate) fn apply_settings() {
 }
 
 fn is_bridged_traffic_filtered() -> bool {
-    let read = |name| fs::read_to_string(format!("/proc/sys/net/bridge/bridge-nf-call-{name}"));
-    ["iptables", "ip6tables"].into_iter().any(|name| read(name).is_ok_and(|value| value.trim() == "1"))
+    let read_sysctl = |name| fs::read_to_string(format!("/proc/sys/net/bridge/bridge-nf-call-{name}"));
+    ["iptables", "ip6tables"].into_iter().any(|name| read_sysctl(name).is_ok_and(|value| value.trim() == "1"))
 }
 
 fn load_modules() -> Result<()> {
     let modprobe = Tool::find_or_fail("modprobe").context("install kmod, and run `skep system install`")?;
     let modules = non_comment_lines(MODULES).chain(has_global_br_netfilter().then_some("br_netfilter"));
-    let missing: Vec<&str> =
+    let missing_modules: Vec<&str> =
         modules.filter(|module| !modprobe.exits_successfully(&["--use-blacklist", module])).collect();
-    ensure!(missing.is_empty(), "{}. `skep info` shows what this kernel lacks", missing.join(", "));
+    ensure!(missing_modules.is_empty(), "{}. `skep info` shows what this kernel lacks", missing_modules.join(", "));
     Ok(())
 }
 
-/// Sets only skep's keys, to the values that all of sysctl.d gives them, so the operator's overrides hold.
+/// Sets only skep's sysctls, using their effective values from all sysctl.d files, so that the operator's overrides still apply.
 fn apply_sysctls() -> Result<()> {
     let mut lines: Vec<&str> = non_comment_lines(SYSCTLS).collect();
     if has_global_br_netfilter() {
@@ -66,11 +66,12 @@ pub(crate) fn remove_bridge_settings() -> Result<()> {
     Ok(BRIDGE_FILES.into_iter().try_for_each(|(path, _)| files::remove_replaced(Path::new(path)))?)
 }
 
-/// A profile that an earlier version has loaded would stay until the next boot. One that the operator maintains is left alone.
+/// Replaces the AppArmor profile that an earlier version loaded, which would otherwise stay until the next boot. A profile that the
+/// operator maintains is left unchanged.
 fn update_apparmor_profile() -> Result<()> {
-    let is_operators =
+    let is_operator_managed =
         ["docker", apparmor::DEFAULT].iter().any(|name| Path::new("/etc/apparmor.d").join(name).exists());
-    if apparmor::is_enabled() && !is_operators {
+    if apparmor::is_enabled() && !is_operator_managed {
         apparmor::load_default()?;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The files of an installation: which they are, and writing and removing them.
 //!
-//! A manifest below the prefix lists them, so that an upgrade removes those of the previous version. It is extended before a file is
-//! written, and each file is replaced by a rename.
+//! A manifest below the prefix lists the installed files, so that an upgrade removes the previous version's files. A file is added to the
+//! manifest before it is written, and each file is replaced by a rename.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -44,11 +44,13 @@ impl Layout {
         Self { root: destdir.to_owned(), prefix: prefix.unwrap_or(Path::new(LOCAL_PREFIX)).to_owned() }
     }
 
-    /// The package's if one is installed; else at `prefix`, or where this binary is installed.
+    /// Returns the package's layout if a package is installed. Otherwise, the layout is at `prefix` or where this binary is installed.
     pub(crate) fn detect_on_host(prefix: Option<&Path>) -> Result<Self> {
-        let (current_exe, packaged) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
-        let current = release::prefix_of(&current_exe).filter(|current| *current == packaged);
-        let prefix = release::package_marker(packaged).exists().then_some(packaged).or(prefix).or(current);
+        let (current_exe, package_prefix) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
+        let current_prefix =
+            release::prefix_of(&current_exe).filter(|current_prefix| *current_prefix == package_prefix);
+        let prefix =
+            release::package_marker(package_prefix).exists().then_some(package_prefix).or(prefix).or(current_prefix);
         Ok(Self::in_destdir(Path::new("/"), prefix))
     }
 
@@ -69,23 +71,28 @@ impl Layout {
         self.path_under_root(&self.prefix.join(DOCKER_TMPFILES)).exists()
     }
 
-    /// Writes all files. `docker` adds Docker's names, which later installations keep.
+    /// Writes all files. `docker` adds the Docker aliases, which later installations keep.
     pub(crate) fn write_files(&self, docker: bool) -> Result<()> {
-        let (entries, before) = (self.files_to_install(docker || self.has_docker_aliases())?, self.read_manifest()?);
+        let (entries, old_manifest) =
+            (self.files_to_install(docker || self.has_docker_aliases())?, self.read_manifest()?);
         for (path, entry) in &entries {
-            let found = self.path_under_root(path);
+            let full_path = self.path_under_root(path);
             if let Entry::Link(target) = entry
-                && fs::symlink_metadata(&found).is_ok()
-                && !fs::read_link(&found).is_ok_and(|old| old == Path::new(target))
+                && fs::symlink_metadata(&full_path).is_ok()
+                && !fs::read_link(&full_path).is_ok_and(|old_target| old_target == Path::new(target))
             {
-                bail!("{} exists and is not skep's: remove it, or the package that owns it, first", found.display());
+                bail!(
+                    "{} exists and is not skep's: remove it, or the package that owns it, first",
+                    full_path.display()
+                );
             }
         }
-        // A binary without documents beside it keeps those that are installed.
-        let documents = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
-        let mut now: BTreeSet<PathBuf> = entries.keys().chain(documents).cloned().chain([self.binary_path()]).collect();
-        self.write_manifest(&(&before | &now))?;
-        // The largest file first: on a full disk nothing else changes.
+        // If the binary comes without bundled documents, keep the documents that are already installed.
+        let documents = old_manifest.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
+        let mut new_manifest: BTreeSet<PathBuf> =
+            entries.keys().chain(documents).cloned().chain([self.binary_path()]).collect();
+        self.write_manifest(&(&old_manifest | &new_manifest))?;
+        // Write the largest file first, so that nothing else changes if the disk is full.
         self.write_file_if_changed(
             &self.binary_path(),
             &fs::read("/proc/self/exe").context("cannot read this binary")?,
@@ -93,32 +100,32 @@ impl Layout {
             Durability::Durable,
         )?;
         self.write_entries(&entries)?;
-        now.retain(|path| self.path_under_root(path).symlink_metadata().is_ok());
+        new_manifest.retain(|path| self.path_under_root(path).symlink_metadata().is_ok());
         // One sync for some hundred small files.
         let prefix = fs::File::open(self.path_under_root(&self.prefix));
         prefix
             .and_then(|prefix| Ok(rustix::fs::syncfs(prefix)?))
             .context("cannot write the installed files to the disk")?;
-        before.difference(&now).try_for_each(|path| self.remove_installed_file(path))?;
-        self.write_manifest(&now)
+        old_manifest.difference(&new_manifest).try_for_each(|path| self.remove_installed_file(path))?;
+        self.write_manifest(&new_manifest)
     }
 
-    /// A host can do without the files below `share`; a package cannot.
+    /// Writes the entries. A failure below `share` is only a warning on a live host, but an error when building a package.
     fn write_entries(&self, entries: &BTreeMap<PathBuf, Entry>) -> Result<()> {
-        let mut documentation = Ok(());
+        let mut docs_result = Ok(());
         for (path, entry) in entries {
-            let written = match entry {
+            let write_result = match entry {
                 Entry::File(content) => self.write_file_if_changed(path, content, 0o644, Durability::Volatile),
                 Entry::Link(target) => self.create_symlink(path, target),
             };
             if self.root == Path::new("/") && path.starts_with(self.prefix.join("share")) {
-                documentation = documentation.and(written);
+                docs_result = docs_result.and(write_result);
             } else {
-                written?;
+                write_result?;
             }
         }
         let remedy = "make their directory writable, and run `skep system install`";
-        warn_if_step_failed("install all manual pages and completions", documentation.context(remedy));
+        warn_if_step_failed("install all manual pages and completions", docs_result.context(remedy));
         Ok(())
     }
 
@@ -128,17 +135,17 @@ impl Layout {
     }
 
     pub(super) fn remove_files_except(&self, excluded: Option<&Path>) -> Result<()> {
-        let (listed, binary) = (self.read_manifest()?, self.binary_path());
-        if listed.is_empty() {
+        let (manifest_paths, binary) = (self.read_manifest()?, self.binary_path());
+        if manifest_paths.is_empty() {
             return Ok(());
         }
-        let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != excluded);
-        others
+        let other_files = manifest_paths.iter().filter(|path| **path != binary && Some(path.as_path()) != excluded);
+        other_files
             .chain([&release::previous_binary(&binary), &binary, &release::manifest(&self.prefix)])
             .try_for_each(|path| self.remove_installed_file(path))
     }
 
-    /// Creates now what tmpfiles.d creates at each boot, if Docker's names are installed.
+    /// If the Docker aliases are installed, creates the Docker socket link now. tmpfiles.d creates it at each later boot.
     pub(crate) fn link_docker_socket(&self) -> Result<()> {
         if !self.has_docker_aliases() || is_docker_socket_ours() {
             return Ok(());
@@ -167,10 +174,10 @@ impl Layout {
         file("lib/modules-load.d/skep.conf", kernel::MODULES.as_bytes());
         file("lib/sysctl.d/90-skep.conf", kernel::SYSCTLS.as_bytes());
         for name in ["skep"].into_iter().chain(docker.then_some("docker")) {
-            let script = |shell| completion::generate_completion_script(shell, name);
-            file(&format!("share/bash-completion/completions/{name}"), script(Shell::Bash).as_bytes());
-            file(&format!("share/zsh/site-functions/_{name}"), script(Shell::Zsh).as_bytes());
-            file(&format!("share/fish/vendor_completions.d/{name}.fish"), script(Shell::Fish).as_bytes());
+            let completion_script = |shell| completion::generate_completion_script(shell, name);
+            file(&format!("share/bash-completion/completions/{name}"), completion_script(Shell::Bash).as_bytes());
+            file(&format!("share/zsh/site-functions/_{name}"), completion_script(Shell::Zsh).as_bytes());
+            file(&format!("share/fish/vendor_completions.d/{name}.fish"), completion_script(Shell::Fish).as_bytes());
         }
         for (name, page) in man::generate_man_pages()? {
             file(&format!("share/man/man1/{name}"), &page);
@@ -204,7 +211,7 @@ impl Layout {
         create_parent_directory(&path)?;
         match symlink(target, &path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-            linked => linked.with_context(|| format!("cannot create {}", path.display())),
+            link_result => link_result.with_context(|| format!("cannot create {}", path.display())),
         }
     }
 
@@ -222,15 +229,17 @@ impl Layout {
         let path = self.path_under_root(&release::manifest(&self.prefix));
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+            read_result => read_result.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        let listed: BTreeSet<PathBuf> = text.lines().map(PathBuf::from).collect();
-        match listed
+        let paths: BTreeSet<PathBuf> = text.lines().map(PathBuf::from).collect();
+        match paths
             .iter()
             .find(|it| !it.starts_with("/usr") || it.components().any(|part| part == Component::ParentDir))
         {
-            Some(wrong) => bail!("{} is damaged: it lists {wrong:?}. Delete it and install again", path.display()),
-            None => Ok(listed),
+            Some(invalid_path) => {
+                bail!("{} is damaged: it lists {invalid_path:?}. Delete it and install again", path.display())
+            }
+            None => Ok(paths),
         }
     }
 
@@ -263,6 +272,6 @@ fn remove_dead_docker_socket() -> Result<()> {
 /// The licence texts of the unpacked tarball, or of the installation, that this binary is part of.
 fn read_bundled_licences() -> Result<Vec<(String, Vec<u8>)>> {
     let directory = context::current_binary()?.with_file_name("..").join(DOCUMENTS);
-    let read = |name: &str| Some((name.to_owned(), fs::read(directory.join(name)).ok()?));
-    Ok(["LICENSE", "THIRD-PARTY-NOTICES"].into_iter().filter_map(read).collect())
+    let read_licence = |name: &str| Some((name.to_owned(), fs::read(directory.join(name)).ok()?));
+    Ok(["LICENSE", "THIRD-PARTY-NOTICES"].into_iter().filter_map(read_licence).collect())
 }

@@ -27,14 +27,14 @@ const OVERRIDES: [&str; 3] =
 
 /// Removes unedited units of earlier versions, and warns of edited ones. Returns whether it removed any.
 pub(crate) fn remove_old_units() -> Result<bool> {
-    let mut removed = false;
+    let mut removed_any = false;
     for (name, _) in UNITS {
         let path = Path::new(OPERATORS_UNITS).join(name);
         // A masked unit is empty.
         let Some(content) = fs::read(&path).ok().filter(|content| !content.is_empty()) else { continue };
         if OLD_UNITS.contains(&Digest::of(&content).hex().as_str()) {
             files::remove_file(&path)?;
-            removed = true;
+            removed_any = true;
         } else {
             eprintln!(
                 "WARNING: {} overrides skep's unit, and was kept: check the path in its ExecStart",
@@ -42,10 +42,11 @@ pub(crate) fn remove_old_units() -> Result<bool> {
             );
         }
     }
-    Ok(removed)
+    Ok(removed_any)
 }
 
-/// For a package: the binary and the units in /usr/local would come before its own. Returns whether there were units.
+/// Removes an installation in `/usr/local`, whose binary and units would take precedence over the package's. Returns whether that
+/// installation had units.
 pub(crate) fn remove_local_installation(package: &Layout) -> Result<bool> {
     let local = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
     let had_units = skep_engine::release::manifest(Path::new(LOCAL_PREFIX)).exists();
@@ -59,7 +60,7 @@ pub(crate) fn remove_local_installation(package: &Layout) -> Result<bool> {
     Ok(had_units)
 }
 
-/// For a purge: the operator's units, drop-ins and overriding files.
+/// Removes the operator's units, drop-ins and override files during a purge.
 pub(crate) fn remove_overrides() -> Result<()> {
     for (name, _) in UNITS {
         files::remove_file(&Path::new(OPERATORS_UNITS).join(name))?;

@@ -1,7 +1,7 @@
 //! The steps of `system install` and `system uninstall`, a module for each part of the host.
 //!
 //! Invariants:
-//! - Every step can be repeated, also after a kill. What will have to be undone is recorded in [`state`] before it is done.
+//! - Every step can be repeated, even after a kill. A change that uninstalling must undo is recorded in [`state`] before it is applied.
 //! - Files below the prefix are skep's and are overwritten. Files in /etc are the operator's: systemd lets them override skep's.
 //! - A setting that was made once, such as an enabled unit, is not made again: the operator may have reverted it.
 

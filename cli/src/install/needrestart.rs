@@ -20,7 +20,7 @@ pub(crate) fn exempt_units() -> Result<()> {
     Ok(())
 }
 
-/// Only a purge removes an edited file.
+/// Removes the needrestart exemption. If its file was edited, only a purge removes it.
 pub(crate) fn remove_exemption(purge: bool) -> Result<()> {
     if fs::read(FILE).is_ok_and(|content| purge || content == CONTENT.as_bytes()) {
         files::remove_replaced(Path::new(FILE))?;

@@ -18,10 +18,10 @@ pub(crate) fn label_binary(state: &mut State, binary: &Path) -> Result<()> {
         return Ok(());
     }
     let binary = binary.to_string_lossy();
-    let added = add_file_context(state, &binary).context(REMEDY);
-    // At every installation, because an upgrade brings a new file.
+    let add_result = add_file_context(state, &binary).context(REMEDY);
+    // Relabel at every installation, because an upgrade replaces the binary with a new file.
     Tool::find_or_fail("restorecon").context(REMEDY)?.run_for_stdout(&[&binary])?;
-    added
+    add_result
 }
 
 fn add_file_context(state: &mut State, binary: &str) -> Result<()> {
@@ -40,8 +40,8 @@ fn add_file_context(state: &mut State, binary: &str) -> Result<()> {
 
 pub(crate) fn remove_file_context(state: &mut State) -> Result<()> {
     let Some(binary) = state.record.selinux_binary.take() else { return Ok(()) };
-    let deleted =
+    let delete_result =
         Tool::find_or_fail("semanage").and_then(|semanage| semanage.run_for_stdout(&["fcontext", "--delete", &binary]));
     state.save()?;
-    deleted.map(drop)
+    delete_result.map(drop)
 }

@@ -1,7 +1,7 @@
 //! Restarts the API servers that still run a binary which an upgrade has replaced.
 //!
-//! A server never becomes idle while a client follows its events, and an old one drops the settings that it does not know. They are
-//! found in /proc, because servers of earlier versions keep no record of themselves.
+//! A server never becomes idle while a client follows its events, and an outdated server drops the settings that it does not know. Servers
+//! are found through `/proc`, because those of earlier versions keep no record of themselves.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -23,7 +23,7 @@ use crate::parse::listen::Address;
 
 /// The socket in the run root of the server that `system dial-stdio` starts on demand.
 pub(crate) const DIAL_STDIO_SOCKET: &str = "dial-stdio.sock";
-/// Well above the time that a server gives its requests to finish.
+/// How long to wait for a server to exit. It is well above the time that a server gives its requests to finish.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A `skep api` or `skep dashboard` whose binary was replaced.
@@ -31,7 +31,7 @@ struct OutdatedServer {
     pid: i32,
     start_ticks: u64,
     command: &'static str,
-    /// An agent, a socket activator or the next client starts a new one when it exits.
+    /// Whether an agent, a socket activator or the next client starts a new server when this one exits.
     is_respawned: bool,
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn restart_outdated(binary: &Path) -> Result<Vec<String>> {
     let binary = fs::canonicalize(binary)?;
     let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let servers: Vec<OutdatedServer> = pids.filter_map(|pid| OutdatedServer::inspect(pid, &binary)).collect();
-    // All of them drain their connections at the same time.
+    // Request all restarts first, so that the servers drain their connections concurrently.
     let requests: Vec<Result<()>> = servers.iter().map(OutdatedServer::request_restart).collect();
     let warnings = servers.iter().zip(requests).filter_map(|(server, request)| {
         let error = request.and_then(|()| server.wait_for_exit()).err()?;
@@ -62,7 +62,7 @@ impl OutdatedServer {
         let command_line = fs::read(process.join("cmdline")).ok()?;
         let arguments = command_line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
         let arguments: Vec<OsString> = arguments.map(|argument| OsStr::from_bytes(argument).to_owned()).collect();
-        // Parsing is slow, and a host may have thousands of helpers.
+        // Filter cheaply first, because parsing a command line is slow and a host may have thousands of helper processes.
         arguments.iter().find(|argument| *argument == "api" || *argument == "dashboard")?;
         let (command, is_respawned) = match parse_command_line(&arguments).ok()?.command? {
             Command::Api(api) => {
@@ -106,10 +106,10 @@ impl OutdatedServer {
 
 /// Whether the process is this user's, and `binary` has replaced its executable. In a container, the same path names another file.
 fn is_superseded(process: &Path, binary: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    let file_id = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     let link = fs::read_link(process.join("exe")).unwrap_or_default();
-    let deleted = link.as_os_str().as_bytes().strip_suffix(b" (deleted)").map(OsStr::from_bytes);
-    deleted.is_some_and(|path| skep_engine::release::installed_binary(Path::new(path)) == binary)
+    let deleted_path = link.as_os_str().as_bytes().strip_suffix(b" (deleted)").map(OsStr::from_bytes);
+    deleted_path.is_some_and(|path| skep_engine::release::installed_binary(Path::new(path)) == binary)
         && fs::metadata(process).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
-        && identity(&process.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == identity(binary)
+        && file_id(&process.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == file_id(binary)
 }

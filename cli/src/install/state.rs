@@ -11,16 +11,16 @@ use skep_common::files::{self, Durability, FileLock};
 use super::SETTINGS_DIRECTORY;
 
 const LOCK_FILE: &str = "/etc/skep/install.lock";
-/// An uninstallation may wait this long for containers to stop.
+/// How long to wait for the installation lock. An uninstallation may hold it this long while containers stop.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The record, locked against other installations for as long as this value lives.
+/// The installation record, locked against other installations for as long as this value lives.
 pub(crate) struct State {
     pub record: Record,
     _lock: FileLock,
 }
 
-/// installed.json.
+/// The contents of `installed.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -56,7 +56,7 @@ impl State {
     pub(crate) fn create_settings_template(&self) -> Result<()> {
         let path = Path::new(super::environment::FILE);
         if fs::symlink_metadata(path).is_err() {
-            // A proxy's address may hold a password.
+            // Only the owner may read the file, because a proxy's address in it may hold a password.
             files::replace(path, include_bytes!("data/skep.env"), 0o600, Durability::Durable)?;
         }
         Ok(())

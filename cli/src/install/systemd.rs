@@ -29,12 +29,12 @@ pub(crate) fn is_systemd_running() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Enables the units at the first installation. If their files have `moved`, it renews the links of those that are enabled.
+/// Enables the units at the first installation. If the unit files have `moved`, recreates the symlinks of the enabled units.
 pub(crate) fn enable_units(state: &mut State, moved: bool) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in ENABLED {
         let is_masked = std::fs::read_link(Path::new("/etc/systemd/system").join(unit))
-            .is_ok_and(|to| to == Path::new("/dev/null"));
+            .is_ok_and(|link_target| link_target == Path::new("/dev/null"));
         if is_masked {
             continue;
         }
@@ -50,8 +50,9 @@ pub(crate) fn reload_systemd_config() -> Result<()> {
     let systemctl = Tool::find_or_fail("systemctl")?;
     systemctl.run_for_stdout(&["daemon-reload"])?;
     if systemctl.exits_successfully(&["is-active", "--quiet", "systemd-networkd"]) {
-        let reloaded = Tool::find_or_fail("networkctl").and_then(|networkctl| networkctl.run_for_stdout(&["reload"]));
-        warn_if_step_failed("reload systemd-networkd (restart it before you run containers)", reloaded.map(drop));
+        let reload_result =
+            Tool::find_or_fail("networkctl").and_then(|networkctl| networkctl.run_for_stdout(&["reload"]));
+        warn_if_step_failed("reload systemd-networkd (restart it before you run containers)", reload_result.map(drop));
     }
     Ok(())
 }
@@ -63,12 +64,12 @@ pub(crate) fn start_units_once(state: &mut State) -> Result<()> {
     }
     let systemctl = Tool::find_or_fail("systemctl")?;
     for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
-        let started = systemctl.run_for_stdout(&["start", unit]).map(drop);
+        let start_result = systemctl.run_for_stdout(&["start", unit]).map(drop);
         if unit == API_SOCKET {
             let remedy = "if there is no group docker, create it; then run `systemctl start skep-api.socket`";
-            warn_if_step_failed("serve the Engine API", started.context(remedy));
+            warn_if_step_failed("serve the Engine API", start_result.context(remedy));
         } else {
-            started?;
+            start_result?;
         }
     }
     state.record.units_started = true;
@@ -93,7 +94,7 @@ pub(super) fn api_pid() -> Result<Option<i32>> {
     Ok(Tool::find_or_fail("systemctl")?.run_for_stdout(&["show", "--value", "--property=MainPID", API])?.parse().ok())
 }
 
-/// Clients wait at the socket meanwhile.
+/// Restarts the API service. Clients wait at its socket during the restart.
 pub(super) fn restart_api() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", API]).map(drop)
 }
@@ -106,7 +107,7 @@ pub(crate) fn stop_units_until_installed(state: &mut State) -> Result<()> {
     stop_units(&systemctl)
 }
 
-/// `skep.service` refuses to be stopped; [`unload_removed_units`] does that once its file is gone.
+/// Stops the API and agent units. `skep.service` rejects a manual stop, so [`unload_removed_units`] stops it once its unit file is removed.
 fn stop_units(systemctl: &Tool) -> Result<()> {
     for unit in [API_SOCKET, API, AGENT] {
         if is_systemd_running()
@@ -130,7 +131,7 @@ pub(crate) fn stop_and_disable_units(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-/// After the unit files were removed.
+/// Unloads the units from systemd. Call it after the unit files were removed.
 pub(crate) fn unload_removed_units() -> Result<()> {
     if is_systemd_running() {
         let systemctl = Tool::find_or_fail("systemctl")?;

@@ -23,7 +23,7 @@ impl Tool {
         Self::find_in_path(name).with_context(|| format!("{name} is not installed"))
     }
 
-    /// Returns its standard output; it has to succeed.
+    /// Runs the tool and returns its standard output. Fails if the tool fails.
     pub(super) fn run_for_stdout(&self, arguments: &[&str]) -> Result<String> {
         let Output { status, stdout, stderr } = self.run_and_capture_output(arguments)?;
         let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));

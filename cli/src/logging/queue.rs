@@ -48,12 +48,12 @@ impl Queue {
                 self.changed.notify_all();
                 state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
-            let (lines, dropped) = (std::mem::take(&mut state.lines), std::mem::take(&mut state.dropped));
+            let (lines, dropped_count) = (std::mem::take(&mut state.lines), std::mem::take(&mut state.dropped));
             drop(state);
             // There is nowhere to report a failure.
             sink.write_all(&lines).ok();
-            if dropped > 0 {
-                writeln!(sink, "{dropped} lines are missing here: the log could not be written in time").ok();
+            if dropped_count > 0 {
+                writeln!(sink, "{dropped_count} lines are missing here: the log could not be written in time").ok();
             }
         }
     }

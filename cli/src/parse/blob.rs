@@ -11,7 +11,7 @@ pub(crate) fn parse_secret_reference(text: &str) -> Result<FileReference, String
     Ok(FileReference { secret_name: Some(name), ..reference })
 }
 
-/// One `--config`, which is written as [`parse_secret_reference`] is.
+/// Parses one `--config`, with the same syntax as [`parse_secret_reference`].
 pub(crate) fn parse_config_reference(text: &str) -> Result<FileReference, String> {
     let (name, reference) = parse_reference(text, "config")?;
     Ok(FileReference { config_name: Some(name), ..reference })
@@ -60,19 +60,19 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
 
 /// Parses a file mode as Go parses a number: octal with a leading zero, else decimal.
 fn parse_file_mode(text: &str) -> Result<u32, String> {
-    let lower = text.to_ascii_lowercase();
-    let invalid = || format!("invalid mode specified: strconv.ParseUint: parsing {text:?}: invalid syntax");
+    let lowercase = text.to_ascii_lowercase();
+    let syntax_error = || format!("invalid mode specified: strconv.ParseUint: parsing {text:?}: invalid syntax");
     if text.contains('+') {
-        return Err(invalid());
+        return Err(syntax_error());
     }
-    let parsed = match lower.split_at_checked(2) {
+    let parsed = match lowercase.split_at_checked(2) {
         Some(("0x", digits)) => u32::from_str_radix(digits, 16),
         Some(("0b", digits)) => u32::from_str_radix(digits, 2),
         Some(("0o", digits)) => u32::from_str_radix(digits, 8),
-        _ if lower.starts_with('0') => u32::from_str_radix(&lower, 8),
-        _ => lower.parse(),
+        _ if lowercase.starts_with('0') => u32::from_str_radix(&lowercase, 8),
+        _ => lowercase.parse(),
     };
-    parsed.map_err(|_| invalid())
+    parsed.map_err(|_| syntax_error())
 }
 
 #[cfg(test)]

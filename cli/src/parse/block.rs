@@ -7,18 +7,19 @@ use skep_engine::docker::create::{ThrottleDevice, WeightDevice};
 pub(crate) fn parse_device_byte_rate(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split_device_and_value(text)?;
     let rate = human::parse_binary_size(value).ok().and_then(|bytes| u64::try_from(bytes).ok());
-    let form =
+    let expected_format =
         "<device-path>:<number>[<unit>]. Number must be a positive integer. Unit is optional and can be kb, mb, or gb";
-    let rate = rate.ok_or_else(|| format!("invalid rate for device: {text}. The correct format is {form}"))?;
+    let rate =
+        rate.ok_or_else(|| format!("invalid rate for device: {text}. The correct format is {expected_format}"))?;
     Ok(ThrottleDevice { path: path.to_owned(), rate })
 }
 
 /// Parses a device and a rate in I/O operations per second.
 pub(crate) fn parse_device_iops(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split_device_and_value(text)?;
-    let form = "<device-path>:<number>. Number must be a positive integer";
-    let wrong = |_| format!("invalid rate for device: {text}. The correct format is {form}");
-    Ok(ThrottleDevice { path: path.to_owned(), rate: value.parse().map_err(wrong)? })
+    let expected_format = "<device-path>:<number>. Number must be a positive integer";
+    let invalid_rate_error = |_| format!("invalid rate for device: {text}. The correct format is {expected_format}");
+    Ok(ThrottleDevice { path: path.to_owned(), rate: value.parse().map_err(invalid_rate_error)? })
 }
 
 /// Parses a device and a weight from 10 to 1000.

@@ -29,8 +29,8 @@ pub(crate) fn parse_build_secret(
         Some("env") => variable = variable.or_else(|| source.take()),
         Some(kind) => return Err(format!("unsupported secret type {kind:?}")),
     }
-    let is_either = kind.is_none() && source.is_none() && variable.is_none();
-    let value = match is_either {
+    let is_source_unspecified = kind.is_none() && source.is_none() && variable.is_none();
+    let value = match is_source_unspecified {
         true => environment(&id),
         false => variable.map(|name| environment(&name).unwrap_or_default()),
     };
@@ -72,12 +72,12 @@ pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, Strin
 
 /// Like `parse_cache_locations`, for buildah, which keeps caches in repositories with one tag per step.
 pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String> {
-    let repository = |location: BuildPlace| {
+    let to_repository = |location: BuildPlace| {
         let name = location.attributes.get("ref").filter(|_| location.kind == "registry");
         let name = name.ok_or_else(|| format!("only BuildKit has a cache of type {}", location.kind))?;
         name.parse::<Reference>().map(|name| name.name()).map_err(|error| error.to_string())
     };
-    parse_cache_locations(text)?.into_iter().map(repository).collect()
+    parse_cache_locations(text)?.into_iter().map(to_repository).collect()
 }
 
 /// `--provenance` and `--sbom`: the attributes if enabled, otherwise `None`. Giving attributes enables it.
@@ -116,11 +116,11 @@ fn parse_typed_attributes(text: &str) -> Result<BuildPlace, String> {
 }
 
 fn parse_key_value_pairs(text: &str) -> Result<Vec<(String, String)>, String> {
-    let pair = |field: String| match field.split_once('=') {
+    let parse_pair = |field: String| match field.split_once('=') {
         Some((key, value)) => Ok((key.trim().to_lowercase(), value.to_owned())),
         None => Err(format!("invalid field '{field}' must be a key=value pair")),
     };
-    csv::split_csv_fields(text)?.into_iter().map(pair).collect()
+    csv::split_csv_fields(text)?.into_iter().map(parse_pair).collect()
 }
 
 #[cfg(test)]

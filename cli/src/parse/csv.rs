@@ -6,22 +6,22 @@ pub(crate) use skep_engine::filters::parse_go_bool;
 pub(crate) fn split_csv_fields(line: &str) -> Result<Vec<String>, String> {
     let mut fields = Vec::new();
     let mut field = String::new();
-    let mut quoted = false;
+    let mut in_quotes = false;
     let mut characters = line.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
-            '"' if quoted && characters.peek() == Some(&'"') => {
+            '"' if in_quotes && characters.peek() == Some(&'"') => {
                 characters.next();
                 field.push('"');
             }
-            '"' if quoted => quoted = false,
-            '"' if field.is_empty() => quoted = true,
+            '"' if in_quotes => in_quotes = false,
+            '"' if field.is_empty() => in_quotes = true,
             '"' => return Err("parse error: bare \" in non-quoted field".to_owned()),
-            ',' if !quoted => fields.push(std::mem::take(&mut field)),
+            ',' if !in_quotes => fields.push(std::mem::take(&mut field)),
             other => field.push(other),
         }
     }
-    if quoted {
+    if in_quotes {
         return Err("parse error: extraneous or missing \" in quoted-field".to_owned());
     }
     fields.push(field);

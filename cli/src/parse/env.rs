@@ -20,11 +20,11 @@ pub(crate) fn resolve_bare_variables(
     variables: &[String],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let value = |variable: &String| match variable.contains('=') {
+    let resolve_variable = |variable: &String| match variable.contains('=') {
         true => Some(variable.clone()),
-        false => environment(variable).map(|value| format!("{variable}={value}")),
+        false => environment(variable).map(|resolve_variable| format!("{variable}={resolve_variable}")),
     };
-    variables.iter().filter_map(value).collect()
+    variables.iter().filter_map(resolve_variable).collect()
 }
 
 /// The user's environment, for [`resolve_bare_variables`].
@@ -67,13 +67,13 @@ fn parse_env_file_lines(path: &str, text: &str) -> Result<Vec<String>, String> {
 /// Merges files, then flags; a later value replaces an earlier one in place. A name that gets no value is kept bare,
 /// which unsets the image's variable.
 pub(crate) fn merge_env_files_and_flags(files: &[String], flags: &[String]) -> Result<Vec<String>, String> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for path in files {
-        all.extend(read_env_file(path)?);
+        entries.extend(read_env_file(path)?);
     }
-    all.extend(flags.iter().cloned());
-    let valued = resolve_bare_variables(&all, read_process_variable);
-    Ok(dedup_env(all.into_iter().chain(valued)))
+    entries.extend(flags.iter().cloned());
+    let resolved_entries = resolve_bare_variables(&entries, read_process_variable);
+    Ok(dedup_env(entries.into_iter().chain(resolved_entries)))
 }
 
 /// One `--label`: `KEY` or `KEY=VALUE`.
@@ -90,12 +90,12 @@ pub(crate) fn merge_label_files_and_flags(
     files: &[String],
     flags: &[String],
 ) -> Result<BTreeMap<String, String>, String> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for path in files {
-        all.extend(read_env_file(path).map_err(|error| error.replace("invalid env file", "invalid label file"))?);
+        entries.extend(read_env_file(path).map_err(|error| error.replace("invalid env file", "invalid label file"))?);
     }
-    all.extend(flags.iter().cloned());
-    Ok(key_values_to_map(&all))
+    entries.extend(flags.iter().cloned());
+    Ok(key_values_to_map(&entries))
 }
 
 /// Converts `KEY=VALUE` strings to a map. A bare key gets an empty value.

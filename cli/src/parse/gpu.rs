@@ -36,7 +36,7 @@ pub(crate) fn parse_gpu_request(text: &str) -> Result<DeviceRequest, String> {
     Ok(request)
 }
 
-/// `all` is -1.
+/// Parses a GPU count, where `all` becomes -1.
 fn parse_gpu_count(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),

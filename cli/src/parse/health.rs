@@ -32,24 +32,24 @@ pub(crate) struct HealthFlags {
 impl HealthFlags {
     /// The health check, if any flag is given. Unset values are zero, which means inherited.
     pub(crate) fn to_health_check(&self) -> Result<Option<HealthCheck>, String> {
-        let any = self.health_cmd.is_some()
+        let has_any_flag = self.health_cmd.is_some()
             || self.health_retries.is_some()
             || [self.health_interval, self.health_start_interval, self.health_start_period, self.health_timeout]
                 .iter()
                 .any(Option::is_some);
         if self.no_healthcheck {
-            if any {
+            if has_any_flag {
                 return Err("--no-healthcheck conflicts with --health-* options".to_owned());
             }
             return Ok(Some(HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() }));
         }
-        if !any {
+        if !has_any_flag {
             return Ok(None);
         }
         if self.health_retries.is_some_and(|retries| retries < 0) {
             return Err("--health-retries cannot be negative".to_owned());
         }
-        let checked = |value: Option<i64>, flag: &str| match value {
+        let validate_duration = |value: Option<i64>, flag: &str| match value {
             Some(nanos) if nanos > 0 && nanos < 1_000_000 => Err(format!("{flag} cannot be less than 1ms")),
             value => Ok(value.unwrap_or(0)),
         };
@@ -57,11 +57,11 @@ impl HealthFlags {
         let command = self.health_cmd.iter().filter(|command| !command.is_empty());
         Ok(Some(HealthCheck {
             test: command.flat_map(|command| ["CMD-SHELL".to_owned(), command.clone()]).collect(),
-            interval_ns: checked(self.health_interval, "--health-interval")?,
-            timeout_ns: checked(self.health_timeout, "--health-timeout")?,
+            interval_ns: validate_duration(self.health_interval, "--health-interval")?,
+            timeout_ns: validate_duration(self.health_timeout, "--health-timeout")?,
             retries: self.health_retries.unwrap_or(0),
-            start_period_ns: checked(self.health_start_period, "--health-start-period")?,
-            start_interval_ns: checked(self.health_start_interval, "--health-start-interval")?,
+            start_period_ns: validate_duration(self.health_start_period, "--health-start-period")?,
+            start_interval_ns: validate_duration(self.health_start_interval, "--health-start-interval")?,
         }))
     }
 }

@@ -19,30 +19,30 @@ pub(crate) fn parse_listen_address(text: &str) -> Result<Address, String> {
     match text.split_once("://") {
         Some(("unix", path)) if !path.is_empty() => Ok(Address::Unix(path.into())),
         Some(("tcp", address)) => {
-            let read = address.parse().map(Address::Tcp);
-            read.map_err(|_| format!("{address:?} is not an IP address with a port"))
+            let parsed = address.parse().map(Address::Tcp);
+            parsed.map_err(|_| format!("{address:?} is not an IP address with a port"))
         }
         Some(("fd", _)) => Err("fd:// is not needed: sockets passed by systemd are served automatically".to_owned()),
         _ => Err("expected unix://PATH or tcp://ADDRESS:PORT".to_owned()),
     }
 }
 
-/// `ADDRESS:PORT`, as docker has it, or as [`parse_listen_address`].
+/// Parses `ADDRESS:PORT` as Docker does, or any form that [`parse_listen_address`] accepts.
 pub(crate) fn parse_metrics_address(text: &str) -> Result<MetricsAddress, String> {
-    if let Ok(found) = text.parse() {
-        return Ok(MetricsAddress::Tcp(found));
+    if let Ok(socket_addr) = text.parse() {
+        return Ok(MetricsAddress::Tcp(socket_addr));
     }
     match parse_listen_address(text) {
         Ok(Address::Unix(path)) => Ok(MetricsAddress::Unix(path)),
-        Ok(Address::Tcp(found)) => Ok(MetricsAddress::Tcp(found)),
+        Ok(Address::Tcp(socket_addr)) => Ok(MetricsAddress::Tcp(socket_addr)),
         Err(_) => Err("expected an IP address with a port, or unix://PATH".to_owned()),
     }
 }
 
 /// The mode of a file, as chmod(1) takes it.
 pub(crate) fn parse_socket_mode(text: &str) -> Result<u32, String> {
-    let read = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    read.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
+    let parsed = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    parsed.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::csv;
 /// Parses one `--mount`.
 pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     let mut mount = MountSpec::default();
-    let mut groups = Vec::new();
+    let mut option_groups = Vec::new();
     for field in csv::split_csv_fields(text)? {
         let (key, value) = match field.split_once('=') {
             Some((key, value)) => (key.to_ascii_lowercase(), value),
@@ -21,7 +21,7 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
         };
         for group in ["bind", "volume", "tmpfs", "image"] {
             if key.strip_prefix(group).is_some_and(|rest| rest.starts_with('-')) {
-                groups.push(group);
+                option_groups.push(group);
             }
         }
         set_mount_option(&mut mount, &key, value, &field)?;
@@ -29,7 +29,7 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     if mount.target.is_empty() {
         return Err("target is required".to_owned());
     }
-    if let Some(group) = groups.into_iter().find(|group| *group != mount.kind.name()) {
+    if let Some(group) = option_groups.into_iter().find(|group| *group != mount.kind.name()) {
         return Err(format!("cannot mix '{group}-*' options with mount type '{}'", mount.kind.name()));
     }
     if mount.kind == Kind::Bind {
@@ -42,8 +42,8 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
 }
 
 fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) -> Result<(), String> {
-    let invalid = || format!("invalid value for {key}: {value}");
-    let flag = || csv::parse_go_bool(value).ok_or_else(invalid);
+    let invalid_value_error = || format!("invalid value for {key}: {value}");
+    let parse_flag = || csv::parse_go_bool(value).ok_or_else(invalid_value_error);
     match key {
         "type" => {
             mount.kind = match value.to_ascii_lowercase().as_str() {
@@ -53,7 +53,7 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
         }
         "source" | "src" => mount.source = value.to_owned(),
         "target" | "dst" | "destination" => mount.target = value.to_owned(),
-        "readonly" | "ro" => mount.read_only = flag()?,
+        "readonly" | "ro" => mount.read_only = parse_flag()?,
         "consistency" => {}
         "bind-propagation" if PROPAGATIONS.contains(&value.to_ascii_lowercase().as_str()) => {
             mount.propagation = value.to_ascii_lowercase();
@@ -61,19 +61,22 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
         "relabel" => match value {
             "shared" => "z".clone_into(&mut mount.relabel),
             "private" => "Z".clone_into(&mut mount.relabel),
-            _ => return Err(format!("{} (must be \"shared\" or \"private\")", invalid())),
+            _ => return Err(format!("{} (must be \"shared\" or \"private\")", invalid_value_error())),
         },
-        "bind-create-src" => mount.create_source = flag()?,
+        "bind-create-src" => mount.create_source = parse_flag()?,
         "bind-recursive" if matches!(value, "enabled" | "disabled" | "writable" | "readonly") => {
             mount.not_recursive = value == "disabled";
             mount.writable_below = value == "writable";
             mount.read_only_below = value == "readonly";
         }
         "bind-recursive" => {
-            return Err(format!("{} (must be \"enabled\", \"disabled\", \"writable\", or \"readonly\")", invalid()));
+            return Err(format!(
+                "{} (must be \"enabled\", \"disabled\", \"writable\", or \"readonly\")",
+                invalid_value_error()
+            ));
         }
-        "bind-propagation" => return Err(invalid()),
-        "volume-nocopy" => mount.no_copy = flag()?,
+        "bind-propagation" => return Err(invalid_value_error()),
+        "volume-nocopy" => mount.no_copy = parse_flag()?,
         "volume-driver" => mount.volume_driver = value.to_owned(),
         "volume-subpath" => mount.volume_subpath = value.to_owned(),
         "volume-label" | "volume-opt" => {
@@ -82,8 +85,8 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
             map.insert(name.to_owned(), value.to_owned());
         }
         "image-subpath" => mount.image_subpath = value.to_owned(),
-        "tmpfs-size" => mount.tmpfs_size = Some(parse_binary_size(value).map_err(|_| invalid())?),
-        "tmpfs-mode" => mount.tmpfs_mode = Some(u32::from_str_radix(value, 8).map_err(|_| invalid())?),
+        "tmpfs-size" => mount.tmpfs_size = Some(parse_binary_size(value).map_err(|_| invalid_value_error())?),
+        "tmpfs-mode" => mount.tmpfs_mode = Some(u32::from_str_radix(value, 8).map_err(|_| invalid_value_error())?),
         _ => return Err(format!("unexpected key '{key}' in '{field}'")),
     }
     Ok(())

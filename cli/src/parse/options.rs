@@ -30,12 +30,12 @@ pub(crate) fn parse_ulimit(text: &str) -> Result<Ulimit, String> {
     if !ULIMITS.contains(&name) {
         return Err(format!("invalid ulimit type: {name}"));
     }
-    let number = |text: &str| match text.parse::<i64>() {
+    let parse_limit = |text: &str| match text.parse::<i64>() {
         Ok(value) if value >= -1 => Ok(value),
         _ => Err(format!("invalid ulimit argument: {text}")),
     };
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let (soft, hard) = (number(soft)?, number(hard)?);
+    let (soft, hard) = (parse_limit(soft)?, parse_limit(hard)?);
     if hard != -1 && (soft == -1 || soft > hard) {
         return Err(format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"));
     }
@@ -102,10 +102,10 @@ pub(crate) fn parse_program_name(text: &str) -> Result<String, String> {
 
 /// `NAME:IP` or `NAME=IP`, as `--add-host` and `--host` take it.
 pub(crate) fn parse_extra_host(text: &str) -> Result<(String, String), String> {
-    let invalid = || format!("bad format for add-host: {text:?}");
-    let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or_else(invalid)?;
+    let format_error = || format!("bad format for add-host: {text:?}");
+    let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or_else(format_error)?;
     if name.is_empty() {
-        return Err(invalid());
+        return Err(format_error());
     }
     if address != "host-gateway" && address.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err() {
         return Err(format!("invalid IP address in add-host: {address:?}"));

@@ -89,15 +89,15 @@ pub(crate) fn parse_placement_preference(text: &str) -> Result<Preference, Strin
 }
 
 fn parse_affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
-    let invalid = || format!("invalid placement preference {text}: use service:NAME[,weight=NUMBER]");
+    let syntax_error = || format!("invalid placement preference {text}: use service:NAME[,weight=NUMBER]");
     let (service, weight) = match value.split_once(',') {
         None => (value, WEIGHT_DEFAULT),
         Some((service, weight)) => {
             let weight = weight.strip_prefix("weight=").and_then(|weight| weight.parse().ok());
-            (service, weight.filter(|weight| *weight > 0).ok_or_else(invalid)?)
+            (service, weight.filter(|weight| *weight > 0).ok_or_else(syntax_error)?)
         }
     };
-    let service = service.strip_prefix("service:").filter(|service| !service.is_empty()).ok_or_else(invalid)?;
+    let service = service.strip_prefix("service:").filter(|service| !service.is_empty()).ok_or_else(syntax_error)?;
     let affinity = Affinity { service: service.to_owned(), weight: sign * weight };
     Ok(Preference { affinity: Some(affinity), ..Preference::default() })
 }
@@ -127,7 +127,7 @@ pub(crate) fn format_placement_preference(preference: &Preference) -> String {
 
 /// Formats resources in the syntax of `--node-generic-resource`: `KIND=NUMBER` or `KIND=ID`.
 pub(crate) fn format_generic_resources(resources: &[GenericResource]) -> String {
-    let text = |resource: &GenericResource| match resource {
+    let format_resource = |resource: &GenericResource| match resource {
         GenericResource { named_resource_spec: Some(NamedResource { kind, value }), .. } => {
             format!("{}={}", kind.as_deref().unwrap_or_default(), value.as_deref().unwrap_or_default())
         }
@@ -136,7 +136,7 @@ pub(crate) fn format_generic_resources(resources: &[GenericResource]) -> String 
         }
         GenericResource { .. } => String::new(),
     };
-    resources.iter().map(text).collect::<Vec<_>>().join(" ")
+    resources.iter().map(format_resource).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

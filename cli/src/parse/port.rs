@@ -76,8 +76,8 @@ pub(crate) fn parse_published_ports(spec: &str) -> Result<Vec<PortSpec>, String>
         "" => None,
         text => Some(parse_port_range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
-    let each = pair_port_ranges(host, Range(first, last))?.into_iter();
-    Ok(each
+    let port_pairs = pair_port_ranges(host, Range(first, last))?.into_iter();
+    Ok(port_pairs
         .map(|(host, container)| PortSpec {
             host_ip,
             host: host.map(|Range(low, high)| (low, high)),
@@ -99,14 +99,14 @@ fn pair_port_ranges(host: Option<Range>, Range(first, last): Range) -> Result<Ve
             Range(first, last)
         ));
     }
-    let each = (first..=last).map(|port| {
+    let port_pairs = (first..=last).map(|port| {
         let host = host.map(|Range(low, high)| match first == last {
             true => Range(low, high),
             false => Range(low + (port - first), low + (port - first)),
         });
         (host, port)
     });
-    Ok(each.collect())
+    Ok(port_pairs.collect())
 }
 
 /// A local port forwarded to a task's port.
@@ -121,18 +121,18 @@ pub(crate) struct Forward {
 /// One port of `service port-forward`: `[ADDRESS:][LOCAL:]PORT`. The address defaults to 127.0.0.1.
 pub(crate) fn parse_port_forward(spec: &str) -> Result<Forward, String> {
     let mut parts = spec.rsplitn(3, ':');
-    let number = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port: {text:?}"));
-    let port = parts.next().map(number).transpose()?.filter(|port| *port > 0);
+    let parse_port = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port: {text:?}"));
+    let port = parts.next().map(parse_port).transpose()?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| format!("invalid port: {spec:?}"))?;
     let local = match parts.next() {
         Some("") => 0,
-        Some(text) => number(text)?,
+        Some(text) => parse_port(text)?,
         None => port,
     };
     let address = match parts.next() {
         Some(text) => {
-            let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-            bare.parse().map_err(|_| format!("invalid IP address: {text}"))?
+            let unbracketed = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+            unbracketed.parse().map_err(|_| format!("invalid IP address: {text}"))?
         }
         None => IpAddr::from(Ipv4Addr::LOCALHOST),
     };
@@ -154,9 +154,11 @@ pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String>
     let mut port = PortConfig::default();
     let (mut host, mut target) = (None, None);
     for field in csv::split_csv_fields(spec)? {
-        let lower = field.to_ascii_lowercase();
-        let (key, value) =
-            lower.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(|| format!("invalid field {field}"))?;
+        let lowercase = field.to_ascii_lowercase();
+        let (key, value) = lowercase
+            .split_once('=')
+            .filter(|(key, _)| !key.is_empty())
+            .ok_or_else(|| format!("invalid field {field}"))?;
         match key {
             "protocol" => {
                 let protocol = match value {
@@ -185,8 +187,8 @@ pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String>
     }
     let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
     let mut ports = Vec::new();
-    for (possible, container) in pair_port_ranges(host, target)? {
-        for published in expand_host_port_range(possible) {
+    for (host_range, container) in pair_port_ranges(host, target)? {
+        for published in expand_host_port_range(host_range) {
             let published_port = host.is_some().then_some(u32::from(published));
             ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
         }
@@ -199,15 +201,15 @@ fn parse_port_field(field: &str, value: &str) -> Result<Range, String> {
         let ports = parse_port_range(value).filter(|range| range.0 > 0);
         return ports.ok_or_else(|| format!("invalid {field} port ({value}): a range is LOW-HIGH, within 1-65535"));
     }
-    let invalid = |reason| format!("invalid {field} port ({value}): value must be an integer: {reason}");
+    let invalid_port_error = |reason| format!("invalid {field} port ({value}): value must be an integer: {reason}");
     match value.parse::<u64>() {
         Ok(port) if port <= 65535 => Ok(Range(port as u16, port as u16)),
-        Ok(_) => Err(invalid("value out of range")),
-        Err(_) => Err(invalid("invalid syntax")),
+        Ok(_) => Err(invalid_port_error("value out of range")),
+        Err(_) => Err(invalid_port_error("invalid syntax")),
     }
 }
 
-/// A service publishes every port of a range; 0 is any.
+/// The host ports to publish. A service publishes every port of a range, and port 0 means any port.
 fn expand_host_port_range(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
     host.map_or(0..=0, |Range(low, high)| low..=high)
 }

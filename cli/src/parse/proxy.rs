@@ -19,7 +19,8 @@ fn parse_switch(text: &str, on: &str, off: &str) -> Result<bool, String> {
     if [on, off, ""].contains(&text) { Ok(text == on) } else { Err(format!("use {on} or {off}")) }
 }
 
-/// A listener's port, or 0 for the default. A written 0 is refused, because it would not turn the listener off.
+/// Parses a listener's port. An empty value gives 0, which selects the default. An explicit 0 is rejected, because it would not turn the
+/// listener off.
 pub(crate) fn parse_port(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(port @ 1..=65535) => Ok(port),

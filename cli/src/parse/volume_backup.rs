@@ -47,7 +47,7 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
             "post-hook" => backup.post_hook = shell_command(),
             _ => {
                 return Err(match closest_match(key, KEYS) {
-                    Some(known) => format!("unknown key '{key}': did you mean '{known}'?"),
+                    Some(suggestion) => format!("unknown key '{key}': did you mean '{suggestion}'?"),
                     None => format!("unknown key '{key}': use one of {}", KEYS.join(", ")),
                 });
             }

@@ -1,6 +1,6 @@
 //! The child of `skep remote`, which runs the client's command.
 //!
-//! The arguments come over a socket, so they reach neither the process list nor the hidden commands.
+//! The arguments arrive over a socket, so they do not appear in the process list and cannot invoke skep's hidden commands.
 
 use std::ffi::OsString;
 use std::os::linux::net::SocketAddrExt;
@@ -19,13 +19,13 @@ use crate::format::output;
 
 /// `skep remote --socket NAME`
 pub(crate) fn run_client_command(socket: &str, global: Global) -> Result<i32> {
-    // If the parent has died before this, the connection fails.
+    // If the parent died before the death signal was set, the connection below fails.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let address = SocketAddr::from_abstract_name(socket)?;
     let parent = UnixStream::connect_addr(requests::PARENT.get_or_init(|| address));
     let parent = parent.context("cannot reach `skep remote`")?;
-    let received: Vec<String> = message::receive(&parent)?;
-    let arguments: Vec<OsString> = ["skep".to_owned()].into_iter().chain(received).map(OsString::from).collect();
+    let client_args: Vec<String> = message::receive(&parent)?;
+    let arguments: Vec<OsString> = ["skep".to_owned()].into_iter().chain(client_args).map(OsString::from).collect();
     let (cli, matches) = match usage::parse_with_matches(&arguments) {
         Ok(parsed) => parsed,
         Err(usage) => return Ok(usage.print()),

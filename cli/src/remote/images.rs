@@ -16,7 +16,7 @@ use skep_image::{Digest, Image, ImageId, IncomingImage, Lease, PolicyFiles, Refe
 use crate::context::{self, Node};
 use crate::format::{human, output};
 
-/// An image in this node's store, which is not pruned while this lives.
+/// An image in this node's store. It is protected from pruning until this value is dropped.
 pub(crate) struct ReceivedImage {
     /// Its names with their digest, each with the keys of the Compose services that it was built for.
     pub names: Vec<(Reference, Vec<String>)>,
@@ -70,19 +70,21 @@ pub(crate) fn receive_images(node: &Node, stream: UnixStream, quiet: bool) -> Re
 
 /// Deletes what a killed transfer has left in the image store.
 pub(crate) fn remove_unfinished(node: &Node) {
-    // Every prune collects garbage, also one that selects no image.
-    let collect = || anyhow::Ok(node.runtime()?.images().prune_matching_images(false, &|_| false, &|_| Vec::new())?);
-    if let Err(error) = collect() {
+    // Every prune collects garbage, even one that selects no image.
+    let collect_garbage =
+        || anyhow::Ok(node.runtime()?.images().prune_matching_images(false, &|_| false, &|_| Vec::new())?);
+    if let Err(error) = collect_garbage() {
         tracing::warn!(%error, "cannot delete the layers of an unfinished transfer; the next prune will");
     }
 }
 
 async fn node_platforms(node: &Node) -> Result<BTreeSet<String>> {
     let nodes = node.engine().swarm().await?.list_nodes(&ListNodes::default()).await?;
-    let describe = |Platform { os, architecture }| {
+    let format_platform = |Platform { os, architecture }| {
         Some(normalize_platform(&format!("{}/{}", os?, architecture.filter(|name: &String| !name.is_empty())?)))
     };
-    let mut platforms: BTreeSet<_> = nodes.into_iter().filter_map(|node| describe(node.description.platform)).collect();
+    let mut platforms: BTreeSet<_> =
+        nodes.into_iter().filter_map(|node| format_platform(node.description.platform)).collect();
     // In a new swarm, this node may not have reported its platform yet.
     platforms.insert(normalize_platform(skep_common::host_architecture()));
     Ok(platforms)
@@ -119,7 +121,7 @@ fn parse_allowed_tag(name: &str) -> Result<Reference> {
     let tag: Reference = name.parse()?;
     ensure!(tag.digest().is_none(), "cannot push a digest reference");
     let policy = PolicyFiles::for_environment(&context::registry_environment());
-    // Nodes pull by digest, so the repository's rule counts also where the tag has another.
+    // Nodes pull by digest, so the repository's signature rule must allow the image even if the tag has a rule of its own.
     for reference in [&tag, &tag.with_digest(Digest::of(b""))] {
         ensure!(
             !policy.requires_signature(reference)?,

@@ -4,7 +4,7 @@ use anyhow::{Result, bail, ensure};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-/// These, and their subcommands.
+/// The commands that a remote client may run, including their subcommands.
 const ALLOWED: &[&str] = &[
     "alert",
     "backup",
@@ -37,7 +37,8 @@ const ALLOWED: &[&str] = &[
 const NODE_ADD: &str = "node add";
 /// Any command with one of these flags works on the swarm, not on one host.
 const SWARM_FLAGS: [&str; 2] = ["all_nodes", "to_host"];
-/// These would name files of the manager. `--url` for a repository requires `--password-file`.
+/// Flags that are rejected because they would name files on the manager. This also rules out a repository's `--url`, which requires
+/// `--password-file`.
 const REFUSED_FLAGS: [&str; 6] =
     ["root", "run_root", "cgroup_parent", "password_file", "credentials_file", "external_ca"];
 
@@ -50,9 +51,9 @@ pub(super) struct ParsedCommand<'a> {
 impl<'a> ParsedCommand<'a> {
     pub(super) fn new(mut matches: &'a ArgMatches) -> Self {
         let mut names = Vec::new();
-        while let Some((name, inner)) = matches.subcommand() {
+        while let Some((name, sub_matches)) = matches.subcommand() {
             names.push(name);
-            matches = inner;
+            matches = sub_matches;
         }
         Self { path: names.join(" "), matches }
     }
@@ -79,7 +80,7 @@ impl<'a> ParsedCommand<'a> {
         Ok(())
     }
 
-    /// Other commands leave the client's stdin unread, as they do on a manager.
+    /// Whether the command reads stdin. Other commands leave the client's stdin unread, as they would when run on a manager.
     pub(super) fn reads_stdin(&self) -> bool {
         let prompts =
             (self.path.ends_with(" prune") || self.is_set("volumes")) && self.has("force") && !self.is_set("force");
@@ -94,7 +95,7 @@ impl<'a> ParsedCommand<'a> {
             && !matches!(self.matches.try_get_one::<bool>(id), Ok(Some(false)))
     }
 
-    /// Whether a flag has a value, as a switch always does.
+    /// Whether a flag has a value. A boolean flag always has one, even if it is not on the command line.
     fn has(&self, id: &str) -> bool {
         self.matches.try_contains_id(id).unwrap_or(false)
     }
@@ -105,8 +106,9 @@ impl<'a> ParsedCommand<'a> {
 }
 
 fn is_allowed(path: &str) -> bool {
-    let covers = |prefix: &&str| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
-    path.is_empty() || path != NODE_ADD && ALLOWED.iter().any(covers)
+    let matches_prefix =
+        |prefix: &&str| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
+    path.is_empty() || path != NODE_ADD && ALLOWED.iter().any(matches_prefix)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::args::stack::FileFlags;
 
 /// The socket of `skep remote`, in the process that runs a client's command.
 pub(super) static PARENT: OnceLock<net::SocketAddr> = OnceLock::new();
-/// Whether that command has `--with-registry-auth`.
+/// Whether the remote client's command has `--with-registry-auth`.
 pub(super) static WITH_REGISTRY_AUTH: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process runs the command of a remote client.
@@ -30,11 +30,11 @@ pub(crate) fn uses_client_credentials() -> bool {
     WITH_REGISTRY_AUTH.load(Ordering::Relaxed)
 }
 
-/// Sends a request and its body. Returns the answer, and the stream for what follows it.
+/// Sends a request and its body. Returns the response, and the stream for any data that follows it.
 fn exchange<T: DeserializeOwned>(request: &Request, body: &[u8]) -> io::Result<(T, UnixStream)> {
     let mut stream = UnixStream::connect_addr(PARENT.get().ok_or(io::ErrorKind::NotConnected)?)?;
-    let sent = message::send(&stream, request).and_then(|()| stream.write_all(body));
-    let response: Result<T, String> = sent
+    let send_result = message::send(&stream, request).and_then(|()| stream.write_all(body));
+    let response: Result<T, String> = send_result
         .and_then(|()| message::receive(&stream))
         .map_err(|error| io::Error::other(format!("no valid answer from the client: {error}")))?;
     Ok((response.map_err(io::Error::other)?, stream))
@@ -60,7 +60,7 @@ pub(crate) fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     io::read_to_string(read_file(path, usize::MAX)?.as_slice())
 }
 
-/// One of the user's variables, with or without `--host`.
+/// Reads one of the user's environment variables, from the client under `--host` and locally otherwise.
 #[allow(clippy::disallowed_methods, reason = "variables are read before anything is changed")]
 pub(crate) fn read_variable(name: &str) -> Option<String> {
     if !is_active() {
@@ -94,16 +94,16 @@ pub(super) fn stack_files(flags: &FileFlags) -> StackFiles {
 /// The client's credentials for a repository.
 pub(crate) fn find_credentials(registry: &str, repository: &str) -> Result<Option<Credentials>, String> {
     let request = Request::Credentials(registry.to_owned(), repository.to_owned());
-    let optional = |token: String| (!token.is_empty()).then_some(token);
+    let non_empty = |token: String| (!token.is_empty()).then_some(token);
     Ok(call::<Option<Login>>(&request).map_err(|error| error.to_string())?.map(|login| Credentials {
         username: login.username,
         password: login.password,
-        identity_token: optional(login.identity_token),
-        registry_token: optional(login.registry_token),
+        identity_token: non_empty(login.identity_token),
+        registry_token: non_empty(login.registry_token),
     }))
 }
 
-/// Makes the client's terminal follow the mode of this process's. Does nothing without `--host`.
+/// Turns raw mode on or off on the client's terminal, to match this process's terminal. Does nothing without `--host`.
 pub(crate) fn set_raw_terminal(is_raw: bool) -> io::Result<()> {
     if is_active() { call(&Request::RawTerminal(is_raw)) } else { Ok(()) }
 }
@@ -118,7 +118,7 @@ pub(crate) fn accept(address: SocketAddr) -> io::Result<UnixStream> {
     Ok(exchange::<()>(&Request::Accept(address), &[])?.1)
 }
 
-/// A stream to [`skep_client::images`]. A lost connection looks like its end.
+/// Opens a stream to [`skep_client::images`]. A lost connection is reported as end of file.
 pub(crate) fn open_image_stream() -> Result<UnixStream> {
     Ok(exchange::<()>(&Request::Images, &[])?.1)
 }

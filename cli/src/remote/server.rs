@@ -42,7 +42,7 @@ enum Event {
 
 /// Implements `skep remote`.
 pub(crate) fn serve(node: &Node) -> Result<i32> {
-    // With a forced command, this is what the key's holder tried to run.
+    // With an SSH forced command, `SSH_ORIGINAL_COMMAND` holds the command that the client tried to run.
     let is_other_command = std::env::var("SSH_ORIGINAL_COMMAND").is_ok_and(|command| !command.contains("skep remote"));
     ensure!(!is_other_command && !io::stdin().is_terminal(), "`skep remote` serves only `skep -H ssh://HOST COMMAND`");
     if !geteuid().is_root() {
@@ -69,9 +69,9 @@ pub(crate) fn serve(node: &Node) -> Result<i32> {
 }
 
 fn probe(node: &Node) -> Result<()> {
-    let list = async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await.map(drop)?) };
+    let node_query = async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await.map(drop)?) };
     context::block_on_current_thread(async {
-        tokio::time::timeout(PROBE_TIMEOUT, list)
+        tokio::time::timeout(PROBE_TIMEOUT, node_query)
             .await
             .ok()
             .context("its agent does not answer, or reaches no leader")?
@@ -123,7 +123,7 @@ fn supervise(command: Pid, terminals: &Terminals, events: &Receiver<Event>) -> R
             Event::ImagesRequested => state.has_images = true,
             Event::Disconnected | Event::Control(_) => {
                 state.is_connected = false;
-                // `service attach` would pass any other signal on to the task.
+                // Use SIGKILL, because `service attach` would forward any other signal to the task.
                 kill(command, Signal::SIGKILL)?;
             }
             Event::Exited => return Ok(state),
@@ -137,37 +137,37 @@ fn start_command(node: &Node, socket: &str, start: &Start, streams: [Stream; 3])
     command.args(node.child_process_flags()).args(["remote", "--socket", socket]).current_dir("/");
     docker_host::force_local_target(&mut command);
     for name in DISPLAY_VARIABLES {
-        // TZ can also be the path of a file.
-        let is_name = |value: &&String| !value.contains("..") && !value.starts_with(['/', ':']);
-        command.envs(start.variables.get(name).filter(is_name).map(|value| (name, value)));
+        // Reject values that are paths, because `TZ` can also name a file.
+        let is_plain_name = |value: &&String| !value.contains("..") && !value.starts_with(['/', ':']);
+        command.envs(start.variables.get(name).filter(is_plain_name).map(|value| (name, value)));
     }
     let mut terminals = Terminals::default();
-    let (ours, input) = terminals.open_stream(start.terminals[0], true)?;
-    thread::spawn(move || stdio::forward_input(stdin, ours));
+    let (parent_end, input) = terminals.open_stream(start.terminals[0], true)?;
+    thread::spawn(move || stdio::forward_input(stdin, parent_end));
     let mut open_output = |stream: Stream, is_terminal| {
-        let (ours, theirs) = terminals.open_stream(is_terminal, false)?;
-        // A pty ends with an error. When the client stops reading, the command gets a broken pipe.
-        thread::spawn(move || skep_client::copy(ours, stream).ok());
-        io::Result::Ok(theirs)
+        let (parent_end, child_end) = terminals.open_stream(is_terminal, false)?;
+        // Ignore the error, because a pty reports its end as one. When the client stops reading, the command gets a broken pipe.
+        thread::spawn(move || skep_client::copy(parent_end, stream).ok());
+        io::Result::Ok(child_end)
     };
     let output = open_output(stdout, start.terminals[1])?;
-    let errors = if start.merges_output { output.try_clone()? } else { open_output(stderr, start.terminals[2])? };
+    let error_output = if start.merges_output { output.try_clone()? } else { open_output(stderr, start.terminals[2])? };
     terminals.resize(start.size.0, start.size.1)?;
-    Ok((command.stdin(input).stdout(output).stderr(errors).spawn()?, terminals))
+    Ok((command.stdin(input).stdout(output).stderr(error_output).spawn()?, terminals))
 }
 
 /// Turns the client's messages and the command's exit into events.
-fn watch(mut control: Stream, command: Pid, events: &Sender<Event>) {
-    let (messages, exit) = (events.clone(), events.clone());
+fn watch(mut control: Stream, command_pid: Pid, events: &Sender<Event>) {
+    let (message_sender, exit_sender) = (events.clone(), events.clone());
     thread::spawn(move || {
         while let Ok(message) = message::receive(&mut control) {
-            messages.send(Event::Control(message)).ok();
+            message_sender.send(Event::Control(message)).ok();
         }
-        messages.send(Event::Disconnected).ok();
+        message_sender.send(Event::Disconnected).ok();
     });
     thread::spawn(move || {
-        while waitid(Id::Pid(command), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(nix::Error::EINTR) {}
-        exit.send(Event::Exited).ok();
+        while waitid(Id::Pid(command_pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(nix::Error::EINTR) {}
+        exit_sender.send(Event::Exited).ok();
     });
 }
 
@@ -189,7 +189,7 @@ fn relay_requests(
     message::send(accept()?, arguments)?;
     loop {
         let (socket, connection, events) = (accept()?, connection.clone(), events.clone());
-        // The command reports a request that fails.
+        // Ignore errors here, because the child command reports a failed request itself.
         thread::Builder::new().spawn(move || relay_request(&socket, &connection, &events).ok())?;
     }
 }

@@ -27,7 +27,8 @@ impl Terminals {
         let master = openpt(flags)?;
         unlockpt(&master)?;
         let slave = ioctl_tiocgptpeer(&master, flags)?;
-        // The client's terminal echoes and translates. Canonical mode remains, as only it can signal the end of input.
+        // The client's terminal already echoes and translates characters. Keep canonical mode, because only that mode can signal the end of
+        // input.
         let mut modes = tcgetattr(&slave)?;
         modes.make_raw();
         modes.local_modes.insert(LocalModes::ICANON);
@@ -47,7 +48,7 @@ pub(super) fn forward_input(stream: Stream, mut input: File) {
     match skep_client::copy(stream, &input) {
         Ok(()) if input.is_terminal() => _ = input.write_all(END_OF_FILE),
         Ok(()) => {}
-        // The pipe stays open until the command is killed. At its end, the command would store half of a secret.
+        // Keep the pipe open until the command is killed. If the command saw end of file, it could store a truncated secret.
         Err(_) => std::mem::forget(input),
     }
 }

@@ -41,8 +41,8 @@ impl Canvas {
         self.worn = (colour, modifier);
         let modifiers =
             [(Modifier::BOLD, "1"), (Modifier::DIM, "2"), (Modifier::UNDERLINED, "4"), (Modifier::REVERSED, "7")];
-        let worn = modifiers.into_iter().filter(|(one, _)| modifier.contains(*one)).map(|(_, code)| code);
-        let codes: Vec<&str> = std::iter::once("0").chain(worn).chain(ansi_colour_code(colour)).collect();
+        let modifier_codes = modifiers.into_iter().filter(|(flag, _)| modifier.contains(*flag)).map(|(_, code)| code);
+        let codes: Vec<&str> = std::iter::once("0").chain(modifier_codes).chain(ansi_colour_code(colour)).collect();
         self.append_text(&format!("\x1b[{}m", codes.join(";")));
     }
 }
@@ -77,14 +77,14 @@ impl Backend for Canvas {
     where
         I: Iterator<Item = (u16, u16, &'a Cell)>,
     {
-        let mut next = None;
+        let mut cursor_position = None;
         for (x, y, cell) in content {
-            if next != Some((x, y)) {
+            if cursor_position != Some((x, y)) {
                 self.append_text(&format!("\x1b[{};{}H", u32::from(y) + 1, u32::from(x) + 1));
             }
             self.set_style(cell.fg, cell.modifier);
             self.append_text(&printable::line(cell.symbol()));
-            next = Some((x.saturating_add(1), y));
+            cursor_position = Some((x.saturating_add(1), y));
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ const WRITE_FAILED: &str = "cannot write the process's output";
 /// The terminal fails.
 pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
     let stdin = io::stdin();
-    let raw = match &terminal {
+    let raw_terminal = match &terminal {
         Some(_) => RawTerminal::enter_raw_mode(stdin.as_fd()).context("cannot set up the terminal")?,
         None => None,
     };
@@ -36,13 +36,13 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
     // The child may have exited before SIGCHLD was blocked.
     let mut exit_code = reap_children(pid)?;
     loop {
-        let ready = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
-        let is_behind = console.as_ref().is_some_and(Console::has_pending_output);
-        if let Some(code) = exit_code.filter(|_| !is_behind && !ready.contains(&Source::Output)) {
-            drop(raw);
+        let ready_sources = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
+        let had_pending_output = console.as_ref().is_some_and(Console::has_pending_output);
+        if let Some(code) = exit_code.filter(|_| !had_pending_output && !ready_sources.contains(&Source::Output)) {
+            drop(raw_terminal);
             return Ok(code);
         }
-        for source in ready {
+        for source in ready_sources {
             match (source, &mut console) {
                 (Source::Signals, console) => forward_pending_signals(pid, signals, console, &mut exit_code)?,
                 (Source::Keys, Some(console)) => console.read_keys(stdin.as_fd()),
@@ -123,19 +123,19 @@ impl Console {
 
     /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
     /// `ended`, only its output matters.
-    fn fds_to_poll<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
-        let mut watched = Vec::new();
+    fn fds_to_poll<'a>(&'a self, stdin: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
+        let mut poll_entries = Vec::new();
         if !ended && !self.typed.is_empty() {
-            watched.push((Source::Input, self.master.as_fd(), PollFlags::POLLOUT));
+            poll_entries.push((Source::Input, self.master.as_fd(), PollFlags::POLLOUT));
         } else if !ended && self.reads {
-            watched.push((Source::Keys, keys, PollFlags::POLLIN));
+            poll_entries.push((Source::Keys, stdin, PollFlags::POLLIN));
         }
         match self.screen.fd_awaiting_writability() {
-            Some(screen) => watched.push((Source::Screen, screen, PollFlags::POLLOUT)),
-            None if self.prints => watched.push((Source::Output, self.master.as_fd(), PollFlags::POLLIN)),
+            Some(screen) => poll_entries.push((Source::Screen, screen, PollFlags::POLLOUT)),
+            None if self.prints => poll_entries.push((Source::Output, self.master.as_fd(), PollFlags::POLLIN)),
             None => {}
         }
-        watched
+        poll_entries
     }
 
     /// Reads the user's input and queues it for the process.
@@ -184,18 +184,18 @@ fn is_transient_io_error(error: &io::Error) -> bool {
 fn poll_event_sources(
     signals: &Signals,
     console: Option<&Console>,
-    keys: BorrowedFd<'_>,
+    stdin: BorrowedFd<'_>,
     ended: bool,
 ) -> Result<Vec<Source>> {
-    let mut watched = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
-    watched.extend(console.into_iter().flat_map(|console| console.fds_to_poll(keys, ended)));
-    let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
-    let waits = !ended || console.is_some_and(Console::has_pending_output);
-    match poll(&mut fds, if waits { PollTimeout::NONE } else { PollTimeout::ZERO }) {
+    let mut poll_entries = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
+    poll_entries.extend(console.into_iter().flat_map(|console| console.fds_to_poll(stdin, ended)));
+    let mut fds: Vec<PollFd<'_>> = poll_entries.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
+    let should_block = !ended || console.is_some_and(Console::has_pending_output);
+    match poll(&mut fds, if should_block { PollTimeout::NONE } else { PollTimeout::ZERO }) {
         Ok(_) | Err(Errno::EINTR) => {}
         Err(errno) => return Err(errno).context("poll failed"),
     }
-    let ready = watched.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
+    let ready = poll_entries.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
     Ok(ready.map(|((source, ..), _)| *source).collect())
 }
 

@@ -38,7 +38,8 @@ pub(crate) struct Options {
 pub(crate) enum Forward {
     /// Signals are always forwarded.
     Always,
-    /// Unless the terminal is raw: closing the window ends the client, not a container that was already running.
+    /// Forward signals unless the terminal is in raw mode, so that closing the window ends the client and not a container that was already
+    /// running.
     UnlessRaw,
     /// Signals are never forwarded.
     Never,
@@ -61,7 +62,7 @@ pub(crate) enum End {
 /// The terminal, an output of this process, or the session failed.
 pub(crate) fn relay_session(session: Session, signals: Signals, options: &Options) -> Result<End> {
     let with_keys = session.has_terminal() && session.takes_input();
-    let raw = match with_keys {
+    let raw_terminal = match with_keys {
         true => RawTerminal::enter_raw_mode(io::stdin().as_fd()).context("cannot set up the terminal")?,
         false => None,
     };
@@ -70,11 +71,11 @@ pub(crate) fn relay_session(session: Session, signals: Signals, options: &Option
     let mut client = Client {
         forward: match options.forward {
             Forward::Always => true,
-            Forward::UnlessRaw => raw.is_none(),
+            Forward::UnlessRaw => raw_terminal.is_none(),
             Forward::Never => false,
         },
-        detach: raw.is_some().then(|| DetachKeys::new(options.detach_keys.as_deref())),
-        raw,
+        detach: raw_terminal.is_some().then(|| DetachKeys::new(options.detach_keys.as_deref())),
+        raw: raw_terminal,
         signals,
         socket,
         peer,
@@ -128,8 +129,8 @@ impl Client {
                     Source::Keys => self.read_and_queue_input(&mut buffer),
                     Source::Socket => self.read_session_output(events, &mut buffer)?,
                     Source::Sink(index) => {
-                        let flushed = self.sinks[index].flush();
-                        self.handle_write_result(flushed)?;
+                        let flush_result = self.sinks[index].flush();
+                        self.handle_write_result(flush_result)?;
                         None
                     }
                 };
@@ -149,29 +150,34 @@ impl Client {
 
     fn poll_event_sources(&self) -> Result<Vec<(Source, PollFlags)>> {
         let stdin = io::stdin();
-        let mut watched: Vec<(Source, BorrowedFd<'_>, PollFlags)> =
+        let mut poll_entries: Vec<(Source, BorrowedFd<'_>, PollFlags)> =
             vec![(Source::Signals, self.signals.as_fd(), PollFlags::POLLIN)];
         let mut flags = PollFlags::empty();
         if self.exit_code.is_none() {
             if self.reads_input && self.waiting.len() < WAITING_MAX {
-                watched.push((Source::Keys, stdin.as_fd(), PollFlags::POLLIN));
+                poll_entries.push((Source::Keys, stdin.as_fd(), PollFlags::POLLIN));
             }
             flags.set(PollFlags::POLLIN, self.sinks.iter().all(|sink| sink.pending_bytes() < WAITING_MAX));
             flags.set(PollFlags::POLLOUT, !self.waiting.is_empty());
         }
         if !flags.is_empty() {
-            watched.push((Source::Socket, self.socket.as_fd(), flags));
+            poll_entries.push((Source::Socket, self.socket.as_fd(), flags));
         }
         for (index, sink) in self.sinks.iter().enumerate() {
-            watched.extend(sink.fd_awaiting_writability().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
+            poll_entries.extend(sink.fd_awaiting_writability().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
         }
-        let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
+        let mut fds: Vec<PollFd<'_>> = poll_entries.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
         match poll(&mut fds, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno).context("poll failed"),
         }
         let events = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
-        Ok(watched.iter().map(|(source, ..)| *source).zip(events).filter(|(_, events)| !events.is_empty()).collect())
+        Ok(poll_entries
+            .iter()
+            .map(|(source, ..)| *source)
+            .zip(events)
+            .filter(|(_, events)| !events.is_empty())
+            .collect())
     }
 
     /// Forwards signals, or performs their default action.
@@ -231,12 +237,12 @@ impl Client {
             Input::EndOfStdin.encode(&mut self.waiting);
             return None;
         }
-        let (bytes, leaves) = match &mut self.detach {
+        let (bytes, should_detach) = match &mut self.detach {
             Some(keys) => keys.scan_input(&buffer[..count]),
             None => (buffer[..count].to_vec(), false),
         };
         Input::Stdin(&bytes).encode(&mut self.waiting);
-        if leaves {
+        if should_detach {
             Input::Leave.encode(&mut self.waiting);
             return Some(End::Left);
         }
@@ -264,12 +270,12 @@ impl Client {
         while let Some(output) = self.decoder.decode()? {
             match output {
                 Output::Stdout(bytes) => {
-                    let written = self.sinks[0].write(&bytes);
-                    self.handle_write_result(written)?;
+                    let write_result = self.sinks[0].write(&bytes);
+                    self.handle_write_result(write_result)?;
                 }
                 Output::Stderr(bytes) => {
-                    let written = self.sinks[1].write(&bytes);
-                    self.handle_write_result(written)?;
+                    let write_result = self.sinks[1].write(&bytes);
+                    self.handle_write_result(write_result)?;
                 }
                 Output::Ended(exit_code) => self.exit_code = Some(exit_code),
             }

@@ -77,19 +77,19 @@ fn decode_key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
 fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     match bytes.split_first()? {
         (b'[', rest) => {
-            let Some(last) = rest.iter().position(|byte| (0x40..=0x7e).contains(byte)) else {
+            let Some(final_index) = rest.iter().position(|byte| (0x40..=0x7e).contains(byte)) else {
                 return (rest.len() > SEQUENCE_MAX).then_some((None, bytes.len()));
             };
-            let (numbers, end) = rest.split_at(last);
-            Some((decode_special_key(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
+            let (parameters, end) = rest.split_at(final_index);
+            Some((decode_special_key(parameters.split(|byte| *byte == b';').next()?, *end.first()?), final_index + 2))
         }
         (b'O', rest) => Some((decode_special_key(&[], *rest.first()?), 2)),
-        // The terminal's reply to a program that has exited. That program chose its contents, so they must not count as
-        // keys.
+        // An OSC or DCS sequence is the terminal's reply to a program that has exited. That program chose its contents, so they must not
+        // count as key presses.
         (b']' | b'P', rest) => {
             let end = rest.iter().position(|byte| matches!(*byte, BELL | ESCAPE))?;
-            let last = if *rest.get(end)? == BELL { end } else { end + 1 };
-            rest.get(last).map(|_| (None, last + 2))
+            let final_index = if *rest.get(end)? == BELL { end } else { end + 1 };
+            rest.get(final_index).map(|_| (None, final_index + 2))
         }
         // The Escape key itself, followed by another key.
         _ => Some((Some(Key::Escape), 0)),

@@ -16,26 +16,26 @@ const LINE_BYTES_MAX: usize = 4096;
 /// [`io::ErrorKind::Interrupted`] if the user presses Ctrl-C, or the terminal's I/O error.
 pub(crate) fn prompt_for_line(prompt: &str, is_secret: bool) -> io::Result<String> {
     let mut out = io::stdout().lock();
-    let mut put = || write!(out, "{}", printable::lines(prompt)).and_then(|()| out.flush());
+    let mut print_prompt = || write!(out, "{}", printable::lines(prompt)).and_then(|()| out.flush());
     let stdin = io::stdin();
     if !is_secret {
-        put()?;
+        print_prompt()?;
         return read_line(stdin.as_fd());
     }
-    let before = tcgetattr(&stdin)?;
-    let mut no_echo = before.clone();
+    let original_mode = tcgetattr(&stdin)?;
+    let mut no_echo = original_mode.clone();
     // Make Ctrl-C end the line instead of the process, which still has to restore echo.
     no_echo.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-    let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
-    no_echo.special_codes[SpecialCodeIndex::VEOL] = interrupt;
+    let interrupt_char = original_mode.special_codes[SpecialCodeIndex::VINTR];
+    no_echo.special_codes[SpecialCodeIndex::VEOL] = interrupt_char;
     tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
     // Prompt only after echo is off, so that an immediate answer is hidden too.
-    let input = put().and_then(|()| read_line(stdin.as_fd()));
-    tcsetattr(&stdin, OptionalActions::Now, &before)?;
+    let input = print_prompt().and_then(|()| read_line(stdin.as_fd()));
+    tcsetattr(&stdin, OptionalActions::Now, &original_mode)?;
     writeln!(out)?;
     let input = input?;
     match input.as_bytes().last() {
-        Some(last) if *last == interrupt => Err(io::ErrorKind::Interrupted.into()),
+        Some(last) if *last == interrupt_char => Err(io::ErrorKind::Interrupted.into()),
         _ => Ok(input),
     }
 }

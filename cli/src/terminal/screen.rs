@@ -96,8 +96,8 @@ impl Screen {
     fn leave_alternate_screen(&mut self) {
         self.sink.write(LEAVE).ok();
         while let Some(fd) = self.sink.fd_awaiting_writability() {
-            let mut waited = [PollFd::new(fd, PollFlags::POLLOUT)];
-            if !matches!(poll(&mut waited, PollTimeout::from(DRAIN_TIMEOUT_MS)), Ok(1..)) {
+            let mut poll_fds = [PollFd::new(fd, PollFlags::POLLOUT)];
+            if !matches!(poll(&mut poll_fds, PollTimeout::from(DRAIN_TIMEOUT_MS)), Ok(1..)) {
                 break;
             }
             self.sink.flush().ok();
@@ -126,45 +126,45 @@ impl Screen {
     /// The terminal fails.
     pub(crate) fn wait_for_input(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
-        let mut waited = vec![
+        let mut poll_fds = vec![
             PollFd::new(stdin.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(bell, PollFlags::POLLIN),
         ];
-        waited.extend(self.sink.fd_awaiting_writability().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
-        match poll(&mut waited, PollTimeout::NONE) {
+        poll_fds.extend(self.sink.fd_awaiting_writability().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
+        match poll(&mut poll_fds, PollTimeout::NONE) {
             // EINTR after the process was stopped: the pending signal is handled below.
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
-        let is_typed = waited.first().and_then(PollFd::revents).is_some_and(|events| !events.is_empty());
+        let has_input = poll_fds.first().and_then(PollFd::revents).is_some_and(|events| !events.is_empty());
         self.sink.flush()?;
-        let mut presses = self.handle_pending_signals()?;
-        if is_typed {
-            presses.extend(self.read_key_events()?);
+        let mut input_events = self.handle_pending_signals()?;
+        if has_input {
+            input_events.extend(self.read_key_events()?);
         }
-        Ok(presses)
+        Ok(input_events)
     }
 
     fn handle_pending_signals(&mut self) -> io::Result<Vec<InputEvent>> {
-        let mut presses = Vec::new();
+        let mut input_events = Vec::new();
         while let Some(signal) = self.signals.next_pending_signal() {
             match (Signal::try_from(signal), default_action(signal)) {
                 (Ok(Signal::SIGCHLD), _) => {}
                 (Ok(Signal::SIGCONT), _) => {
                     // The shell has used the terminal meanwhile.
                     self.enter_alternate_screen()?;
-                    presses.push(InputEvent::Window);
+                    input_events.push(InputEvent::Window);
                 }
-                (_, DefaultAction::Nothing) => presses.push(InputEvent::Window),
+                (_, DefaultAction::Nothing) => input_events.push(InputEvent::Window),
                 (_, DefaultAction::Stop) => {
                     self.suspend_until_resumed()?;
-                    presses.push(InputEvent::Window);
+                    input_events.push(InputEvent::Window);
                 }
-                (_, DefaultAction::End) => presses.push(InputEvent::End(signal)),
+                (_, DefaultAction::End) => input_events.push(InputEvent::End(signal)),
             }
         }
-        Ok(presses)
+        Ok(input_events)
     }
 
     fn read_key_events(&mut self) -> io::Result<Vec<InputEvent>> {
@@ -184,21 +184,21 @@ impl Screen {
         // The rest of an escape sequence follows immediately. Poll only stdin here, or a steady stream of updates would
         // delay the key.
         if self.keys.has_incomplete_sequence() {
-            let mut waited = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
-            if !matches!(poll(&mut waited, PollTimeout::from(ESCAPE_MS)), Ok(1..)) {
+            let mut poll_fds = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
+            if !matches!(poll(&mut poll_fds, PollTimeout::from(ESCAPE_MS)), Ok(1..)) {
                 keys.extend(self.keys.finish_incomplete_sequence());
             }
         }
-        let mut presses = Vec::new();
+        let mut input_events = Vec::new();
         for key in keys {
             if key == Key::Ctrl('z') {
                 self.suspend_until_resumed()?;
-                presses.push(InputEvent::Window);
+                input_events.push(InputEvent::Window);
             } else {
-                presses.push(InputEvent::Key(key));
+                input_events.push(InputEvent::Key(key));
             }
         }
-        Ok(presses)
+        Ok(input_events)
     }
 
     /// Suspends this process, giving the terminal to the shell until it is resumed.
@@ -232,12 +232,12 @@ impl Screen {
 
     /// Waits for the child to exit. It gets keyboard signals directly, and must exit before this process does.
     fn wait_for_child(&self, mut child: Child) -> io::Result<ExitStatus> {
-        let program = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
-        let mut ends = None;
+        let child_pid = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
+        let mut termination_signal = None;
         loop {
             if let Some(status) = child.try_wait()? {
-                // Raise it again for the main loop's next poll.
-                ends.map(raise).transpose()?;
+                // Raise the termination signal again, so that the main loop's next poll sees it.
+                termination_signal.map(raise).transpose()?;
                 return Ok(status);
             }
             match poll(&mut [PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE) {
@@ -247,8 +247,8 @@ impl Screen {
             while let Some(signal) = self.signals.next_pending_signal() {
                 if let Ok(signal @ (Signal::SIGTERM | Signal::SIGHUP)) = Signal::try_from(signal) {
                     // Interactive shells ignore SIGTERM.
-                    kill(program, Signal::SIGHUP).ok();
-                    ends = Some(signal);
+                    kill(child_pid, Signal::SIGHUP).ok();
+                    termination_signal = Some(signal);
                 }
             }
         }
@@ -266,7 +266,8 @@ fn new_blank_terminal(is_coloured: bool) -> Terminal<Canvas> {
     terminal
 }
 
-/// A panic aborts without running destructors, and its message would be lost with the alternate screen.
+/// Installs a panic hook that restores the terminal. A panic aborts without running destructors, and its message would be lost with the
+/// alternate screen.
 fn restore_on_panic(raw: Arc<RawTerminal>) {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

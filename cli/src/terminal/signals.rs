@@ -45,20 +45,19 @@ impl Signals {
         Self::block_all_except(&[])
     }
 
-    fn block_all_except(left_out: &[Signal]) -> io::Result<Self> {
+    fn block_all_except(excluded: &[Signal]) -> io::Result<Self> {
         use Signal::{SIGPIPE, SIGTTIN, SIGTTOU, SIGURG};
         // Start from the full set: real-time signals cannot be added by name.
         let mut mask = SigSet::all();
-        for left_out in left_out.iter().chain(&[SIGPIPE, SIGURG, SIGTTIN, SIGTTOU]) {
-            mask.remove(*left_out);
+        for excluded in excluded.iter().chain(&[SIGPIPE, SIGURG, SIGTTIN, SIGTTOU]) {
+            mask.remove(*excluded);
         }
-        let waiting = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let before = mask.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK)?;
-        Ok(Self { waiting, before })
+        let signal_fd = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let original_mask = mask.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK)?;
+        Ok(Self { waiting: signal_fd, before: original_mask })
     }
 
-    /// Waits for a signal whose default action is to terminate. For work done before there is a process to forward it
-    /// to.
+    /// Waits for a signal whose default action is to terminate. Use it while there is no container process yet to forward signals to.
     pub(crate) async fn wait_for_termination(&self) -> i32 {
         loop {
             match self.next_pending_signal() {
@@ -72,10 +71,10 @@ impl Signals {
 
     /// Runs `work` with the original signal mask, because a spawned child inherits the mask.
     pub(super) fn with_signals_unblocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
-        let blocked = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
-        let done = work();
-        blocked.thread_set_mask()?;
-        Ok(done)
+        let blocking_mask = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
+        let result = work();
+        blocking_mask.thread_set_mask()?;
+        Ok(result)
     }
 
     /// Stops the whole process group, as Ctrl-Z does on a terminal that is not raw. If no shell could resume it, the
@@ -98,7 +97,7 @@ impl AsFd for Signals {
 
 impl Drop for Signals {
     fn drop(&mut self) {
-        // Discard them: they were meant for the process, which has exited or was detached from.
+        // Discard pending signals. They were meant for the container's process, which has exited or which the user has detached from.
         while self.next_pending_signal().is_some() {}
         self.before.thread_set_mask().ok();
     }

@@ -84,14 +84,14 @@ impl Sink {
         let mut written = 0;
         let mut outcome = Ok(());
         while written < self.waiting.len() {
-            let rest = &self.waiting[written..];
-            let wrote = match &mut self.mode {
-                WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(rest),
+            let unwritten = &self.waiting[written..];
+            let write_result = match &mut self.mode {
+                WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(unwritten),
                 WriteMode::Socket(socket) => {
-                    send(socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
+                    send(socket, unwritten, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
                 }
             };
-            match wrote {
+            match write_result {
                 Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,

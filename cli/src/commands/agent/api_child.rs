@@ -30,8 +30,8 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
     let group = args.api_group.clone();
     let (program, child_args, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
-    let keep = move || {
-        let mut pause = RESTART_DELAY;
+    let supervise = move || {
+        let mut restart_delay = RESTART_DELAY;
         loop {
             let started = Instant::now();
             let run = |_| Ok(run_api_process(&program, &child_args, log.as_deref())?);
@@ -41,14 +41,14 @@ pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
             };
             liveness().set_feature_error(FEATURE, Some(error));
             if started.elapsed() > RESTART_DELAY_MAX {
-                pause = RESTART_DELAY;
+                restart_delay = RESTART_DELAY;
             }
-            thread::sleep(pause);
-            pause = (pause * 2).min(RESTART_DELAY_MAX);
+            thread::sleep(restart_delay);
+            restart_delay = (restart_delay * 2).min(RESTART_DELAY_MAX);
         }
     };
     // A dedicated thread, because the parent-death signal is sent when the spawning thread exits.
-    thread::Builder::new().name("api".to_owned()).spawn(keep).context("cannot start a thread for the API")?;
+    thread::Builder::new().name("api".to_owned()).spawn(supervise).context("cannot start a thread for the API")?;
     Ok(())
 }
 

@@ -51,7 +51,7 @@ impl Systemd {
         }
     }
 
-    /// For an agent that exits or executes another binary, which may start slowly or be an earlier release.
+    /// Disables the watchdog before the agent exits or executes another binary, which may start slowly or be an earlier release.
     pub(super) fn stop_watchdog(&self) {
         if self.timeout.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
             self.send_reliably(&ping(NEVER));

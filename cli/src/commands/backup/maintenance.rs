@@ -49,12 +49,12 @@ fn print_report(report: &CheckReport, has_read_data: bool) -> Result<()> {
         eprintln!("snapshot {} cannot be restored", short_snapshot_id(id));
     }
     let verdict = if is_clean(report) { "No damage found" } else { "Damage found" };
-    let read = match has_read_data {
+    let read_summary = match has_read_data {
         true => human::size(report.bytes_read as f64, 4),
         false => "none (see --read-data)".to_owned(),
     };
     output::print_line(format!(
-        "{verdict}. Snapshots: {}, packs: {}, data read: {read}",
+        "{verdict}. Snapshots: {}, packs: {}, data read: {read_summary}",
         report.snapshots, report.packs
     ))
 }

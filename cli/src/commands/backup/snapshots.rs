@@ -48,12 +48,12 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
 }
 
 pub(super) fn remove_snapshots(node: &Node, args: &Remove) -> Result<i32> {
-    let removal = |ids: &[String]| SnapshotRemoval { ids: ids.to_vec(), force: args.force };
+    let build_removal = |ids: &[String]| SnapshotRemoval { ids: ids.to_vec(), force: args.force };
     let removed = match (repository_files(&args.repository), &args.operands[..]) {
-        (Some(files), ids) => node.engine().remove_backups(&files, &removal(ids))?,
-        (None, [target, ids @ ..]) if !ids.is_empty() => {
-            context::block_on(async { Ok(node.engine().swarm().await?.remove_backups(target, removal(ids)).await?) })?
-        }
+        (Some(files), ids) => node.engine().remove_backups(&files, &build_removal(ids))?,
+        (None, [target, ids @ ..]) if !ids.is_empty() => context::block_on(async {
+            Ok(node.engine().swarm().await?.remove_backups(target, build_removal(ids)).await?)
+        })?,
         (None, _) => bail!("name a backup target and then the snapshots, or pass --url and --password-file"),
     };
     for entry in &removed {

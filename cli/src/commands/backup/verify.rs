@@ -18,7 +18,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 
 pub(super) fn verify_backup(node: &Node, args: Verify) -> Result<i32> {
-    // Unlike other operations, this one has a time limit without a swarm too.
+    // Unlike other operations, a verification supports a time limit even without a swarm.
     let flags = OperationFlags { timeout: None, ..args.operation };
     if let Some(files) = local_repository(args.target.as_deref(), &args.repository, &flags)? {
         return verify_on_this_host(node, args, &files);

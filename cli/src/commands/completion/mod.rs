@@ -57,11 +57,11 @@ pub(crate) fn words_to_complete(args: &[OsString]) -> Option<&[OsString]> {
 /// Prints the candidates for the last word.
 pub(crate) fn print_candidates(args: &[OsString]) -> i32 {
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let PartialWord { prefix, sources, node } = PartialWord::from_command_line(&args);
-    let names = names::list_names(sources.names, &node).into_iter();
+    let PartialWord { prefix, sources, node: global_flags } = PartialWord::from_command_line(&args);
+    let names = names::list_names(sources.names, &global_flags).into_iter();
     let names = names.map(|name| Candidate { text: format!("{name}{}", sources.suffix), description: String::new() });
-    let all = sources.fixed.into_iter().chain(names);
-    let matching: Vec<Candidate> = all.filter(|candidate| candidate.text.starts_with(&prefix)).collect();
+    let candidates = sources.fixed.into_iter().chain(names);
+    let matching: Vec<Candidate> = candidates.filter(|candidate| candidate.text.starts_with(&prefix)).collect();
     let no_space = if sources.suffix.is_empty() || matching.is_empty() { 0 } else { NO_SPACE };
     let no_files = if sources.files { 0 } else { NO_FILES };
     let lines: String = matching.iter().map(format_candidate).collect();

@@ -33,16 +33,16 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
     let Some((node, _presence)) = open_node(flags) else { return Vec::new() };
     let deadline = Instant::now() + LIST_TIMEOUT;
     let (sender, receiver) = mpsc::channel();
-    // A listing that times out ends with the process.
-    let listing = move || {
+    // The listing thread is not joined. After a timeout, it ends when the process exits.
+    let send_names = move || {
         for kind in kinds {
             sender.send(list_names_of_kind(&node, *kind).unwrap_or_default()).ok();
         }
     };
     // If the thread cannot be started, no names are offered.
-    thread::Builder::new().spawn(listing).ok();
-    let next = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-    std::iter::from_fn(next).flatten().collect()
+    thread::Builder::new().spawn(send_names).ok();
+    let receive_names = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+    std::iter::from_fn(receive_names).flatten().collect()
 }
 
 /// Opens the node as `ps` would, and joins the user's rootless namespaces.
@@ -53,7 +53,8 @@ fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     rootless::apply_user_directories(&command, &mut global).ok()?;
     let node = Node::new(&global, "error".to_owned()).ok()?;
     let roots = node.engine().roots();
-    // The first command creates directories and, after a boot, starts containers. Completion must not trigger that.
+    // The first skep command on a host creates the state directories and, after a boot, starts containers. Completion must not trigger
+    // that.
     if ![&roots.root, &roots.run_root].into_iter().all(|root| root.join("containers").exists()) {
         return None;
     }

@@ -66,7 +66,7 @@ pub(super) struct CandidateSources {
     pub fixed: Vec<Candidate>,
     /// Kinds of existing objects whose names are candidates.
     pub names: &'static [Kind],
-    /// The suffix appended to such a name.
+    /// The suffix appended to each object name.
     pub suffix: &'static str,
     /// Whether file paths are candidates.
     pub files: bool,
@@ -74,8 +74,8 @@ pub(super) struct CandidateSources {
 
 impl CandidateSources {
     fn words<T: Into<String>>(values: impl IntoIterator<Item = T>) -> Self {
-        let candidate = |value: T| Candidate { text: value.into(), description: String::new() };
-        Self { fixed: values.into_iter().map(candidate).collect(), ..Self::default() }
+        let to_candidate = |value: T| Candidate { text: value.into(), description: String::new() };
+        Self { fixed: values.into_iter().map(to_candidate).collect(), ..Self::default() }
     }
 
     fn names(names: &'static [Kind]) -> Self {
@@ -101,8 +101,9 @@ pub(super) struct PartialWord {
 impl PartialWord {
     /// Analyzes the last of `args`, which exclude the program name.
     pub(super) fn from_command_line(args: &[String]) -> Self {
-        let (last, before) = args.split_last().map_or(("", args), |(last, before)| (last.as_str(), before));
-        let mut line = LineParser {
+        let (last_word, preceding_words) =
+            args.split_last().map_or(("", args), |(last_word, preceding_words)| (last_word.as_str(), preceding_words));
+        let mut parser = LineParser {
             command: usage::root_command(),
             path: Vec::new(),
             positionals: 0,
@@ -110,11 +111,11 @@ impl PartialWord {
             pending_flag: None,
             node: Vec::new(),
         };
-        for arg in before {
-            line.consume_word(arg);
+        for arg in preceding_words {
+            parser.consume_word(arg);
         }
-        let (sources, prefix) = line.complete_last_word(last);
-        Self { prefix: prefix.to_owned(), sources, node: line.node }
+        let (sources, prefix) = parser.complete_last_word(last_word);
+        Self { prefix: prefix.to_owned(), sources, node: parser.node }
     }
 }
 
@@ -170,16 +171,16 @@ impl LineParser {
 
     /// The flag in `arg`, if it takes the next argument as its value.
     fn flag_awaiting_value(&self, arg: &str) -> Option<&Arg> {
-        let has_value = |flag: &&Arg| flag.get_action().takes_values() && !flag.is_require_equals_set();
+        let takes_value = |flag: &&Arg| flag.get_action().takes_values() && !flag.is_require_equals_set();
         if arg.starts_with("--") {
-            return self.find_flag(arg).filter(|_| !arg.contains('=')).filter(has_value);
+            return self.find_flag(arg).filter(|_| !arg.contains('=')).filter(takes_value);
         }
         // Combined short flags end at the first one that takes a value: the rest of the word is that value.
         let letters = arg.trim_start_matches('-');
         let mut before_value = letters.char_indices().take_while(|(_, letter)| *letter != '=');
-        let (at, flag) = before_value
-            .find_map(|(at, letter)| Some((at, self.find_flag(&format!("-{letter}")).filter(has_value)?)))?;
-        (at + 1 == letters.len()).then_some(flag)
+        let (offset, flag) = before_value
+            .find_map(|(offset, letter)| Some((offset, self.find_flag(&format!("-{letter}")).filter(takes_value)?)))?;
+        (offset + 1 == letters.len()).then_some(flag)
     }
 
     /// The candidate sources for the last word, and the prefix to match them against.
@@ -209,10 +210,10 @@ impl LineParser {
     }
 
     fn next_positional_candidates(&self) -> CandidateSources {
-        let all: Vec<&Arg> = self.command.get_positionals().collect();
+        let positionals: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated =
             |last: &&&Arg| matches!(last.get_action(), ArgAction::Append) && !last.is_trailing_var_arg_set();
-        let next_positional = all.get(self.positionals).or_else(|| all.last().filter(is_repeated));
+        let next_positional = positionals.get(self.positionals).or_else(|| positionals.last().filter(is_repeated));
         let mut sources =
             next_positional.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
         if self.positionals == 0 {
@@ -226,13 +227,15 @@ impl LineParser {
     }
 
     fn argument_value_candidates(&self, argument: &Arg) -> CandidateSources {
-        let possible = argument.get_possible_values();
+        let possible_values = argument.get_possible_values();
         // Docker also accepts some values in upper case; offer only the lower-case spellings.
-        let lowercase = possible.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
-        let lowercase: Vec<&str> = lowercase.filter(|name| !name.is_empty()).collect();
+        let lowercase_values =
+            possible_values.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
+        let lowercase_values: Vec<&str> = lowercase_values.filter(|name| !name.is_empty()).collect();
         let help = argument_help_text(argument);
-        if let Some(choices) =
-            Some(lowercase).filter(|lowercase| !lowercase.is_empty()).or_else(|| values_in_help(&help))
+        if let Some(choices) = Some(lowercase_values)
+            .filter(|lowercase_values| !lowercase_values.is_empty())
+            .or_else(|| values_in_help(&help))
         {
             return CandidateSources::words(choices);
         }
@@ -277,7 +280,7 @@ fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
         "log-driver" => CandidateSources::words(LOG_DRIVERS),
         "restart" => CandidateSources::words(["always", "no", "on-failure", "unless-stopped"]),
         "signal" | "stop-signal" => {
-            CandidateSources::words(Signal::iterator().filter_map(|one| one.as_str().strip_prefix("SIG")))
+            CandidateSources::words(Signal::iterator().filter_map(|signal| signal.as_str().strip_prefix("SIG")))
         }
         "device" | "input" | "output" => CandidateSources::files(),
         _ if name.ends_with("file") || matches!(value, "directory" | "file" | "pem-file") => CandidateSources::files(),
@@ -298,7 +301,7 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
             CandidateSources { names: &[Kind::Container(&[])], suffix: ":", ..CandidateSources::files() }
         }
         "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => CandidateSources::names(&[Kind::Image]),
-        // The name must be a new one.
+        // `create` takes a new name, so existing names are not offered.
         "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if verb == "create" => CandidateSources::default(),
         "CONFIG" => CandidateSources::names(&[Kind::Config]),
         "NETWORK" => CandidateSources::names(&[Kind::Network]),

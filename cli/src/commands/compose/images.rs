@@ -49,13 +49,13 @@ pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -
     for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
         let Some(service @ Service { image: Some(image), .. }) = project.services.get(key) else { continue };
         let platform = PlatformChoice::read(service.platform.as_deref())?;
-        let is_left = match ImagePolicy::of(service).map_err(Error::msg)? {
+        let skips_pull = match ImagePolicy::of(service).map_err(Error::msg)? {
             _ if args.ignore_buildable && service.build.is_some() => true,
             Some(ImagePolicy::Never | ImagePolicy::Build) => true,
             Some(ImagePolicy::Missing) => node.engine().has_image(image, &platform, PullPolicy::Missing)?,
             _ => false,
         };
-        if is_left {
+        if skips_pull {
             continue;
         }
         let Err(error) = image::pull::pull_image_for_container(node, image, &platform, args.quiet) else { continue };
@@ -71,12 +71,17 @@ pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -
 }
 
 /// Builds or pulls the images of `services`, as their pull policies require.
-pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], fresh: &ImageOptions<'_>) -> Result<()> {
+pub(super) fn ensure_images(
+    node: &Node,
+    project: &Project,
+    services: &[&str],
+    image_options: &ImageOptions<'_>,
+) -> Result<()> {
     for (key, service) in services.iter().filter_map(|key| Some((*key, project.services.get(*key)?))) {
         let (image, platform) = (service_image_name(project, key), PlatformChoice::read(service.platform.as_deref())?);
-        let policy = service_pull_policy(service, fresh)?;
+        let policy = service_pull_policy(service, image_options)?;
         match &service.build {
-            Some(build) if fresh.builds || policy == ImagePolicy::Build => {
+            Some(build) if image_options.builds || policy == ImagePolicy::Build => {
                 build_service_image(node, project, key, build, &[])?
             }
             Some(build) if service.image.is_none() => {
@@ -86,12 +91,12 @@ pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], f
             }
             _ => {
                 let policy = effective_pull_policy(node, &image, policy)?;
-                let is_here = node.engine().has_image(&image, &platform, policy)?;
+                let is_local = node.engine().has_image(&image, &platform, policy)?;
                 match &service.build {
-                    _ if is_here => {}
+                    _ if is_local => {}
                     // Build instead of trying the registry first, as Docker Compose does.
                     Some(build) if policy != PullPolicy::Always => build_service_image(node, project, key, build, &[])?,
-                    _ => image::pull::pull_image_for_container(node, &image, &platform, fresh.is_quiet)?,
+                    _ => image::pull::pull_image_for_container(node, &image, &platform, image_options.is_quiet)?,
                 }
             }
         }
@@ -129,8 +134,8 @@ fn build_service_image(
     let argv = build_flags(project, key, build)?.into_iter().chain(extra_flags.iter().cloned());
     print_warnings(multi_platform_warning(project, key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
-    let written = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
-    let argv = argv.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
+    let inline_dockerfile = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
+    let argv = argv.chain(inline_dockerfile.iter().map(|file| format!("--file={}", file.path().display())));
     let context = build_context_path(project, build);
     let line = ["skep", "build"].map(str::to_owned).into_iter().chain(argv).chain(["--".to_owned(), context]);
     match usage::parse_command_line(&line.map(OsString::from).collect::<Vec<_>>()) {
@@ -141,8 +146,8 @@ fn build_service_image(
                 _ => bail!("service {key:?} cannot be built"),
             }
         }
-        Err(refusal) => {
-            bail!("service {key:?} cannot be built: {}", refusal.message.lines().next().unwrap_or_default())
+        Err(usage_error) => {
+            bail!("service {key:?} cannot be built: {}", usage_error.message.lines().next().unwrap_or_default())
         }
     }
 }
@@ -156,18 +161,19 @@ fn write_inline_dockerfile(text: &str) -> Result<NamedTempFile> {
 
 /// The platform to build for: the service's, or else the host's if the build lists it, or else the first one listed.
 fn select_build_platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
-    let is_of_here =
+    let runs_on_host =
         |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().can_run_image_for(&platform));
     let requested = project.services.get(key).and_then(|service| service.platform.as_ref());
-    let listed = || build.platforms.iter().find(is_of_here).or_else(|| build.platforms.first());
-    requested.filter(|text| !text.is_empty()).or_else(listed)
+    let pick_listed_platform = || build.platforms.iter().find(runs_on_host).or_else(|| build.platforms.first());
+    requested.filter(|text| !text.is_empty()).or_else(pick_listed_platform)
 }
 
 /// Warns that only one image is built when the file lists several platforms.
 fn multi_platform_warning(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
-    let built = select_build_platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
-    let message =
-        format!("only the image for {built} is built: build others by `skep build --platform`, each with its own tag");
+    let selected_platform = select_build_platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
+    let message = format!(
+        "only the image for {selected_platform} is built: build others by `skep build --platform`, each with its own tag"
+    );
     Some(project.warning(&["services", key, "build", "platforms"], message))
 }
 

@@ -36,17 +36,17 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         services.into_iter().try_for_each(output::print_line)?;
         return Ok(0);
     }
-    let row = |member: &Member| {
-        let mut row = list::container_table_row(&member.container, now, args.no_trunc);
+    let to_row = |member: &Member| {
+        let mut to_row = list::container_table_row(&member.container, now, args.no_trunc);
         for (key, value) in
             [("Name", member.name()), ("Service", member.service.as_str()), ("Project", project.name.as_str())]
         {
-            row[key] = Value::from(value);
+            to_row[key] = Value::from(value);
         }
-        row["Health"] = row["HealthStatus"].clone();
-        row
+        to_row["Health"] = to_row["HealthStatus"].clone();
+        to_row
     };
-    let rows = members.iter().map(row).collect();
+    let rows = members.iter().map(to_row).collect();
     let list = List {
         columns: &[
             ("NAME", "Name"),
@@ -193,16 +193,20 @@ pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Por
 /// Implements `skep compose top`.
 pub(super) fn print_project_processes(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, services)?;
-    let mut all = Top::default();
+    let mut combined_table = Top::default();
     for member in list_service_containers(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;
-        let prepend = |first: [&str; 2], rest: Vec<String>| first.map(str::to_owned).into_iter().chain(rest).collect();
+        let prepend = |leading_cells: [&str; 2], cells: Vec<String>| {
+            leading_cells.map(str::to_owned).into_iter().chain(cells).collect()
+        };
         let number = member.number.to_string();
-        all.titles = prepend(["SERVICE", "#"], titles);
-        all.processes.extend(processes.into_iter().map(|process| prepend([&member.service, &number], process)));
+        combined_table.titles = prepend(["SERVICE", "#"], titles);
+        combined_table
+            .processes
+            .extend(processes.into_iter().map(|process| prepend([&member.service, &number], process)));
     }
-    if !all.processes.is_empty() {
-        output::print(&processes::format_process_table(all))?;
+    if !combined_table.processes.is_empty() {
+        output::print(&processes::format_process_table(combined_table))?;
     }
     Ok(0)
 }

@@ -77,12 +77,12 @@ impl LogPrinter {
         let is_coloured = !flags.no_color && std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         let names: Vec<String> = members.iter().map(|member| format!("{}-{}", member.service, member.number)).collect();
         let width = names.iter().map(String::len).max().unwrap_or_default();
-        let prefix = |(index, name): (usize, &String)| match (flags.no_log_prefix, is_coloured) {
+        let format_prefix = |(index, name): (usize, &String)| match (flags.no_log_prefix, is_coloured) {
             (true, _) => String::new(),
             (false, false) => format!("{name:width$}  | "),
             (false, true) => format!("\x1b[{}m{name:width$}  |\x1b[0m ", COLOURS[index % COLOURS.len()]),
         };
-        Self { prefixes: names.iter().enumerate().map(prefix).collect(), timestamps: flags.timestamps }
+        Self { prefixes: names.iter().enumerate().map(format_prefix).collect(), timestamps: flags.timestamps }
     }
 
     /// Writes one entry. Returns false if the reader has closed the pipe.
@@ -90,10 +90,10 @@ impl LogPrinter {
     /// # Errors
     /// The write failed.
     pub(super) fn write_entry(&self, index: usize, entry: &LogEntry) -> Result<bool> {
-        let mut before = self.prefixes.get(index).cloned().unwrap_or_default();
+        let mut prefix = self.prefixes.get(index).cloned().unwrap_or_default();
         if self.timestamps {
-            before.push_str(&format!("{} ", human::rfc3339(Some(entry.time))));
+            prefix.push_str(&format!("{} ", human::rfc3339(Some(entry.time))));
         }
-        logs::write_prefixed_line(entry.stream, &before, &entry.line)
+        logs::write_prefixed_line(entry.stream, &prefix, &entry.line)
     }
 }

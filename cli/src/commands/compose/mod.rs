@@ -90,8 +90,8 @@ fn find_running_container<'a>(members: &'a [Member], service: &str, index: Optio
     let is_match = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
-    let found = members.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
-    found.with_context(|| match index {
+    let best_match = members.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
+    best_match.with_context(|| match index {
         Some(index) => format!("service {service:?} is not running container #{index}"),
         None => format!("service {service:?} is not running"),
     })
@@ -99,8 +99,8 @@ fn find_running_container<'a>(members: &'a [Member], service: &str, index: Optio
 
 /// Implements `skep compose config`.
 fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
-    if let Some(list) = &args.hash {
-        let names: Vec<String> = list.split(',').filter(|_| list != "*").map(str::to_owned).collect();
+    if let Some(service_list) = &args.hash {
+        let names: Vec<String> = service_list.split(',').filter(|_| service_list != "*").map(str::to_owned).collect();
         let project = project::load_from_flags(flags, &names, args.no_interpolate)?;
         for key in project.services.keys().filter(|key| names.is_empty() || names.contains(key)) {
             output::print_line(format!("{key} {}", service_config_hash(&project, key)?))?;
@@ -126,18 +126,18 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
-    // Labels never replace the files of `--file`, and standard input can be read only once.
+    // Skip this check with `--file`: the project is then never rebuilt from container labels, and standard input can be read only once.
     if args.volumes && flags.file.is_empty() {
         project::check_files_for_volume_removal(&flags)?;
     }
     let project = project::load_to_manage(node, &flags, &[])?;
-    let is_removed = |service: &Service| match args.rmi.as_deref() {
+    let should_remove_image = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),
         image_scope => image_scope.is_some(),
     };
-    let removed = project.services.iter().filter(|(_, service)| is_removed(service));
+    let services_losing_image = project.services.iter().filter(|(_, service)| should_remove_image(service));
     let options = Down {
-        images: removed.map(|(key, _)| service_image_name(&project, key)).collect(),
+        images: services_losing_image.map(|(key, _)| service_image_name(&project, key)).collect(),
         volumes: args.volumes,
         remove_orphans: args.remove_orphans,
         timeout: args.timeout,
@@ -147,17 +147,18 @@ fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Res
 }
 
 /// Implements `skep compose stop` and `skep compose restart`.
-fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
+fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, is_restart: bool) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
-    let services = if starts { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
+    let services = if is_restart { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
     let members = list_service_containers(node, &project, &services)?;
     // A restart does not revive an orphan, or a service whose profile is not enabled.
     let is_dormant = |member: &Member| member.has_ended() && !project.services.contains_key(&member.service);
-    let chosen: Vec<&Member> = members.iter().filter(|member| !member.is_one_off && !is_dormant(member)).collect();
+    let selected_members: Vec<&Member> =
+        members.iter().filter(|member| !member.is_one_off && !is_dormant(member)).collect();
     context::block_on(async {
-        node.engine().stop_members(&project, &chosen, args.timeout, &print_progress).await?;
-        if starts {
-            node.engine().start_members(&project, &chosen, &print_progress).await?;
+        node.engine().stop_members(&project, &selected_members, args.timeout, &print_progress).await?;
+        if is_restart {
+            node.engine().start_members(&project, &selected_members, &print_progress).await?;
         }
         Ok(0)
     })
@@ -188,12 +189,12 @@ fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> 
     let project = project::load_to_manage(node, flags, &args.services)?;
     let members = list_service_containers(node, &project, &args.services)?;
     let is_selected = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
-    let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_selected(member)).collect();
-    if chosen.is_empty() {
+    let to_kill: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_selected(member)).collect();
+    if to_kill.is_empty() {
         eprintln!("No container to kill");
         return Ok(0);
     }
-    context::block_on(async { Ok(node.engine().kill_members(&chosen, &args.signal, &print_progress).await?) })?;
+    context::block_on(async { Ok(node.engine().kill_members(&to_kill, &args.signal, &print_progress).await?) })?;
     Ok(0)
 }
 
@@ -207,8 +208,10 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     };
     let mut members = list_members()?;
     if args.stop {
-        let chosen: Vec<&Member> = members.iter().collect();
-        context::block_on(async { Ok(node.engine().stop_members(&project, &chosen, None, &print_progress).await?) })?;
+        let to_remove: Vec<&Member> = members.iter().collect();
+        context::block_on(async {
+            Ok(node.engine().stop_members(&project, &to_remove, None, &print_progress).await?)
+        })?;
         members = list_members()?;
     }
     members.retain(Member::has_ended);
@@ -277,7 +280,7 @@ fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result
                 Err(error) if args.ignore_push_failures => {
                     eprintln!("Pushing {key}: {}", failure::format_error_chain(&error));
                 }
-                pushed => _ = pushed?,
+                push_result => _ = push_result?,
             }
         }
     }

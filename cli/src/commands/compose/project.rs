@@ -33,8 +33,8 @@ pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], is_raw
     accept(locate_project(flags, services, is_raw)?.load_without_service_files()?)
 }
 
-/// Loads the project for a command that starts, stops or removes existing containers. With a project name and without `--file`, their
-/// labels can replace the files.
+/// Loads the project for a command that starts, stops or removes existing containers. With a project name and without `--file`, it can be
+/// rebuilt from container labels instead of the Compose files.
 ///
 /// # Errors
 /// Same errors as [`load_from_flags`].
@@ -46,15 +46,16 @@ pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[Stri
     }
 }
 
-/// Loads the project for a command that only has to find containers. With a project name, their labels can replace the files.
+/// Loads the project for a command that only has to find containers. With a project name, it can be rebuilt from container labels instead
+/// of the Compose files.
 ///
 /// # Errors
 /// Same errors as [`load_from_flags`].
 pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
-    let mut local = LocalProject::default();
-    local.services = services.to_vec();
-    let loaded = apply_flags(&mut local, flags).and_then(|()| Ok(local.load_without_service_files()?));
-    let Some(name) = explicit_name(flags, &local.environment) else { return accept(loaded?) };
+    let mut local_project = LocalProject::default();
+    local_project.services = services.to_vec();
+    let loaded = apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?));
+    let Some(name) = explicit_name(flags, &local_project.environment) else { return accept(loaded?) };
     check_project_name(&name)?;
     let members = node.engine().list_project_containers(&name)?;
     let is_selected_by_name = flags.project_name.is_some() && flags.file.is_empty();
@@ -62,14 +63,14 @@ pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[Str
         Ok(Loaded { project, .. })
             if is_selected_by_name && members.iter().any(|it| is_from_other_files(it, &project)) =>
         {
-            let mut found = project_from_containers(&name, &members)?;
-            // What the file declares as external is still not removed.
-            (found.networks, found.volumes) = (project.networks, project.volumes);
-            Ok(found)
+            let mut project_from_labels = project_from_containers(&name, &members)?;
+            // Keep the file's networks and volumes, so that those declared as external are not removed.
+            (project_from_labels.networks, project_from_labels.volumes) = (project.networks, project.volumes);
+            Ok(project_from_labels)
         }
         Ok(loaded) => accept(loaded),
         Err(error) => {
-            if has_unusable_files(&local, &error) {
+            if has_unusable_files(&local_project, &error) {
                 print_warnings(&[format!("{error}; using the labels of the containers of project {name} instead")]);
             } else if members.is_empty() {
                 print_warnings(&[format!("project {name} has no containers")]);
@@ -79,14 +80,15 @@ pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[Str
     }
 }
 
-/// Checks that labels do not replace existing files in `down --volumes`. Only the files say which volumes are external.
+/// For `down --volumes`, checks that any existing Compose files can be loaded. Falling back to container labels is unsafe, because only the
+/// files say which volumes are external.
 ///
 /// # Errors
 /// A file was found, and cannot be loaded.
 pub(super) fn check_files_for_volume_removal(flags: &ProjectFlags) -> Result<()> {
-    let mut local = LocalProject::default();
-    match apply_flags(&mut local, flags).and_then(|()| Ok(local.load_without_service_files()?)) {
-        Err(error) if has_unusable_files(&local, &error) => {
+    let mut local_project = LocalProject::default();
+    match apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?)) {
+        Err(error) if has_unusable_files(&local_project, &error) => {
             Err(error.context("cannot tell which volumes are external (correct the file, or omit --volumes)"))
         }
         _ => Ok(()),
@@ -97,7 +99,7 @@ fn has_unusable_files(local: &LocalProject, error: &anyhow::Error) -> bool {
     !local.files.is_empty() || error.is::<skep_compose::Error>()
 }
 
-/// Whether the project's files neither define the container's service nor have created the container.
+/// Whether the container was created from other Compose files, for a service that this project does not define.
 fn is_from_other_files(member: &Member, project: &Project) -> bool {
     let files = member.container.labels.get(CONFIG_FILES).into_iter().flat_map(|files| files.split(','));
     !project.services.contains_key(&member.service)
@@ -116,9 +118,9 @@ fn accept(Loaded { project, warnings }: Loaded) -> Result<Project> {
 /// # Errors
 /// Same errors as [`load_from_flags`].
 pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
-    let local = locate_project(flags, services, is_raw)?;
-    local.name.as_deref().map(check_project_name).transpose()?;
-    Ok(local.load_config(Config::for_compose).inspect(|config| print_warnings(config.warnings()))?)
+    let local_project = locate_project(flags, services, is_raw)?;
+    local_project.name.as_deref().map(check_project_name).transpose()?;
+    Ok(local_project.load_config(Config::for_compose).inspect(|config| print_warnings(config.warnings()))?)
 }
 
 /// Loads the stack that the files describe, and prints its warnings to stderr.
@@ -136,9 +138,9 @@ pub(crate) fn load_stack(flags: &FileFlags, name: &str) -> Result<Project> {
 /// # Errors
 /// Same errors as [`load_stack`].
 pub(crate) fn stack_config(flags: &FileFlags, is_raw: bool) -> Result<Config> {
-    let mut local = locate_stack(flags, None)?;
-    local.is_raw = is_raw;
-    Ok(local.load_config(Config::for_stack).inspect(|config| print_warnings(config.warnings()))?)
+    let mut local_project = locate_stack(flags, None)?;
+    local_project.is_raw = is_raw;
+    Ok(local_project.load_config(Config::for_stack).inspect(|config| print_warnings(config.warnings()))?)
 }
 
 fn locate_stack(flags: &FileFlags, name: Option<&str>) -> Result<LocalProject> {
@@ -146,10 +148,10 @@ fn locate_stack(flags: &FileFlags, name: Option<&str>) -> Result<LocalProject> {
 }
 
 fn locate_project(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<LocalProject> {
-    let mut local = LocalProject::default();
-    (local.services, local.is_raw) = (services.to_vec(), is_raw);
-    apply_flags(&mut local, flags)?;
-    Ok(local)
+    let mut local_project = LocalProject::default();
+    (local_project.services, local_project.is_raw) = (services.to_vec(), is_raw);
+    apply_flags(&mut local_project, flags)?;
+    Ok(local_project)
 }
 
 /// Finds the files, variables and name. After a failure, `local` has those that were found.
@@ -214,13 +216,13 @@ fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
 fn find_default_files() -> Result<Vec<PathBuf>> {
     let cwd = std::env::current_dir().context("cannot determine the working directory")?;
     for directory in cwd.ancestors() {
-        let first = |names: [&str; 4]| {
+        let find_first_existing = |names: [&str; 4]| {
             // Files in the working directory keep a relative name.
             let to_path = |name: &str| if directory == cwd { PathBuf::from(name) } else { directory.join(name) };
             names.into_iter().map(to_path).find(|path| path.is_file())
         };
-        if let Some(file) = first(DEFAULT_FILE_NAMES) {
-            return Ok([Some(file), first(OVERRIDE_FILE_NAMES)].into_iter().flatten().collect());
+        if let Some(file) = find_first_existing(DEFAULT_FILE_NAMES) {
+            return Ok([Some(file), find_first_existing(OVERRIDE_FILE_NAMES)].into_iter().flatten().collect());
         }
     }
     bail!("no configuration file provided: not found: name one, or go to a directory with a {}", DEFAULT_FILE_NAMES[0])

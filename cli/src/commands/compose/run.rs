@@ -89,16 +89,16 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
         .start_attached(&created.id, streams)
         .map_err(|error| failure::to_run_command_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
-    // A hook may wait for the command, which may wait for its input or output.
-    let (end, hooks) = std::thread::scope(|scope| {
+    // Run the hooks on another thread. A hook may wait for the command, which may block until its input or output is relayed.
+    let (session_end, hooks) = std::thread::scope(|scope| {
         let hooks = scope.spawn(run_hooks);
         (terminal::relay_session(session, signals, &options), hooks.join())
     });
-    if args.rm && matches!(end, Ok(End::Exited(_))) {
+    if args.rm && matches!(session_end, Ok(End::Exited(_))) {
         release_swarm_leases(node, &leases)?;
     }
     hooks.map_err(|_| anyhow!("the post_start hooks were interrupted"))??;
-    match end? {
+    match session_end? {
         End::Exited(code) => Ok(code),
         End::Left => Ok(0),
         End::Signalled(signal) => Ok(128 + signal),
@@ -107,8 +107,8 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
 
 /// Overrides the service's settings with the flags of `compose run`.
 fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project, service: &str) -> Result<()> {
-    let name = || format!("{}-{service}-run-{}", project.name, names::short_id(&names::random_id()));
-    request.name = Some(args.name.clone().unwrap_or_else(name));
+    let generate_name = || format!("{}-{service}-run-{}", project.name, names::short_id(&names::random_id()));
+    request.name = Some(args.name.clone().unwrap_or_else(generate_name));
     let config = &mut request.body.config;
     if args.words.len() > 1 {
         config.cmd = Some(args.words.iter().skip(1).cloned().collect());
@@ -136,19 +136,19 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
 }
 
 /// Adds a `--volume` mount, replacing the service's mount at the same target.
-fn override_mount(host: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
-    let mut requested = mount::parse_volume(text).map_err(Error::msg)?;
-    if let Some(volume) = project.volumes.get(&requested.source) {
-        requested.source.clone_from(&volume.name);
+fn override_mount(host_config: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
+    let mut new_mount = mount::parse_volume(text).map_err(Error::msg)?;
+    if let Some(volume) = project.volumes.get(&new_mount.source) {
+        new_mount.source.clone_from(&volume.name);
     }
-    let binds = host.binds.get_or_insert_default().get_or_insert_default();
-    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &requested.target)));
-    let mounts = host.mounts.get_or_insert_default();
-    mounts.retain(|mount| !same_place(&mount.target, &requested.target));
-    match format_as_bind_string(&requested) {
+    let binds = host_config.binds.get_or_insert_default().get_or_insert_default();
+    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &new_mount.target)));
+    let mounts = host_config.mounts.get_or_insert_default();
+    mounts.retain(|mount| !same_place(&mount.target, &new_mount.target));
+    match format_as_bind_string(&new_mount) {
         Some(bind) => binds.push(bind),
         // The `-v` syntax cannot express the mount if the working directory's name has a colon.
-        None => mounts.push(to_docker(&requested)),
+        None => mounts.push(to_docker(&new_mount)),
     }
     Ok(())
 }

@@ -33,13 +33,13 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     print_warnings(&node.engine().check_project(project)?);
     let services =
         project.select_services(&up_request.services, !up_request.is_alone).map_err(|error| anyhow!(error))?;
-    let unknown = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str()));
-    if let Some(name) = unknown {
+    let unknown_service = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str()));
+    if let Some(name) = unknown_service {
         bail!("no such service: {name}");
     }
     let Create { build, pull, quiet_pull, .. } = &args.create;
-    let fresh = ImageOptions { builds: *build, pull: pull.as_deref(), is_quiet: *quiet_pull };
-    images::ensure_images(node, project, &services, &fresh)?;
+    let image_options = ImageOptions { builds: *build, pull: pull.as_deref(), is_quiet: *quiet_pull };
+    images::ensure_images(node, project, &services, &image_options)?;
     let since = Timestamp::now();
     context::block_on(async {
         let members = node.engine().compose_up(project, &up_request, &print_progress).await?;
@@ -83,37 +83,37 @@ async fn run_attached(
     let attached: Vec<Member> = members.iter().filter(is_attached).cloned().collect();
     let names = LogPrinter::new(&attached, &args.lines);
     let mut entries = merge_logs(engine, &attached, options).await?;
-    let mut ends = FuturesUnordered::new();
+    let mut pending_exits = FuturesUnordered::new();
     for member in &members {
-        let end = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
-        ends.push(async move { (member, end.await) });
+        let exit = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
+        pending_exits.push(async move { (member, exit.await) });
     }
-    let aborts = args.abort_on_container_exit || args.exit_code_from.is_some();
+    let aborts_on_exit = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_exit_code_source = |member: &Member| args.exit_code_from.as_ref() == Some(&member.service);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    let (mut code, mut is_silent) = (None, false);
+    let (mut code, mut logs_ended) = (None, false);
     loop {
-        if is_silent && ends.is_empty() {
+        if logs_ended && pending_exits.is_empty() {
             return Ok(code.unwrap_or_default());
         }
         tokio::select! {
             // All branches are cancel-safe: an item that is not taken stays in its stream.
-            line = entries.try_next(), if !is_silent => match line? {
+            line = entries.try_next(), if !logs_ended => match line? {
                 Some((index, entry)) => {
                     if !names.write_entry(index, &entry)? {
                         break;
                     }
                 }
                 // Containers whose logs cannot be read may still be running.
-                None => is_silent = true,
+                None => logs_ended = true,
             },
-            Some((member, ended)) = ends.next() => {
+            Some((member, ended)) = pending_exits.next() => {
                 let ended = ended?;
                 output::print_line(format!("{} exited with code {ended}", member.name()))?;
                 if is_exit_code_source(member) {
                     code = Some(ended);
                 }
-                if aborts && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
+                if aborts_on_exit && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
                     break;
                 }
             }
@@ -130,7 +130,7 @@ async fn run_attached(
         names.write_entry(index, &entry)?;
     }
     // Collect the selected service's exit code if another container exited first.
-    while let Some((member, ended)) = ends.next().await {
+    while let Some((member, ended)) = pending_exits.next().await {
         let ended = ended?;
         code = code.or_else(|| is_exit_code_source(member).then_some(ended));
     }
@@ -153,6 +153,6 @@ async fn stop_or_kill_containers(
 
 /// Whether other services wait for this one to complete, in which case its exit does not abort the project.
 fn is_completion_dependency(project: &Project, service: &str) -> bool {
-    let mut needed = project.services.values().filter_map(|other| other.depends_on.get(service));
-    needed.any(|dependency| dependency.condition == Condition::Completed)
+    let mut dependencies = project.services.values().filter_map(|other| other.depends_on.get(service));
+    dependencies.any(|dependency| dependency.condition == Condition::Completed)
 }

@@ -26,8 +26,8 @@ pub(crate) fn attach_to_container(node: &Node, args: &Args) -> Result<i32> {
 
 /// Converts the flags to terminal options.
 pub(crate) fn terminal_options(flags: &AttachFlags) -> terminal::Options {
-    let forward = if flags.sig_proxy { Forward::UnlessRaw } else { Forward::Never };
-    terminal::Options { detach_keys: flags.detach_keys.clone(), forward }
+    let signal_forwarding = if flags.sig_proxy { Forward::UnlessRaw } else { Forward::Never };
+    terminal::Options { detach_keys: flags.detach_keys.clone(), forward: signal_forwarding }
 }
 
 /// The exit code of a client that was attached.

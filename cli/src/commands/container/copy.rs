@@ -15,37 +15,39 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
     let direction = parse_copy_direction(&args.source, &args.destination)?;
-    let (theirs, ours) = match direction.clone() {
+    let (container_side, host_result) = match direction.clone() {
         Direction::Out { from, path, to } => thread::scope(|scope| {
-            let theirs = thread::Builder::new().spawn_scoped(scope, move || {
+            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
             })?;
-            let ours = extract_archive_on_host(&to, &args.flags, reader);
-            io::Result::Ok((theirs.join(), ours))
+            let host_result = extract_archive_on_host(&to, &args.flags, reader);
+            io::Result::Ok((container_side.join(), host_result))
         }),
         Direction::In { from, to, path } => thread::scope(|scope| {
             let placement = if from == "-" { Placement::Within } else { Placement::Onto };
-            let theirs = thread::Builder::new().spawn_scoped(scope, move || {
-                let copied = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
-                if copied.is_ok() {
+            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
+                let copy_result = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
+                if copy_result.is_ok() {
                     // Drain what follows the archive, so that the writer gets no broken pipe.
                     io::copy(&mut reader, &mut io::sink()).ok();
                 }
-                copied
+                copy_result
             })?;
-            let ours = archive_host_path(&from, &args.flags, &mut writer);
+            let host_result = archive_host_path(&from, &args.flags, &mut writer);
             drop(writer);
-            io::Result::Ok((theirs.join(), ours))
+            io::Result::Ok((container_side.join(), host_result))
         }),
     }
     .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
-    let size = match theirs.map_err(|_| anyhow!("the copy was interrupted"))? {
+    let size = match container_side.map_err(|_| anyhow!("the copy was interrupted"))? {
         // The host side failed first, and has the real error.
-        Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && ours.is_err() => ours?,
-        theirs => {
-            theirs?;
-            ours?
+        Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && host_result.is_err() => {
+            host_result?
+        }
+        container_side => {
+            container_side?;
+            host_result?
         }
     };
     print_copy_summary(&direction, &args.flags, size);
@@ -99,14 +101,14 @@ fn split_container_path(arg: &str) -> Option<(String, String)> {
 ///
 /// # Errors
 /// The destination cannot be written.
-pub(crate) fn extract_archive_on_host(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
+pub(crate) fn extract_archive_on_host(destination: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
-    if to == "-" {
+    if destination == "-" {
         let mut out = io::stdout().lock();
         io::copy(&mut archive, &mut out)?;
         out.flush()?;
     } else {
-        let devices = unpack_to_host_path(to, flags.archive, &mut archive)?;
+        let devices = unpack_to_host_path(destination, flags.archive, &mut archive)?;
         if devices > 0 {
             eprintln!("WARNING: device files were skipped: {devices} (use --archive to create them)");
         }

@@ -52,7 +52,7 @@ pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
             args,
         )?;
     }
-    // The process is about to exit, and freeing these takes as long as printing them.
+    // The process is about to exit, and freeing the container list takes as long as printing it.
     std::mem::forget(containers);
     Ok(0)
 }
@@ -131,8 +131,10 @@ fn truncate_cell(text: &str, limit: usize, no_trunc: bool) -> String {
 /// The size of the writable layer, and the total size if known.
 fn format_container_size(container: &Summary) -> String {
     let format_size = |bytes: i64| human::size(bytes as f64, 3);
-    let written = format_size(container.size_rw.unwrap_or(0));
-    container.size_root_fs.map_or(written.clone(), |all| format!("{written} (virtual {})", format_size(all)))
+    let writable_size = format_size(container.size_rw.unwrap_or(0));
+    container
+        .size_root_fs
+        .map_or(writable_size.clone(), |total_bytes| format!("{writable_size} (virtual {})", format_size(total_bytes)))
 }
 
 /// The host's platform, without the variant, as in Docker.

@@ -35,11 +35,11 @@ pub(crate) fn print_container_logs(node: &Node, args: &Logs) -> Result<i32> {
             line.extend(prefix(&escaped(&entry.details)).bytes());
         }
         line.extend(&entry.line);
-        let written = match entry.stream {
+        let write_result = match entry.stream {
             LogStream::Stdout => out.write_all(&line).and_then(|()| out.flush()),
             LogStream::Stderr => err.write_all(&line),
         };
-        match written {
+        match write_result {
             Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => return Ok(0),
             result => result?,
         }
@@ -57,11 +57,11 @@ pub(crate) fn write_prefixed_line(stream: LogStream, prefix: &str, content: &[u8
     if !line.ends_with(b"\n") {
         line.push(b'\n');
     }
-    let written = match stream {
+    let write_result = match stream {
         LogStream::Stdout => std::io::stdout().lock().write_all(&line),
         LogStream::Stderr => std::io::stderr().lock().write_all(&line),
     };
-    match written {
+    match write_result {
         Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
         result => Ok(result.map(|()| true)?),
     }

@@ -9,28 +9,28 @@ use crate::format::output;
 
 /// The host address of a published port. An IPv6 address is in brackets.
 pub(crate) fn published_address(port: &Port) -> Option<String> {
-    let (address, public) = (port.ip.as_ref()?, port.public_port?);
-    Some(if address.contains(':') { format!("[{address}]:{public}") } else { format!("{address}:{public}") })
+    let (address, host_port) = (port.ip.as_ref()?, port.public_port?);
+    Some(if address.contains(':') { format!("[{address}]:{host_port}") } else { format!("{address}:{host_port}") })
 }
 
 /// Implements `skep port`.
 pub(crate) fn print_published_ports(node: &Node, args: &Flags) -> Result<i32> {
     let ports = node.engine().container_ports(&args.container)?;
-    let host = |port: &Port| published_address(port).unwrap_or_default();
+    let host_address = |port: &Port| published_address(port).unwrap_or_default();
     let Some(requested) = &args.port else {
         for port in &ports {
-            output::print_line(format!("{}/{} -> {}", port.private_port, port.kind, host(port)))?;
+            output::print_line(format!("{}/{} -> {}", port.private_port, port.kind, host_address(port)))?;
         }
         return Ok(0);
     };
     let (number, protocol) = requested.split_once('/').unwrap_or((requested, "tcp"));
     let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {requested}") };
-    let mut found = false;
+    let mut has_match = false;
     for port in ports.iter().filter(|port| port.private_port == number && port.kind == protocol) {
-        output::print_line(host(port))?;
-        found = true;
+        output::print_line(host_address(port))?;
+        has_match = true;
     }
-    if !found {
+    if !has_match {
         bail!("No public port '{requested}' published for {}", args.container);
     }
     Ok(0)

@@ -32,11 +32,11 @@ pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
     output::print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
     let mut reply = String::new();
     std::io::stdin().read_line(&mut reply)?;
-    let yes = matches!(reply.trim(), "y" | "Y" | "yes");
-    if !yes {
+    let is_confirmed = matches!(reply.trim(), "y" | "Y" | "yes");
+    if !is_confirmed {
         output::print_line("")?;
     }
-    Ok(yes)
+    Ok(is_confirmed)
 }
 
 /// Prints the removed objects and the reclaimed space.

@@ -155,12 +155,12 @@ fn resources_from_flags(flags: &ContainerFlags) -> Result<Resources> {
 
 /// Converts the CPU and memory flags to resource limits.
 pub(crate) fn cpu_and_memory_limits(cpu: &CpuFlags, memory: &MemoryFlags) -> Resources {
-    let signed = |value: Option<u64>| value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
+    let to_i64 = |value: Option<u64>| value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     Resources {
-        cpu_shares: signed(cpu.cpu_shares),
+        cpu_shares: to_i64(cpu.cpu_shares),
         memory: memory.memory,
         nano_cpus: cpu.cpus,
-        cpu_period: signed(cpu.cpu_period),
+        cpu_period: to_i64(cpu.cpu_period),
         cpu_quota: cpu.cpu_quota,
         cpu_realtime_period: cpu.cpu_rt_period,
         cpu_realtime_runtime: cpu.cpu_rt_runtime,
@@ -241,7 +241,7 @@ fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
 
 /// Replaces the path of a seccomp profile with the file's contents. Other options are passed to the engine unchanged.
 pub(crate) fn resolve_security_options(values: &[String]) -> Result<Vec<String>> {
-    let read = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
+    let resolve_option = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
         Some(("seccomp", "unconfined" | "builtin")) | None => Ok(text.clone()),
         Some(("seccomp", file)) => {
             let profile = crate::remote::read_to_string(file)
@@ -252,7 +252,7 @@ pub(crate) fn resolve_security_options(values: &[String]) -> Result<Vec<String>>
         }
         Some(_) => Ok(text.clone()),
     };
-    values.iter().map(read).collect()
+    values.iter().map(resolve_option).collect()
 }
 
 /// Converts a health check to Docker's request format.
@@ -272,13 +272,13 @@ pub(crate) fn parse_device_mapping(text: &str) -> Result<DeviceMapping> {
     if is_cdi_device(text) {
         return Ok(DeviceMapping { path_on_host: text.to_owned(), ..DeviceMapping::default() });
     }
-    let parts: Vec<&str> = text.split(':').collect();
-    let permissions = |text: &str| !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte));
-    let (source, target, access) = match *parts.as_slice() {
+    let fields: Vec<&str> = text.split(':').collect();
+    let is_access_mode = |text: &str| !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte));
+    let (source, target, access) = match *fields.as_slice() {
         [source] => (source, source, "rwm"),
-        [source, access] if permissions(access) => (source, source, access),
+        [source, access] if is_access_mode(access) => (source, source, access),
         [source, target] => (source, target, "rwm"),
-        [source, target, access] if permissions(access) => (source, target, access),
+        [source, target, access] if is_access_mode(access) => (source, target, access),
         [_, _, access] => bail!("invalid device specification: {text}: invalid device mode: {access}"),
         _ => bail!("invalid device specification: {text}"),
     };
@@ -291,17 +291,17 @@ pub(crate) fn parse_device_mapping(text: &str) -> Result<DeviceMapping> {
 
 /// The network mode and the endpoints. `--ip`, `--mac-address` and `--network-alias` apply to the first network.
 fn networks_from_flags(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)> {
-    let is_alone =
+    let is_exclusive_mode =
         |spec: &NetworkSpec| matches!(spec.name.as_str(), "host" | "none") || spec.name.starts_with("container:");
     let mut endpoints: Named<EndpointSettings> = Named::default();
-    if let [one] = flags.network.as_slice()
-        && is_alone(one)
+    if let [only_network] = flags.network.as_slice()
+        && is_exclusive_mode(only_network)
     {
         let settings = EndpointSettings { aliases: Some(flags.network_alias.clone()), ..EndpointSettings::default() };
-        endpoints.set(&one.name, settings);
-        return Ok((one.name.clone(), endpoints));
+        endpoints.set(&only_network.name, settings);
+        return Ok((only_network.name.clone(), endpoints));
     }
-    if flags.network.iter().any(is_alone) {
+    if flags.network.iter().any(is_exclusive_mode) {
         bail!("conflicting options: cannot attach both user-defined and non-user-defined network-modes");
     }
     for spec in &flags.network {
@@ -312,22 +312,30 @@ fn networks_from_flags(flags: &ContainerFlags) -> Result<(String, Named<Endpoint
     }
     let mode = flags.network.first().map_or("default", |spec| spec.name.as_str());
     let has_address = flags.ip.is_some() || flags.ip6.is_some() || !flags.link_local_ip.is_empty();
-    let general = has_address || flags.mac_address.is_some() || !flags.network_alias.is_empty();
-    if general {
-        let first = endpoints.entry(mode);
-        first.mac_address = match first.mac_address.is_empty() {
+    let has_endpoint_flags = has_address || flags.mac_address.is_some() || !flags.network_alias.is_empty();
+    if has_endpoint_flags {
+        let primary_endpoint = endpoints.entry(mode);
+        primary_endpoint.mac_address = match primary_endpoint.mac_address.is_empty() {
             true => flags.mac_address.clone().unwrap_or_default(),
-            false => first.mac_address.clone(),
+            false => primary_endpoint.mac_address.clone(),
         };
-        first.aliases.get_or_insert_default().extend(flags.network_alias.iter().cloned());
+        primary_endpoint.aliases.get_or_insert_default().extend(flags.network_alias.iter().cloned());
         if let Some(address) = flags.ip {
-            first.ipam_config.get_or_insert_default().ipv4_address.get_or_insert_with(|| address.to_string());
+            primary_endpoint
+                .ipam_config
+                .get_or_insert_default()
+                .ipv4_address
+                .get_or_insert_with(|| address.to_string());
         }
         if let Some(address) = flags.ip6 {
-            first.ipam_config.get_or_insert_default().ipv6_address.get_or_insert_with(|| address.to_string());
+            primary_endpoint
+                .ipam_config
+                .get_or_insert_default()
+                .ipv6_address
+                .get_or_insert_with(|| address.to_string());
         }
         if !flags.link_local_ip.is_empty() {
-            let addresses = first.ipam_config.get_or_insert_default().link_local_ips.get_or_insert_default();
+            let addresses = primary_endpoint.ipam_config.get_or_insert_default().link_local_ips.get_or_insert_default();
             addresses.extend(flags.link_local_ip.iter().cloned());
         }
     }

@@ -110,10 +110,10 @@ fn ensure_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request
 }
 
 fn run_detached(container: &NewContainer) -> Result<i32> {
-    let started = container.start().map(|warnings| print_warnings(&warnings));
+    let start_result = container.start().map(|warnings| print_warnings(&warnings));
     // Docker prints the ID of a container that fails to start, too.
     output::print_line(&container.id)?;
-    started?;
+    start_result?;
     Ok(0)
 }
 
@@ -121,8 +121,8 @@ fn run_attached(container: &NewContainer, args: &Run, streams: Attach) -> Result
     let signals = Signals::block()?;
     let session = container.start_attached(streams)?;
     print_warnings(session.warnings());
-    let forward = if args.sig_proxy { Forward::Always } else { Forward::Never };
-    let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward };
+    let signal_forwarding = if args.sig_proxy { Forward::Always } else { Forward::Never };
+    let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward: signal_forwarding };
     match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => {
             container.release_leases_after_exit()?;

@@ -20,12 +20,12 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
     for name in &args.containers {
         runtime.resolve(name)?;
     }
-    let mut before = collect_stats_samples(&runtime, args)?;
+    let mut previous_samples = collect_stats_samples(&runtime, args)?;
     loop {
         std::thread::sleep(SAMPLE_INTERVAL);
-        let now = collect_stats_samples(&runtime, args)?;
-        let old = |sample: &StatsSample| before.iter().find(|old| old.id == sample.id);
-        let rows = now.iter().map(|sample| stats_table_row(sample, old(sample), args.no_trunc)).collect();
+        let current_samples = collect_stats_samples(&runtime, args)?;
+        let old = |sample: &StatsSample| previous_samples.iter().find(|old| old.id == sample.id);
+        let rows = current_samples.iter().map(|sample| stats_table_row(sample, old(sample), args.no_trunc)).collect();
         if !args.no_stream {
             output::clear_for_redraw(args.format.as_deref())?;
         }
@@ -47,7 +47,7 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
         if args.no_stream {
             return Ok(0);
         }
-        before = now;
+        previous_samples = current_samples;
     }
 }
 
@@ -70,15 +70,15 @@ fn collect_stats_samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSam
 
 /// The table row for a container's usage since the sample `before`.
 pub(crate) fn stats_table_row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: bool) -> Value {
-    let (stats, host) = (sample.cgroup.clone().unwrap_or_default(), sample.memory_total);
+    let (stats, host_memory) = (sample.cgroup.clone().unwrap_or_default(), sample.memory_total);
     let cpu = before.map_or(0.0, |old| {
-        let used_before = old.cgroup.as_ref().map_or(0, |old| old.cpu_usage_ns);
-        let elapsed = (sample.read.as_nanosecond() - old.read.as_nanosecond()) as f64;
-        let used = stats.cpu_usage_ns.saturating_sub(used_before) as f64;
-        if elapsed > 0.0 { used / elapsed * 100.0 } else { 0.0 }
+        let previous_cpu_ns = old.cgroup.as_ref().map_or(0, |old| old.cpu_usage_ns);
+        let elapsed_ns = (sample.read.as_nanosecond() - old.read.as_nanosecond()) as f64;
+        let cpu_delta_ns = stats.cpu_usage_ns.saturating_sub(previous_cpu_ns) as f64;
+        if elapsed_ns > 0.0 { cpu_delta_ns / elapsed_ns * 100.0 } else { 0.0 }
     });
     let memory = stats.memory_usage.saturating_sub(stats.memory_inactive_file) as f64;
-    let limit = stats.memory_limit.min(host) as f64;
+    let limit = stats.memory_limit.min(host_memory) as f64;
     let id = if no_trunc { sample.id.as_str() } else { human::short_id(&sample.id) };
     json!({
         "ID": id,

@@ -50,7 +50,7 @@ pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
         None => {
             if let Some(id) = exported_image_id(&built.details) {
                 write_iidfile(args, id)?;
-                // Only with `--push`: otherwise an archive may have been written to stdout.
+                // Print the ID only with `--push`, because otherwise an archive may have been written to stdout.
                 if quiet && args.push {
                     output::print_line(id)?;
                 }
@@ -131,7 +131,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
         for text in texts {
             let repositories = match parse::parse_cache_repositories(text) {
                 Ok(repositories) => repositories,
-                // A cache source only speeds up the build.
+                // An invalid `--cache-from` is not fatal, because it only speeds up the build.
                 Err(error) if name == "cache-from" => {
                     eprintln!("WARNING: ignoring --{name} {text}: {error}");
                     continue;
@@ -147,8 +147,9 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
     }
     let environment = context::registry_environment();
     // buildah does not run if the named credentials file is missing, so supply an empty one.
-    let none = environment.names_missing_credentials().then(|| "{}".to_owned());
-    request.logins = request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(none);
+    let empty_credentials = environment.names_missing_credentials().then(|| "{}".to_owned());
+    request.logins =
+        request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(empty_credentials);
     let output = if request.quiet { Stdio::null() } else { Stdio::inherit() };
     let streams = BuildStreams { input: Stdio::inherit(), output, errors: Stdio::inherit(), wanted: None };
     Ok(node.engine().build_image(&request, streams)?)
@@ -157,7 +158,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
 /// The flags that both builders accept under the same names.
 fn common_builder_options(args: &Build) -> Vec<(String, String)> {
     let arguments = env::resolve_bare_variables(&args.build_arg, env::read_process_variable);
-    let lists = [
+    let repeated_options = [
         ("add-host", &args.add_host),
         ("build-arg", &arguments),
         ("build-context", &args.build_context),
@@ -166,7 +167,7 @@ fn common_builder_options(args: &Build) -> Vec<(String, String)> {
         ("ulimit", &args.ulimit),
     ];
     let network = Some(args.network.clone()).filter(|network| network != "default");
-    let single = [
+    let single_options = [
         ("cpu-period", &args.cpu_period),
         ("cpu-quota", &args.cpu_quota),
         ("cpu-shares", &args.cpu_shares),
@@ -181,9 +182,10 @@ fn common_builder_options(args: &Build) -> Vec<(String, String)> {
         ("shm-size", &args.shm_size),
         ("target", &args.target),
     ];
-    let lists = lists.into_iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
-    let single = single.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
-    lists.chain(single).map(|(name, value)| (name.to_owned(), value.clone())).collect()
+    let repeated_options =
+        repeated_options.into_iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
+    let single_options = single_options.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
+    repeated_options.chain(single_options).map(|(name, value)| (name.to_owned(), value.clone())).collect()
 }
 
 #[cfg(test)]

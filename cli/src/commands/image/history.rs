@@ -20,8 +20,9 @@ pub(crate) fn print_image_history(node: &Node, args: &History) -> Result<i32> {
     let steps = node.engine().image_history(&args.image, &platform)?;
     let now = Timestamp::now();
     let rows = steps.iter().map(|step| history_table_row(step, args, now)).collect();
-    let created = if args.human { ("CREATED", "CreatedSince") } else { ("CREATED AT", "CreatedAt") };
-    let columns = [("IMAGE", "ID"), created, ("CREATED BY", "CreatedBy"), ("SIZE", "Size"), ("COMMENT", "Comment")];
+    let created_column = if args.human { ("CREATED", "CreatedSince") } else { ("CREATED AT", "CreatedAt") };
+    let columns =
+        [("IMAGE", "ID"), created_column, ("CREATED BY", "CreatedBy"), ("SIZE", "Size"), ("COMMENT", "Comment")];
     let extra_columns = [("CREATED", "CreatedSince"), ("CREATED AT", "CreatedAt")];
     List { columns: &columns, extra_columns: &extra_columns, rows }
         .print(args.format.as_deref(), args.quiet.then_some("ID"))?;
@@ -31,16 +32,16 @@ pub(crate) fn print_image_history(node: &Node, args: &History) -> Result<i32> {
 fn history_table_row(step: &HistoryItem, args: &History, now: Timestamp) -> Value {
     let created = Some(step.created).filter(|seconds| *seconds != NEVER_SECONDS);
     let created = created.and_then(|seconds| Timestamp::from_second(seconds).ok());
-    let at = created.map_or_else(|| "N/A".to_owned(), |created| created.to_string());
-    let since = match created {
+    let created_at = created.map_or_else(|| "N/A".to_owned(), |created| created.to_string());
+    let created_since = match created {
         Some(created) if args.human => human::format_time_ago(created, now),
-        _ => at.clone(),
+        _ => created_at.clone(),
     };
     let created_by = step.created_by.replace('\t', " ");
     json!({
         "ID": if args.no_trunc { &step.id } else { human::short_id(&step.id) },
-        "CreatedSince": since,
-        "CreatedAt": at,
+        "CreatedSince": created_since,
+        "CreatedAt": created_at,
         "CreatedBy": if args.no_trunc { created_by } else { human::ellipsis(&created_by, CREATED_BY_MAX) },
         "Size": if args.human { human::size(step.size as f64, 3) } else { step.size.to_string() },
         "Comment": step.comment,

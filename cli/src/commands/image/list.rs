@@ -77,7 +77,7 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
     let size = human::size(image.size as f64, 3);
     // A value that was not requested is -1.
     let or_unknown = |number: i64, text: String| if number < 0 { "N/A".to_owned() } else { text };
-    let of_shared = |bytes: i64| or_unknown(image.shared_size, human::size(bytes as f64, 4));
+    let format_if_shared_size_known = |bytes: i64| or_unknown(image.shared_size, human::size(bytes as f64, 4));
     json!({
         "ID": id,
         "Repository": name.repository,
@@ -87,8 +87,8 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         "CreatedAt": created.map_or_else(|| "N/A".to_owned(), human::format_local_time),
         "Size": size,
         "Containers": or_unknown(image.containers, image.containers.to_string()),
-        "SharedSize": of_shared(image.shared_size),
-        "UniqueSize": of_shared(image.size - image.shared_size),
+        "SharedSize": format_if_shared_size_known(image.shared_size),
+        "UniqueSize": format_if_shared_size_known(image.size - image.shared_size),
         "VirtualSize": size,
     })
 }

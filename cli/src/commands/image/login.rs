@@ -23,20 +23,20 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     if has_inline_password {
         eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
     }
-    let stored = match (&args.username, &args.password) {
+    let stored_login = match (&args.username, &args.password) {
         // If the credential file is unreadable or the helper is missing, prompt instead.
         (None, None) => {
             logins::stored_login(args.server.as_deref(), &context::registry_environment()).unwrap_or_default()
         }
         _ => None,
     };
-    if let Some(stored) = &stored
-        && try_stored_login(node, stored)
+    if let Some(stored_login) = &stored_login
+        && try_stored_login(node, stored_login)
     {
         output::print_line("Login Succeeded")?;
         return Ok(0);
     }
-    let request = read_login_credentials(args, stored.map(|stored| stored.username))?;
+    let request = read_login_credentials(args, stored_login.map(|stored_login| stored_login.username))?;
     let outcome = context::block_on(async { Ok(logins::login(&request, &context::registry_environment()).await?) })?;
     if let Some(file) = &outcome.file {
         eprintln!("\nWARNING! Your credentials are stored unencrypted in '{}'.\n", file.display());
@@ -90,13 +90,15 @@ fn renew_swarm_login(node: &Node, request: &Request, server: &str) {
 }
 
 /// Takes credentials from the flags and prompts for the rest. An empty username selects the previous one.
-fn read_login_credentials(args: &Login, before: Option<String>) -> Result<Request> {
-    let user = match (&args.username, before) {
+fn read_login_credentials(args: &Login, previous_username: Option<String>) -> Result<Request> {
+    let user = match (&args.username, previous_username) {
         (Some(user), _) => user.clone(),
         (None, None) => prompt_on_terminal("Username: ", false)?,
-        (None, Some(before)) => Some(prompt_on_terminal(&format!("Username ({before}): "), false)?)
-            .filter(|user| !user.is_empty())
-            .unwrap_or(before),
+        (None, Some(previous_username)) => {
+            Some(prompt_on_terminal(&format!("Username ({previous_username}): "), false)?)
+                .filter(|user| !user.is_empty())
+                .unwrap_or(previous_username)
+        }
     };
     let password = match (&args.password, reads_password_from_stdin(args)) {
         (Some(password), false) => password.clone(),

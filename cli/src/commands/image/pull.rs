@@ -23,8 +23,10 @@ pub(crate) fn run_pull_command(node: &Node, args: &Pull) -> Result<i32> {
     }
     let pulled = pull_with_progress(node, &reference, &platform, args.quiet)?;
     // A single-platform manifest is pulled whatever platform was requested.
-    if let Some(Err(other)) = args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform)) {
-        eprintln!("WARNING: {other}");
+    if let Some(Err(platform_error)) =
+        args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform))
+    {
+        eprintln!("WARNING: {platform_error}");
     }
     if !args.quiet {
         output::print_line(words::pull_finished_message(&reference.familiar_reference(), pulled.up_to_date))?;
@@ -39,9 +41,9 @@ fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<
         bail!("tag can't be used with --all-tags/-a");
     };
     let options = context::registry_options()?;
-    let found = context::block_on(async { Ok(node.engine().remote_tags(&repository, &options).await?) })?;
+    let remote_tags = context::block_on(async { Ok(node.engine().remote_tags(&repository, &options).await?) })?;
     let mut up_to_date = true;
-    for reference in &found {
+    for reference in &remote_tags {
         match pull_with_progress(node, reference, platform, args.quiet) {
             Ok(pulled) => up_to_date &= pulled.up_to_date,
             Err(error) if !is_not_an_image(&error) => return Err(error),
@@ -83,7 +85,7 @@ fn parse_image_reference(name: &str) -> Result<Reference> {
     name.parse::<Reference>().map_err(anyhow::Error::from)
 }
 
-/// `latest: Pulling from library/nginx`
+/// Formats the first line of a pull, such as `latest: Pulling from library/nginx`.
 fn format_pull_heading(reference: &Reference) -> String {
     let (version, text) = words::pull_started_message(reference);
     format!("{version}: {text}")

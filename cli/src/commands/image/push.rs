@@ -65,8 +65,8 @@ pub(super) fn push_image_with_progress(
 ) -> Result<Pushed> {
     let progress = PullProgress::new(std::io::stdout().is_terminal(), false);
     let reporter: &dyn Progress = if quiet { &NoProgress } else { &progress };
-    let pushing = async { Ok(node.engine().push_image(reference, platform, options, reporter).await?) };
-    let pushed = context::block_on(pushing)?;
+    let push_future = async { Ok(node.engine().push_image(reference, platform, options, reporter).await?) };
+    let pushed = context::block_on(push_future)?;
     progress.finish();
     if !quiet {
         output::print_line(words::push_finished_message(reference.tag().unwrap_or_default(), &pushed))?;

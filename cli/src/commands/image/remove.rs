@@ -20,12 +20,12 @@ pub(crate) fn remove_images(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(require_single_platform(&args.platform)?)?;
     for_each_name(&args.images, |name| {
-        let line = |removed: &Deleted| match removed {
+        let format_removal = |removed: &Deleted| match removed {
             Deleted::Untagged(name) => format!("Untagged: {name}"),
             Deleted::Deleted(id) => format!("Deleted: {id}"),
         };
         let removed = node.engine().remove_image(name, args.force, &platform)?;
-        Ok(removed.iter().map(line).collect::<Vec<_>>().join("\n"))
+        Ok(removed.iter().map(format_removal).collect::<Vec<_>>().join("\n"))
     })
 }
 
@@ -60,11 +60,11 @@ pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) ->
 
 /// The lines of a prune report.
 pub(crate) fn format_pruned_images(removed: &[Deleted]) -> Vec<String> {
-    let line = |removed: &Deleted| match removed {
+    let format_removal = |removed: &Deleted| match removed {
         Deleted::Untagged(name) => format!("untagged: {name}"),
         Deleted::Deleted(id) => format!("deleted: {id}"),
     };
-    removed.iter().map(line).collect()
+    removed.iter().map(format_removal).collect()
 }
 
 /// Implements `skep tag`.

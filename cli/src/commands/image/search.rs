@@ -17,16 +17,16 @@ pub(crate) fn search_registry(node: &Node, args: &Search) -> Result<i32> {
     let request =
         SearchImages { term: args.term.clone(), limit: args.limit, filters: filter::to_filters(&args.filter) };
     let options = context::registry_options()?;
-    let found = context::block_on(async { Ok(node.engine().search_images(&request, &options).await?) })?;
-    let mark = |is_so: bool| if is_so { "[OK]" } else { "" };
-    let row = |one: &skep_image::SearchResult| {
-        let description = one.description.as_deref().unwrap_or_default().replace(['\n', '\r'], " ");
+    let results = context::block_on(async { Ok(node.engine().search_images(&request, &options).await?) })?;
+    let format_flag = |is_set: bool| if is_set { "[OK]" } else { "" };
+    let to_row = |result: &skep_image::SearchResult| {
+        let description = result.description.as_deref().unwrap_or_default().replace(['\n', '\r'], " ");
         json!({
-            "Name": one.name,
+            "Name": result.name,
             "Description": if args.no_trunc { description } else { human::ellipsis(&description, DESCRIPTION_MAX) },
-            "StarCount": one.star_count.to_string(),
-            "IsOfficial": mark(one.is_official),
-            "IsAutomated": mark(one.is_automated),
+            "StarCount": result.star_count.to_string(),
+            "IsOfficial": format_flag(result.is_official),
+            "IsAutomated": format_flag(result.is_automated),
         })
     };
     let columns =
@@ -34,7 +34,7 @@ pub(crate) fn search_registry(node: &Node, args: &Search) -> Result<i32> {
     let list = List {
         columns: &columns,
         extra_columns: &[("AUTOMATED", "IsAutomated")],
-        rows: found.iter().map(row).collect(),
+        rows: results.iter().map(to_row).collect(),
     };
     list.print(args.format.as_deref(), None)?;
     Ok(0)

@@ -74,6 +74,6 @@ fn find_pool_containing<'a>(
     kind: &str,
     address: IpAddr,
 ) -> Result<&'a mut IpamConfig> {
-    let found = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
-    found.with_context(|| format!("no matching subnet for {kind} {address}"))
+    let matching_pool = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
+    matching_pool.with_context(|| format!("no matching subnet for {kind} {address}"))
 }

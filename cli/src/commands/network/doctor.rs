@@ -14,29 +14,29 @@ use crate::install::data_root;
 
 /// `network doctor`: exits with 1 if a problem was found and not repaired.
 pub(crate) fn diagnose_networks(node: &Node, args: &Doctor) -> Result<i32> {
-    let examined = match args.all_nodes {
+    let reports = match args.all_nodes {
         false => vec![add_agent_findings(node, examine_local_network(node, args.repair))?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
-    print_findings(&examined, args.format.as_deref())
+    print_findings(&reports, args.format.as_deref())
 }
 
 fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
-    let mut examined = node.engine().examine_network(repair)?;
-    if examined.findings.iter().any(|finding| finding.silent_node.is_some()) {
+    let mut report = node.engine().examine_network(repair)?;
+    if report.findings.iter().any(|finding| finding.silent_node.is_some()) {
         context::block_on(async {
-            node.engine().ignore_findings_for_down_nodes(&mut examined).await;
+            node.engine().ignore_findings_for_down_nodes(&mut report).await;
             Ok(())
         })?;
     }
-    Ok(examined)
+    Ok(report)
 }
 
 /// Puts the agent's problems first. They are also shown if the examination has failed, since a hung agent may hold its locks.
-fn add_agent_findings(node: &Node, examined: Result<Examined>) -> Result<Examined> {
+fn add_agent_findings(node: &Node, report: Result<Examined>) -> Result<Examined> {
     let mut findings = context::block_on_current_thread(async { Ok(node.engine().diagnose_agent().await) })?;
-    match examined {
-        Ok(examined) => findings.extend(examined.findings),
+    match report {
+        Ok(report) => findings.extend(report.findings),
         Err(error) if findings.is_empty() => return Err(error),
         Err(error) => {
             findings.push(Finding::new(format!("cannot examine this host: {error:#}"), "fix the above first"))
@@ -47,27 +47,27 @@ fn add_agent_findings(node: &Node, examined: Result<Examined>) -> Result<Examine
 
 /// `system check`: exits with 1 if a problem was found.
 pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
-    let mut examined = add_agent_findings(node, node.engine().examine_machine().map_err(Into::into))?;
-    examined.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
-    examined.findings.extend(data_root::diagnose()?);
-    print_findings(&[examined], args.format.as_deref())
+    let mut report = add_agent_findings(node, node.engine().examine_machine().map_err(Into::into))?;
+    report.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
+    report.findings.extend(data_root::diagnose()?);
+    print_findings(&[report], args.format.as_deref())
 }
 
-fn print_findings(examined: &[Examined], format: Option<&str>) -> Result<i32> {
+fn print_findings(reports: &[Examined], format: Option<&str>) -> Result<i32> {
     match output::non_empty_format(format) {
-        None => output::print(&examined.iter().map(format_findings).collect::<String>())?,
+        None => output::print(&reports.iter().map(format_findings).collect::<String>())?,
         Some(format) => {
             let columns = &[("NODE", "Node"), ("PROBLEM", "Problem"), ("REMEDY", "Remedy"), ("REPAIRED", "Repaired")];
-            List { columns, extra_columns: &[], rows: examined.iter().flat_map(finding_table_rows).collect() }
+            List { columns, extra_columns: &[], rows: reports.iter().flat_map(finding_table_rows).collect() }
                 .print(Some(format), None)?;
         }
     }
-    let is_well = examined.iter().flat_map(|node| &node.findings).all(|finding| finding.repaired);
-    Ok(i32::from(!is_well))
+    let all_repaired = reports.iter().flat_map(|node| &node.findings).all(|finding| finding.repaired);
+    Ok(i32::from(!all_repaired))
 }
 
-fn format_findings(examined: &Examined) -> String {
-    let Examined { node, findings } = examined;
+fn format_findings(report: &Examined) -> String {
+    let Examined { node, findings } = report;
     if findings.is_empty() {
         return format!("{node}: nothing is wrong\n");
     }
@@ -78,10 +78,10 @@ fn format_findings(examined: &Examined) -> String {
     format!("{node}:\n{}", lines.collect::<String>())
 }
 
-fn finding_table_rows(examined: &Examined) -> impl Iterator<Item = Value> {
-    examined.findings.iter().map(|finding| {
+fn finding_table_rows(report: &Examined) -> impl Iterator<Item = Value> {
+    report.findings.iter().map(|finding| {
         json!({
-            "Node": examined.node,
+            "Node": report.node,
             "Problem": finding.problem,
             "Remedy": finding.remedy,
             "Repaired": finding.repaired.to_string(),

@@ -15,8 +15,8 @@ use crate::parse::filter;
 /// Implements `skep network ls`.
 pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListNetworks { filters: filter::to_filters(&args.list.filter) };
-    let listed = fetch_networks(node, &request)?;
-    let rows = listed.networks.iter().map(|network| network_table_row(network, args.no_trunc)).collect();
+    let network_list = fetch_networks(node, &request)?;
+    let rows = network_list.networks.iter().map(|network| network_table_row(network, args.no_trunc)).collect();
     let list = List {
         columns: &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")],
         extra_columns: &[
@@ -29,7 +29,7 @@ pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
         rows,
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
-    listed.missing.map_or(Ok(0), |error| Err(error.into()))
+    network_list.missing.map_or(Ok(0), |error| Err(error.into()))
 }
 
 /// Lists the matching networks. Queries the swarm only if this node is in one.
@@ -42,7 +42,7 @@ pub(crate) fn fetch_networks(node: &Node, request: &ListNetworks) -> Result<List
 
 fn network_table_row(network: &Network, no_trunc: bool) -> Value {
     let labels = network.labels.clone().unwrap_or_default();
-    let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let label_pairs: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     json!({
         "ID": if no_trunc { &network.id } else { human::short_id(&network.id) },
         "Name": network.name,
@@ -51,7 +51,7 @@ fn network_table_row(network: &Network, no_trunc: bool) -> Value {
         "IPv4": network.enable_ipv4.unwrap_or(true).to_string(),
         "IPv6": network.enable_ipv6.to_string(),
         "Internal": network.internal.to_string(),
-        "Labels": listed.join(","),
+        "Labels": label_pairs.join(","),
         "Label": labels,
         "CreatedAt": docker::parse_json_time(&network.created).map(human::format_local_time).unwrap_or_default(),
     })

@@ -1,7 +1,7 @@
 //! `node add`: installs skep on a host and joins it to the swarm, through the user's own `ssh`.
 //!
-//! The first connection only looks at the host. The second gets a single-use token, the release key and the binary on
-//! its standard input.
+//! The first SSH connection only inspects the host. The second sends a single-use token, the release key and the binary over standard
+//! input.
 
 use std::io::Write;
 use std::process::{Command, ExitStatus, Stdio};
@@ -20,10 +20,10 @@ use crate::format::output;
 const TOKEN_LIFETIME_NS: i64 = 15 * 60 * 1_000_000_000;
 /// The exit code of `ssh` for its own failures.
 const SSH_FAILED: i32 = 255;
-/// Runs its arguments as root.
+/// A shell script that runs its arguments as root.
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 
-/// Each answer has a prefix, because login scripts may print anything.
+/// The script that inspects the host. Each value that it prints has a prefix, because login scripts may print arbitrary text.
 const PROBE_SCRIPT: &[&str] = &[
     "PATH=/usr/local/bin:$PATH",
     r#"echo "skep-architecture=$(uname -m)""#,
@@ -72,7 +72,7 @@ const SAVE_KEY: &str = concat!(
     r#"rm -f "$key_path.new"; fi"#,
 );
 
-/// `--token-file` and the connectivity check came in the same release.
+/// A shell test for a skep release with `--token-file`. The same release added the connectivity check.
 const IF_CURRENT_RELEASE: &str = "if $skep swarm join --help | grep -e --token-file >/dev/null";
 
 /// For a host that is a member already. `$1` is an optional flag for the installer; `$2` is the check's timeout, or empty.
@@ -95,7 +95,7 @@ const CHECK_MEMBER: &[&str] = &[
 struct ProbedHost {
     architecture: String,
     is_packaged: bool,
-    /// Empty if it is in no swarm, or its agent is stopped or locked.
+    /// Empty if the host is not in a swarm, or its agent is stopped or locked.
     node_id: String,
     swarm_error: String,
 }
@@ -107,15 +107,15 @@ pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
     let release = args.from.as_deref().map(|directory| Release::open_with_key(directory, key.as_ref())).transpose()?;
     let host = probe_remote_host(args)?;
     if let Some(member) = members.iter().find(|member| member.id == host.node_id) {
-        let actual = member.spec.role.as_deref().unwrap_or_default();
+        let actual_role = member.spec.role.as_deref().unwrap_or_default();
         ensure!(
-            actual == role.word(),
-            "{name} is already a {actual} of this swarm: change its role with `skep node update --role {} {}`",
+            actual_role == role.word(),
+            "{name} is already a {actual_role} of this swarm: change its role with `skep node update --role {} {}`",
             role.word(),
             member.hostname()
         );
         check_member(node, args, &member.id, role, key.as_ref())?;
-        output::print_line(format!("{name} is already a {actual} of this swarm."))?;
+        output::print_line(format!("{name} is already a {actual_role} of this swarm."))?;
         return Ok(0);
     }
     ensure!(
@@ -125,18 +125,18 @@ pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
     ensure!(host.swarm_error.is_empty(), "{name} is already in a swarm, but reports: {}", host.swarm_error);
     let binary = choose_binary(name, &host, release.as_ref())?;
     let limits = TokenLimits { expires_ns: Some(TOKEN_LIFETIME_NS), uses: Some(1) };
-    let invitation =
+    let join_token =
         context::block_on(async { Ok(node.engine().swarm().await?.create_limited_token(role, limits).await?) })?;
-    let joined = install_and_join(args, &invitation, binary.as_ref(), key.as_ref());
-    if joined.is_err() {
-        // If this fails too, the token expires.
-        context::block_on(revoke_join_token(node, &invitation.token)).ok();
+    let join_result = install_and_join(args, &join_token, binary.as_ref(), key.as_ref());
+    if join_result.is_err() {
+        // If the revocation fails too, the token still expires by itself.
+        context::block_on(revoke_join_token(node, &join_token.token)).ok();
         ensure!(
             !has_joined(node, args),
             "{name} is in the swarm, but does not work properly (see above). Fix the cause and run this again"
         );
     }
-    joined.map(|()| 0)
+    join_result.map(|()| 0)
 }
 
 fn list_members(node: &Node) -> Result<Vec<Member>> {
@@ -208,13 +208,13 @@ fn probe_remote_host(args: &Add) -> Result<ProbedHost> {
         _ => bail!("cannot run commands as root on {name}: connect as root, or as a user with passwordless sudo"),
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    let value = |key: &str| text.lines().find_map(|line| Some(line.split_once(key)?.1.trim().to_owned()));
+    let value_of = |key: &str| text.lines().find_map(|line| Some(line.split_once(key)?.1.trim().to_owned()));
     Ok(ProbedHost {
-        architecture: value("skep-architecture=")
+        architecture: value_of("skep-architecture=")
             .with_context(|| format!("{name} did not run the command that ssh sent"))?,
-        is_packaged: value("skep-packaged=").is_some(),
-        node_id: value("skep-node=").unwrap_or_default(),
-        swarm_error: value("skep-error=").unwrap_or_default(),
+        is_packaged: value_of("skep-packaged=").is_some(),
+        node_id: value_of("skep-node=").unwrap_or_default(),
+        swarm_error: value_of("skep-error=").unwrap_or_default(),
     })
 }
 
@@ -231,16 +231,17 @@ fn read_own_binary(name: &str, architecture: &str) -> Result<Binary> {
 
 fn install_and_join(
     args: &Add,
-    invitation: &JoinInfo,
+    join_token: &JoinInfo,
     binary: Option<&Binary>,
     key: Option<&ReleaseKey>,
 ) -> Result<()> {
     let timeout = args.check.check_timeout.map(|timeout| format!("--check-timeout={timeout}ns")).unwrap_or_default();
-    let check = if args.check.no_check { "--no-check" } else { &timeout };
-    let mut arguments = vec![binary.map_or("", |binary| &binary.sha256), installer_flag(args), check, RELEASE_KEY_PATH];
+    let check_flag = if args.check.no_check { "--no-check" } else { &timeout };
+    let mut arguments =
+        vec![binary.map_or("", |binary| &binary.sha256), installer_flag(args), check_flag, RELEASE_KEY_PATH];
     arguments.extend(args.advertise_addr.iter().flat_map(|address| ["--advertise-addr", address.as_str()]));
-    arguments.push(&invitation.address);
-    let lines = format!("{}\n{}", invitation.token, key.map(ReleaseKey::to_base64).unwrap_or_default());
+    arguments.push(&join_token.address);
+    let lines = format!("{}\n{}", join_token.token, key.map(ReleaseKey::to_base64).unwrap_or_default());
     let content = binary.map_or(&[][..], |binary| &binary.content);
     let status = run_with_input(build_ssh_command(args, INSTALL_AND_JOIN, &arguments), &lines, content)?;
     ensure!(status.success(), "{} was not added (see above). Fix the cause and run this again", args.destination.host);
@@ -250,7 +251,7 @@ fn install_and_join(
 fn run_with_input(mut ssh: Command, lines: &str, content: &[u8]) -> Result<ExitStatus> {
     let mut child = ssh.stdin(Stdio::piped()).spawn().context(NO_SSH)?;
     if let Some(mut input) = child.stdin.take() {
-        // A broken pipe means that the other side has failed, and has printed why.
+        // A broken pipe means that the remote script has failed and has already printed the reason.
         writeln!(input, "{lines}").and_then(|()| input.write_all(content)).ok();
     }
     child.wait().context("cannot wait for ssh")
@@ -269,7 +270,7 @@ fn build_ssh_command(args: &Add, script: &[&str], arguments: &[&str]) -> Command
     let mut command = Command::new("ssh");
     command.arg("-T");
     command.args(args.ssh_option.iter().flat_map(|option| ["-o", option.as_str()]));
-    // The first value of an option counts, so the user can override this one.
+    // `ssh` uses the first value of an option, so the user's options override this one.
     command.args(["-o", "ConnectTimeout=20"]);
     command.args(args.destination.user.iter().flat_map(|user| ["-l", user.as_str()]));
     command.args(args.destination.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]));

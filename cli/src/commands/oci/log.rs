@@ -22,8 +22,10 @@ use crate::args::oci::{LogFormat, Oci};
 pub(super) fn install_logger(oci: &Oci) -> Result<()> {
     let writer = match &oci.log {
         Some(path) => {
-            let opened = File::options().create(true).append(true).open(path);
-            BoxMakeWriter::new(Arc::new(opened.with_context(|| format!("cannot open the log {}", path.display()))?))
+            let open_result = File::options().create(true).append(true).open(path);
+            BoxMakeWriter::new(Arc::new(
+                open_result.with_context(|| format!("cannot open the log {}", path.display()))?,
+            ))
         }
         None => BoxMakeWriter::new(std::io::stderr),
     };

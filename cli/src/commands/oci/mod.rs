@@ -46,21 +46,21 @@ pub(crate) fn detect_invocation(argv: &[OsString]) -> Option<(&'static str, &[Os
 pub(crate) fn main(name: &'static str, argv: &[OsString]) -> i32 {
     let oci = match usage::parse_oci(name, argv) {
         Ok(oci) => oci,
-        Err(refusal) if refusal.is_requested => {
-            output::print(&refusal.message).ok();
-            return refusal.code;
+        Err(usage_error) if usage_error.is_requested => {
+            output::print(&usage_error.message).ok();
+            return usage_error.code;
         }
-        Err(refusal) => {
-            eprint!("{}", refusal.message);
-            return refusal.code;
+        Err(usage_error) => {
+            eprint!("{}", usage_error.message);
+            return usage_error.code;
         }
     };
-    let inherited = oci::open_descriptors();
+    let inherited_fds = oci::open_descriptors();
     if let Err(error) = log::install_logger(&oci) {
         eprintln!("{}", failure::format_error_chain(&error));
         return 1;
     }
-    match dispatch(name, &oci, inherited) {
+    match dispatch(name, &oci, inherited_fds) {
         Ok(code) => code,
         Err(error) => {
             let text = failure::format_error_chain(&error);
@@ -136,16 +136,20 @@ fn print_json_line(document: &Value) -> Result<i32> {
 }
 
 fn list_containers(containers: &Containers, args: &List) -> Result<i32> {
-    let found = containers.list()?;
+    let listed_containers = containers.list()?;
     if args.quiet {
-        output::print(&found.iter().map(|container| format!("{}\n", container.id)).collect::<String>())?;
+        output::print(&listed_containers.iter().map(|container| format!("{}\n", container.id)).collect::<String>())?;
         return Ok(0);
     }
     if args.format == Format::Json {
-        return print_json_line(&if found.is_empty() { Value::Null } else { serde_json::to_value(found)? });
+        return print_json_line(&if listed_containers.is_empty() {
+            Value::Null
+        } else {
+            serde_json::to_value(listed_containers)?
+        });
     }
     let mut rows = vec![["ID", "PID", "STATUS", "BUNDLE", "CREATED", "OWNER"].map(str::to_owned).to_vec()];
-    rows.extend(found.into_iter().map(|container| {
+    rows.extend(listed_containers.into_iter().map(|container| {
         vec![
             container.id,
             container.pid.to_string(),
@@ -171,7 +175,7 @@ fn print_container_processes(containers: &Containers, args: &Ps) -> Result<i32> 
 
 /// Prints a container's stats periodically, and an event for OOM kills, until it stops.
 fn stream_container_events(containers: &Containers, args: &Events) -> Result<i32> {
-    let mut kills = containers.oom_kills(&args.id)?;
+    let mut oom_kill_count = containers.oom_kills(&args.id)?;
     loop {
         print_json_line(&containers.stats(&args.id)?)?;
         if args.stats {
@@ -182,10 +186,10 @@ fn stream_container_events(containers: &Containers, args: &Events) -> Result<i32
             return Ok(0);
         }
         let now = containers.oom_kills(&args.id)?;
-        if now > kills {
+        if now > oom_kill_count {
             print_json_line(&serde_json::json!({ "type": "oom", "id": args.id }))?;
         }
-        kills = now;
+        oom_kill_count = now;
     }
 }
 

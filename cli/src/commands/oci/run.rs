@@ -41,10 +41,9 @@ pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) 
     if !args.detach && !args.no_subreaper {
         nix::sys::prctl::set_child_subreaper(true)?;
     }
-    // Only now, because this process may have re-executed itself until here. Later signals are forwarded to the
-    // container.
+    // Block signals only now, because up to this point the process may re-execute itself. Later signals are forwarded to the container.
     let signals = if args.detach { None } else { Some(Signals::block_with_sigchld()?) };
-    let ended = match (containers.start(id), signals) {
+    let exit_result = match (containers.start(id), signals) {
         (Ok(()), None) => return Ok(0),
         (Ok(()), Some(signals)) => supervise_child(created.pid, created.terminal, &signals),
         (Err(error), _) => Err(error.into()),
@@ -52,5 +51,5 @@ pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) 
     if !args.keep {
         containers.delete(id, true)?;
     }
-    ended
+    exit_result
 }

@@ -11,7 +11,7 @@ use crate::context::Node;
 pub(crate) fn attach_to_task(node: &Node, args: &Attach) -> Result<i32> {
     let stdin = !args.flags.no_stdin;
     let options = attach::terminal_options(&args.flags);
-    let end =
+    let session_end =
         session::relay_task_session(node, options, async |swarm| Ok(swarm.attach_to_task(&args.task, stdin).await?));
-    end.map(attach::attach_exit_code)
+    session_end.map(attach::attach_exit_code)
 }

@@ -50,17 +50,17 @@ impl WaitOptions {
         }
     }
 
-    /// For a command that is no deploy, such as `service scale`.
+    /// Wait options for a command that is not a deploy, such as `service scale`.
     pub(crate) fn without_deploy(quiet: bool, limits: &WaitLimits) -> Self {
         Self { tolerates_refusal: true, ..Self::new(quiet, false, limits) }
     }
 
-    /// 0 means no limit.
+    /// The overall timeout in nanoseconds. 0 means no limit.
     pub(crate) fn timeout_ns(&self) -> i64 {
         self.timeout.map_or(0, nanoseconds)
     }
 
-    /// 0 means no limit.
+    /// The limit on time without progress, in nanoseconds. 0 means no limit.
     pub(crate) fn progress_timeout_ns(&self) -> i64 {
         self.progress_timeout.map_or(0, nanoseconds)
     }
@@ -71,7 +71,7 @@ impl WaitOptions {
     }
 }
 
-/// Completes when the time is up; never without a limit.
+/// Completes when `limit` has elapsed. Never completes if `limit` is `None`.
 pub(crate) async fn expiry(limit: Option<Duration>) {
     match limit {
         Some(limit) => tokio::time::sleep(limit).await,
@@ -140,26 +140,26 @@ async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, qu
     let view = RefCell::new(ConvergenceView::new(StatusLines::new(quiet)));
     let show_cause = |cause: &str| view.borrow_mut().show_cause(cause);
     let follow = async {
-        let (mut events, mut ending) = (swarm.follow_service(id).await?, Vec::new());
+        let (mut events, mut final_events) = (swarm.follow_service(id).await?, Vec::new());
         while let Some(event) = events.next().await {
             match event? {
-                event @ (Event::Converged(_) | Event::RolledBack(_)) => ending.push(event),
+                event @ (Event::Converged(_) | Event::RolledBack(_)) => final_events.push(event),
                 event => view.borrow_mut().show_event(event),
             }
         }
-        anyhow::Ok(ending)
+        anyhow::Ok(final_events)
     };
-    let ending = tokio::select! {
+    let final_events = tokio::select! {
         result = follow => match result {
-            Ok(ending) => ending,
+            Ok(final_events) => final_events,
             Err(error) => return Err(watchdog.explain(error).await),
         },
         error = watchdog.watch(show_cause) => return Err(error),
     };
-    if !ending.is_empty() {
+    if !final_events.is_empty() {
         watchdog.confirm(show_cause).await?;
     }
-    ending.into_iter().for_each(|event| view.borrow_mut().show_event(event));
+    final_events.into_iter().for_each(|event| view.borrow_mut().show_event(event));
     Ok(())
 }
 
@@ -216,15 +216,15 @@ impl ConvergenceView {
 
     fn show_job_progress(&mut self, job: &JobProgress) {
         let JobProgress { completed, expected, active } = job;
-        let digits = |number: usize| number.to_string().len();
-        let width = digits(*expected);
+        let count_digits = |number: usize| number.to_string().len();
+        let width = count_digits(*expected);
         match active {
             None if *expected == 0 => self.screen.set_line("job progress", "waiting for tasks"),
             _ => self.screen.set_line("job progress", &format!("{completed:width$} out of {expected} complete")),
         }
-        if let Some((active, possible)) = active {
-            let width = digits(*possible);
-            self.screen.set_line("active tasks", &format!("{active:width$} out of {possible:width$} tasks"));
+        if let Some((active, max_active)) = active {
+            let width = count_digits(*max_active);
+            self.screen.set_line("active tasks", &format!("{active:width$} out of {max_active:width$} tasks"));
         }
     }
 
@@ -236,8 +236,8 @@ impl ConvergenceView {
             }
         }
         for task in &progress.tasks {
-            let next = self.line_numbers.len() + 1;
-            let number = *self.line_numbers.entry(task.place.clone()).or_insert(next);
+            let next_line_number = self.line_numbers.len() + 1;
+            let number = *self.line_numbers.entry(task.place.clone()).or_insert(next_line_number);
             if number > expected {
                 // A slot was removed (scaled down): restart the numbering.
                 self.line_numbers.clear();
@@ -261,7 +261,7 @@ pub(crate) struct StatusLines {
 }
 
 impl StatusLines {
-    /// The standard output; nothing is shown with `quiet`.
+    /// Creates status lines that go to standard output. Nothing is shown if `quiet` is set.
     pub(crate) fn new(quiet: bool) -> Self {
         Self { terminal: std::io::stdout().is_terminal(), quiet, lines: Vec::new() }
     }
@@ -314,21 +314,21 @@ impl StatusLines {
         }
         let line = printable::line(&format!("{name}: {text}"));
         let mut out = std::io::stdout().lock();
-        let written = match (self.terminal, position) {
+        let write_result = match (self.terminal, position) {
             (true, Some(position)) => {
-                let up = self.lines.len() - position;
-                write!(out, "\x1b[{up}A\r\x1b[2K{line}\x1b[{up}B\r")
+                let lines_up = self.lines.len() - position;
+                write!(out, "\x1b[{lines_up}A\r\x1b[2K{line}\x1b[{lines_up}B\r")
             }
             _ => writeln!(out, "{line}"),
         };
         // The reader may have closed the pipe; the service converges anyway.
-        written.and_then(|()| out.flush()).ok();
+        write_result.and_then(|()| out.flush()).ok();
     }
 }
 
 /// `[=====>     ]`, as docker draws it.
-pub(crate) fn format_progress_bar(done: usize, all: usize) -> String {
-    let filled = 50 * done / all.max(1);
+pub(crate) fn format_progress_bar(done: usize, total: usize) -> String {
+    let filled = 50 * done / total.max(1);
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(50 - filled))
 }
 

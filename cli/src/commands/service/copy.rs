@@ -24,8 +24,12 @@ pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
                     .await?
             }
             Direction::In { from, to, path } => {
-                let within = from == "-";
-                swarm.copy_to_task(&to, &path, within, move |archive| archive_host_path(&from, &flags, archive)).await?
+                let is_stdin_archive = from == "-";
+                swarm
+                    .copy_to_task(&to, &path, is_stdin_archive, move |archive| {
+                        archive_host_path(&from, &flags, archive)
+                    })
+                    .await?
             }
         })
     })?;

@@ -14,9 +14,9 @@ use crate::parse::env;
 
 /// Converts the flags to a service edit.
 pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
-    let mut set = ServiceSpec::default();
-    spec::apply_common_flags(&mut set, &args.common)?;
-    let container = set.task_template.container_spec.get_or_insert_default();
+    let mut overrides = ServiceSpec::default();
+    spec::apply_common_flags(&mut overrides, &args.common)?;
+    let container = overrides.task_template.container_spec.get_or_insert_default();
     container.image.clone_from(&args.image);
     container.args.clone_from(&args.args);
     let networks =
@@ -25,7 +25,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     let mut container_labels = build_key_value_change(&args.container_label_rm, &args.container_label_add);
     container_labels.added.extend(relabel::to_container_labels(&args.mount_add));
     Ok(Edit {
-        set,
+        set: overrides,
         labels: build_key_value_change(&args.label_rm, &args.label_add),
         ports: Change {
             removed: flatten_port_configs(&args.publish_rm),

@@ -21,11 +21,11 @@ pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
         false => {
             let terminal_options = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
             session::relay_task_session(node, terminal_options, async |swarm| {
-                let opened = swarm.exec_in_task(&task, options).await?;
+                let task_session = swarm.exec_in_task(&task, options).await?;
                 if crate::remote::is_active() {
-                    opened.session.terminate_on_disconnect()?;
+                    task_session.session.terminate_on_disconnect()?;
                 }
-                Ok(opened)
+                Ok(task_session)
             })
             .map(exec::exec_exit_code)
         }

@@ -16,10 +16,10 @@ pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
     let mut code = 0;
     let (services, networks) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let mut found = Vec::new();
+        let mut found_services = Vec::new();
         for name in &args.services {
             match find_service(&swarm, name).await {
-                Ok(service) => found.push(service),
+                Ok(service) => found_services.push(service),
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error).message);
                     code = 1;
@@ -27,7 +27,7 @@ pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
             }
         }
         let networks = if args.pretty { swarm.networks().await? } else { Vec::new() };
-        Ok((found, networks))
+        Ok((found_services, networks))
     })?;
     if args.pretty {
         let pages: Vec<String> = services.iter().map(|service| pretty::format_service(service, &networks)).collect();

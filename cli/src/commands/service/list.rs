@@ -20,14 +20,14 @@ const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 pub(crate) fn list_services(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListServices { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
-    let found =
+    let services =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
-    print_service_table(&found, &args.list)
+    print_service_table(&services, &args.list)
 }
 
 /// Prints the table of services.
-pub(crate) fn print_service_table(found: &[Service], flags: &ListFlags) -> Result<i32> {
-    let rows = found.iter().map(service_table_row).collect();
+pub(crate) fn print_service_table(services: &[Service], flags: &ListFlags) -> Result<i32> {
+    let rows = services.iter().map(service_table_row).collect();
     let list = List {
         columns: &[
             ("ID", "ID"),
@@ -58,7 +58,7 @@ fn service_table_row(service: &Service) -> Value {
     })
 }
 
-/// `2/3 (max 1 per node) (autoscale 2-10)`, or of a job `1/2 (3/5 completed)`.
+/// Formats replica counts as `2/3 (max 1 per node) (autoscale 2-10)`, or as `1/2 (3/5 completed)` for a job.
 fn format_replica_counts(service: &Service) -> String {
     let counts = service.service_status.clone().unwrap_or_default();
     let (mode, placement) = (&service.spec.mode, service.spec.task_template.placement.as_ref());
@@ -71,17 +71,17 @@ fn format_replica_counts(service: &Service) -> String {
         None if per_node > 0 => format!(" (max {per_node} per node)"),
         None => String::new(),
     };
-    let follows = service.spec.autoscale.as_ref().map(|limits| {
+    let autoscale_suffix = service.spec.autoscale.as_ref().map(|limits| {
         format!(" (autoscale {}-{})", limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default())
     });
-    format!("{}/{}{suffix}{}", counts.running_tasks, counts.desired_tasks, follows.unwrap_or_default())
+    format!("{}/{}{suffix}{}", counts.running_tasks, counts.desired_tasks, autoscale_suffix.unwrap_or_default())
 }
 
 fn format_ingress_ports(service: &Service) -> String {
     let ports = service.endpoint.ports.iter().flatten();
     let mut ports: Vec<&PortConfig> = ports.filter(|port| port.publish_mode.as_deref() == Some("ingress")).collect();
-    let rank = |port: &PortConfig| PROTOCOLS.iter().position(|protocol| *protocol == protocol_of(port));
-    ports.sort_by_key(|port| (rank(port), port.published_port));
+    let protocol_rank = |port: &PortConfig| PROTOCOLS.iter().position(|protocol| *protocol == protocol_of(port));
+    ports.sort_by_key(|port| (protocol_rank(port), port.published_port));
     format_port_ranges(ports)
 }
 
@@ -91,29 +91,31 @@ fn protocol_of(port: &PortConfig) -> &str {
 
 /// `*:8080->80/tcp`; consecutive ports are merged into a range.
 pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> String {
-    let numbers = |port: &PortConfig| (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());
+    let port_numbers =
+        |port: &PortConfig| (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();
     for port in ports {
         match ranges.last_mut() {
-            Some((first, extra))
+            Some((first, extra_ports))
                 if protocol_of(first) == protocol_of(port) && first.host_ip == port.host_ip && {
-                    let (published, target) = numbers(first);
-                    numbers(port) == (published + *extra + 1, target + *extra + 1)
+                    let (published, target) = port_numbers(first);
+                    port_numbers(port) == (published + *extra_ports + 1, target + *extra_ports + 1)
                 } =>
             {
-                *extra += 1;
+                *extra_ports += 1;
             }
             _ => ranges.push((port, 0)),
         }
     }
-    let formatted = ranges.iter().map(|(first, extra)| {
-        let range = |port: u32| if *extra == 0 { port.to_string() } else { format!("{port}-{}", port + extra) };
-        let (published, target) = numbers(first);
+    let formatted = ranges.iter().map(|(first, extra_ports)| {
+        let format_range =
+            |port: u32| if *extra_ports == 0 { port.to_string() } else { format!("{port}-{}", port + extra_ports) };
+        let (published, target) = port_numbers(first);
         let address = match first.host_ip.as_deref() {
             Some(address) if address.contains(':') => format!("[{address}]"),
             address => address.unwrap_or("*").to_owned(),
         };
-        format!("{address}:{}->{}/{}", range(published), range(target), protocol_of(first))
+        format!("{address}:{}->{}/{}", format_range(published), format_range(target), protocol_of(first))
     });
     formatted.collect::<Vec<_>>().join(", ")
 }

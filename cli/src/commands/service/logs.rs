@@ -43,9 +43,9 @@ pub(crate) fn print_logs(node: &Node, target: LogTarget<'_>, args: &LogFlags) ->
                 }
             };
             let time = if args.timestamps { format!("{} ", human::rfc3339(line.time)) } else { String::new() };
-            let before =
+            let line_prefix =
                 time + &names.resolve_line_prefix(&line, origin).await + &names.resolve_details_prefix(&line).await;
-            if !write_prefixed_line(line.stream, &printable::line(&before), &line.line)? {
+            if !write_prefixed_line(line.stream, &printable::line(&line_prefix), &line.line)? {
                 return Ok(0);
             }
         }
@@ -74,8 +74,8 @@ impl<'a> PrefixResolver<'a> {
     async fn resolve_details_prefix(&mut self, line: &ServiceLogLine) -> String {
         if self.args.details && !self.details.contains_key(&line.task_id) {
             // A removed task has no details.
-            let found = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
-            self.details.insert(line.task_id.clone(), log_details::prefix(&found));
+            let task_details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
+            self.details.insert(line.task_id.clone(), log_details::prefix(&task_details));
         }
         self.details.get(&line.task_id).cloned().unwrap_or_default()
     }
@@ -109,9 +109,9 @@ impl<'a> PrefixResolver<'a> {
     }
 
     fn format_task_name(&self, line: &ServiceLogLine) -> String {
-        let resolved = |map: &BTreeMap<String, String>, id: &str| map.get(id).map_or(id, String::as_str).to_owned();
+        let name_or_id = |map: &BTreeMap<String, String>, id: &str| map.get(id).map_or(id, String::as_str).to_owned();
         let slot = self.slots.get(&line.task_id).copied().unwrap_or_default();
-        let service = resolved(&self.services, &line.service_id);
+        let service = name_or_id(&self.services, &line.service_id);
         let mut name = match slot {
             0 => format!("{service}.{}", line.node_id),
             slot => format!("{service}.{slot}"),
@@ -120,6 +120,6 @@ impl<'a> PrefixResolver<'a> {
             let id = if self.args.no_trunc { line.task_id.as_str() } else { human::short_id(&line.task_id) };
             name = format!("{name}.{id}");
         }
-        format!("{name}@{}", resolved(&self.nodes, &line.node_id))
+        format!("{name}@{}", name_or_id(&self.nodes, &line.node_id))
     }
 }

@@ -14,7 +14,8 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::{failure, remote};
 
-/// More connections to one port of a remote client wait in its listen queue. macOS allows a process 256 descriptors by default.
+/// The maximum number of concurrent connections to one port of a remote client. Further ones wait in the listen queue. macOS allows a
+/// process only 256 descriptors by default.
 const CLIENT_CONNECTIONS_MAX: usize = 200;
 
 #[derive(Clone)]
@@ -31,24 +32,24 @@ pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32>
         for port in &args.ports {
             drop(node.engine().swarm().await?.connect_to_task(&args.task, port.port).await?);
         }
-        let mut listening = JoinSet::new();
+        let mut listener_tasks = JoinSet::new();
         for port in &args.ports {
-            let failed = || format!("cannot listen on {}", port.listen);
+            let listen_error = || format!("cannot listen on {}", port.listen);
             let target = Target { node: node.clone(), task: args.task.clone(), port: port.port };
             let address = if remote::is_active() {
-                let address = remote::listen(port.listen).with_context(failed)?;
-                listening.spawn(forward_client_connections(address, target));
+                let address = remote::listen(port.listen).with_context(listen_error)?;
+                listener_tasks.spawn(forward_client_connections(address, target));
                 address
             } else {
-                let listener = TcpListener::bind(port.listen).await.with_context(failed)?;
+                let listener = TcpListener::bind(port.listen).await.with_context(listen_error)?;
                 let address = listener.local_addr()?;
-                listening.spawn(forward_local_connections(listener, target));
+                listener_tasks.spawn(forward_local_connections(listener, target));
                 address
             };
             output::print_line(format!("Forwarding from {address} -> {}", port.port))?;
         }
-        while let Some(ended) = listening.join_next().await {
-            ended.context("a listener task failed")??;
+        while let Some(join_result) = listener_tasks.join_next().await {
+            join_result.context("a listener task failed")??;
         }
         Ok(0)
     })
@@ -56,14 +57,14 @@ pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32>
 
 /// Accepts and forwards connections for as long as it is polled.
 async fn forward_local_connections(listener: TcpListener, target: Target) -> Result<()> {
-    let mut open = JoinSet::new();
+    let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
-        while open.try_join_next().is_some() {}
+        while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, _)) => {
                 stream.set_nodelay(true)?;
-                open.spawn(forward_connection(stream, target.clone()));
+                connections.spawn(forward_connection(stream, target.clone()));
             }
             // The client aborted the connection.
             Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
@@ -74,15 +75,15 @@ async fn forward_local_connections(listener: TcpListener, target: Target) -> Res
 
 /// Forwards connections from a listener on the remote client, which uses `--host`.
 async fn forward_client_connections(address: SocketAddr, target: Target) -> Result<()> {
-    let mut open = JoinSet::new();
+    let mut connections = JoinSet::new();
     loop {
-        if open.len() >= CLIENT_CONNECTIONS_MAX {
-            open.join_next().await;
+        if connections.len() >= CLIENT_CONNECTIONS_MAX {
+            connections.join_next().await;
         }
         let accepted = run_blocking(move || remote::accept(address)).await?;
         let stream = accepted.context("cannot accept connections")?;
         stream.set_nonblocking(true)?;
-        open.spawn(forward_connection(UnixStream::from_std(stream)?, target.clone()));
+        connections.spawn(forward_connection(UnixStream::from_std(stream)?, target.clone()));
     }
 }
 

@@ -36,13 +36,13 @@ fn or_empty(field: &Option<String>) -> &str {
 /// One line for each setting that is not empty.
 fn format_settings(indent: &str, settings: &[(&str, Value)]) -> String {
     let formatted = settings.iter().map(|(title, value)| (title, format_setting(value)));
-    let set = formatted.filter(|(_, text)| !text.is_empty());
-    set.map(|(title, text)| format!("{indent}{title}:\t{text}\n")).collect::<Vec<_>>().concat()
+    let non_empty = formatted.filter(|(_, text)| !text.is_empty());
+    non_empty.map(|(title, text)| format!("{indent}{title}:\t{text}\n")).collect::<Vec<_>>().concat()
 }
 
 /// Formats a setting and its nested values; empty if it is missing, empty or false.
 fn format_setting(value: &Value) -> String {
-    let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, format_setting(inner)) {
+    let format_field = |(name, inner): (&String, &Value)| match (name.as_str(), inner, format_setting(inner)) {
         ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
         (_, _, formatted) if formatted.is_empty() && !inner.is_string() => None,
         (_, Value::Array(_) | Value::Object(_), formatted) => Some(format!("{name}=[{formatted}]")),
@@ -53,7 +53,7 @@ fn format_setting(value: &Value) -> String {
         Value::Bool(true) | Value::Number(_) => value.to_string(),
         Value::String(text) => text.clone(),
         Value::Array(list) => list.iter().map(format_setting).collect::<Vec<_>>().join(", "),
-        Value::Object(parts) => parts.iter().filter_map(part).collect::<Vec<_>>().join(" "),
+        Value::Object(fields) => fields.iter().filter_map(format_field).collect::<Vec<_>>().join(" "),
     }
 }
 
@@ -88,8 +88,9 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
     if let Some(action) = &spec.volume_on_drain {
         writeln!(text, " Volume On Drain:\t{action}")?;
     }
-    let moves = [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
-    text.push_str(&format_settings(" ", &moves));
+    let rebalance_settings =
+        [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
+    text.push_str(&format_settings(" ", &rebalance_settings));
     write_restart_policy(text, task.restart_policy.as_ref())?;
     if !spec.mode.is_job() {
         write_update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
@@ -205,12 +206,13 @@ fn write_update_status(text: &mut String, service: &Service) -> std::fmt::Result
     writeln!(text, " Message:\t{}", or_empty(&status.message))
 }
 
-fn write_dependencies(text: &mut String, after: &[Dependency]) -> std::fmt::Result {
-    if after.is_empty() {
+fn write_dependencies(text: &mut String, dependencies: &[Dependency]) -> std::fmt::Result {
+    if dependencies.is_empty() {
         return Ok(());
     }
-    let one = |before: &Dependency| format!("{}={}", before.service, or_empty(&before.condition));
-    writeln!(text, "After:\t\t{}", after.iter().map(one).collect::<Vec<_>>().join(" "))
+    let format_dependency =
+        |dependency: &Dependency| format!("{}={}", dependency.service, or_empty(&dependency.condition));
+    writeln!(text, "After:\t\t{}", dependencies.iter().map(format_dependency).collect::<Vec<_>>().join(" "))
 }
 
 fn write_placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
@@ -238,14 +240,14 @@ fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> st
         ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
         ("Window", non_default_duration(policy.window, Some(0))),
     ];
-    let set = format_settings(" ", &settings);
-    if set.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{set}") }
+    let formatted = format_settings(" ", &settings);
+    if formatted.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{formatted}") }
 }
 
 fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, kind: &str) -> std::fmt::Result {
-    let or = |value: Option<&str>, default: &str| value.unwrap_or(default).to_owned();
-    let action = or(config.and_then(|config| config.failure_action.as_deref()), "pause");
-    let order = or(config.and_then(|config| config.order.as_deref()), "stop-first");
+    let or_default = |value: Option<&str>, default: &str| value.unwrap_or(default).to_owned();
+    let action = or_default(config.and_then(|config| config.failure_action.as_deref()), "pause");
+    let order = or_default(config.and_then(|config| config.order.as_deref()), "stop-first");
     let parallelism = config.and_then(|config| config.parallelism).unwrap_or(1);
     writeln!(text, "{title}:\n Parallelism:\t{parallelism}")?;
     if let Some(delay) = config.and_then(|config| config.delay).filter(|delay| *delay > 0) {
@@ -335,11 +337,11 @@ fn write_privileges(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result
     if let Some(bytes) = spec.shm_size {
         writeln!(text, " Shm size:\t{}", human::binary_size(bytes as f64))?;
     }
-    let listed = |title: &str, list: &Option<Vec<String>>| {
+    let format_list = |title: &str, list: &Option<Vec<String>>| {
         let list = list.as_ref().filter(|list| !list.is_empty());
         list.map(|list| format!(" {title}: {}\n", list.join(", "))).unwrap_or_default()
     };
-    let capabilities = [listed("Add", &spec.capability_add), listed("Drop", &spec.capability_drop)].concat();
+    let capabilities = [format_list("Add", &spec.capability_add), format_list("Drop", &spec.capability_drop)].concat();
     if !capabilities.is_empty() {
         write!(text, "Capabilities:\n{capabilities}")?;
     }
@@ -492,23 +494,23 @@ fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> st
     };
     part(text, "Reservations", requirements.reservations.as_ref())?;
     part(text, "Limits", requirements.limits.as_ref())?;
-    let size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
+    let format_size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
     let swap = [
-        ("Memory swap", json!(requirements.swap_bytes.map(size))),
+        ("Memory swap", json!(requirements.swap_bytes.map(format_size))),
         ("Swappiness", json!(requirements.memory_swappiness)),
     ];
     text.write_str(&format_settings(" ", &swap))
 }
 
 fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
-    let Some(attached) = &task.networks else { return Ok(()) };
+    let Some(attachments) = &task.networks else { return Ok(()) };
     let name = |target: &str| {
         let network = networks.iter().find(|network| network.id == target);
         network.map_or_else(|| target.to_owned(), |network| network.name.clone())
     };
-    let names: Vec<String> = attached.iter().map(|network| name(or_empty(&network.target))).collect();
+    let names: Vec<String> = attachments.iter().map(|network| name(or_empty(&network.target))).collect();
     writeln!(text, "Networks: {}", names.join(" "))?;
-    for (name, it) in names.iter().zip(attached) {
+    for (name, it) in names.iter().zip(attachments) {
         let options = json!({"Aliases": it.aliases, "DriverOpts": it.driver_opts, "Address": it.virtual_address});
         text.push_str(&format_settings(" ", &[(name.as_str(), options)]));
     }

@@ -15,7 +15,7 @@ use crate::failure::{self, Failure};
 use crate::parse::env;
 use crate::terminal::{Forward, Options};
 
-/// How long to try to remove the job. Otherwise the leader removes it.
+/// How long the CLI tries to remove the job. If that fails, the leader removes it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code for a failure of skep rather than of the command, as in `run`.
 const OWN_FAILURE: i32 = 125;

@@ -25,10 +25,10 @@ pub(super) fn relay_task_session(
     // Block signals before the async runtime starts its threads, which would otherwise receive them.
     let signals = Signals::block()?;
     context::block_on(async {
-        let opening = async { open(&node.engine().swarm().await?).await };
+        let open_future = async { open(&node.engine().swarm().await?).await };
         // Cancel safe: a session that is still opening is abandoned.
         let opened = tokio::select! {
-            opened = opening => opened?,
+            opened = open_future => opened?,
             signal = signals.wait_for_termination() => return Ok(End::Signalled(signal)),
         };
         for warning in &opened.warnings {
@@ -36,12 +36,12 @@ pub(super) fn relay_task_session(
         }
         let TaskSession { session, carrying, .. } = opened;
         let (done_tx, done_rx) = tokio::sync::oneshot::channel::<()>();
-        let attending = async {
+        let relay = async {
             let end = run_blocking(move || terminal::relay_session(session, signals, &options)).await;
             drop(done_tx);
             end
         };
-        let abandoned = async {
+        let close_timeout = async {
             done_rx.await.ok();
             tokio::time::sleep(CLOSE_TIMEOUT).await;
         };
@@ -49,10 +49,10 @@ pub(super) fn relay_task_session(
         let carrying = async {
             tokio::select! {
                 () = carrying => {}
-                () = abandoned => {}
+                () = close_timeout => {}
             }
         };
-        let (end, ()) = tokio::join!(attending, carrying);
+        let (end, ()) = tokio::join!(relay, carrying);
         end.context("the terminal relay failed")?
     })
 }

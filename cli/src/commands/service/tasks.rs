@@ -71,14 +71,14 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFla
     });
     let now = Timestamp::now();
     let is_table = output::non_empty_format(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
-    let mut before = String::new();
+    let mut previous_name = String::new();
     let mut rows = Vec::new();
     for listed in &tasks {
         let name = listed.task.name_in(&listed.service);
-        let is_repeat = name == before && is_table && !flags.quiet;
+        let is_repeat = name == previous_name && is_table && !flags.quiet;
         let label = if is_repeat { format!(" \\_ {name}") } else { name.clone() };
         rows.push(task_table_row(listed, &label, now, options.no_trunc));
-        before = name;
+        previous_name = name;
     }
     let list = List {
         columns: &[
@@ -101,7 +101,7 @@ fn task_slot_number(task: &Task) -> u64 {
     task.slot.unwrap_or_default()
 }
 
-/// Global tasks' slot is their node.
+/// The node of a global task, which serves as the task's slot.
 fn global_slot_node(task: &Task) -> &str {
     if task_slot_number(task) == 0 { task.node_id.as_deref().unwrap_or_default() } else { "" }
 }
@@ -154,7 +154,7 @@ pub(crate) fn capitalize(word: &str) -> String {
     characters.next().map(|first| first.to_uppercase().chain(characters).collect()).unwrap_or_default()
 }
 
-/// The column is narrow: where an error has a cause after Docker's general words, the cause comes first.
+/// Moves the specific cause of an error before Docker's generic text, because the column is narrow.
 fn move_error_cause_first(error: &str) -> String {
     let exit = error.strip_prefix("task: non-zero exit (").and_then(|rest| rest.split_once("): "));
     match (exit, error.strip_prefix("task: unhealthy container: ")) {

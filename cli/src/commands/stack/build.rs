@@ -13,7 +13,7 @@ use crate::context::{self, Node};
 use crate::remote;
 use crate::remote::images::{ReceivedImage, receive_images};
 
-/// The images that were built for a stack. They are not pruned while this lives.
+/// The images that were built for a stack. They are protected from pruning until this value is dropped.
 #[derive(Default)]
 pub(super) struct BuiltImages {
     /// By the key of the Compose service.
@@ -43,11 +43,11 @@ pub(super) fn build_images(node: &Node, project: &Project, quiet: bool) -> Resul
 
 /// Runs both sides of the transfer. An image that skep builds is in the store already, so only Docker's are copied.
 fn build_on_this_node(node: &Node, project: &Project, quiet: bool) -> Result<Vec<ReceivedImage>> {
-    let skep = [vec![context::current_binary()?.into()], node.child_process_flags()].concat();
+    let skep_command = [vec![context::current_binary()?.into()], node.child_process_flags()].concat();
     let (client, manager) = UnixStream::pair().context("cannot create a socket pair")?;
     thread::scope(|scope| {
         // The stream breaks only if the receiver fails, which reports the cause.
-        let send = || images::serve(client, Source::Project(project), Some(&skep)).ok();
+        let send = || images::serve(client, Source::Project(project), Some(&skep_command)).ok();
         thread::Builder::new().spawn_scoped(scope, send).context("cannot start a thread")?;
         receive_images(node, manager, quiet)
     })

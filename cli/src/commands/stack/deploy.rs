@@ -20,7 +20,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::remote;
 
-/// How often a deploy is planned if the stack keeps changing before its release starts.
+/// The maximum number of planning attempts if the stack keeps changing before its release starts.
 const PLAN_ATTEMPTS_MAX: usize = 5;
 
 /// Converts the flags to deploy options.
@@ -51,14 +51,14 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
     };
-    // The value protects the images from a prune until the release does.
+    // Holding `built` protects the images from pruning until the release protects them.
     let built = match &source {
         DeploySource::Files(project) if args.build => Some(build::build_images(node, project, args.quiet)?),
         _ => None,
     };
     let images = built.as_ref().map(|built| built.images.clone()).unwrap_or_default();
-    let waiting = WaitOptions::new(args.quiet, args.atomic || args.fail_on_rollback, &args.limits);
-    let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), waiting) };
+    let wait_options = WaitOptions::new(args.quiet, args.atomic || args.fail_on_rollback, &args.limits);
+    let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), wait_options) };
     let registries = context::registry_options()?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -70,15 +70,15 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
             DeploySource::Plan(prepared, index) => (*prepared, Some(index)),
         };
         let make_plan = async || check_index(swarm.plan_stack(&prepared).await?, index.as_deref());
-        let first = make_plan().await?;
+        let first_plan = make_plan().await?;
         if args.plan {
-            return plan::print_plan(&first, &args.format);
+            return plan::print_plan(&first_plan, &args.format);
         }
-        let started = start_release(&swarm, first, make_plan, settings, &options, &registries).await?;
+        let started = start_release(&swarm, first_plan, make_plan, settings, &options, &registries).await?;
         let detaches = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
         // Without a release, only this process can enforce a time limit.
         if !detaches || args.fail_on_rollback || (started.release.is_none() && args.limits.is_set()) {
-            wait_for_deploy(&swarm, &started, waiting).await?;
+            wait_for_deploy(&swarm, &started, wait_options).await?;
         }
         Ok(0)
     })
@@ -136,15 +136,15 @@ pub(super) async fn wait_for_deploy(swarm: &Swarm, started: &StartedRelease, opt
         return wait::wait_for_release(swarm, release, options).await;
     }
     let deployed = &started.deployed;
-    let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
-    converge::wait_with_options(swarm, &awaited, &deployed.services, options).await
+    let awaited_services = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
+    converge::wait_with_options(swarm, &awaited_services, &deployed.services, options).await
 }
 
 /// Loads a plan saved by `stack plan --out`.
 fn load_saved_plan(file: &Path, args: &Deploy) -> Result<DeploySource> {
     let DeployFlags { files, prune, resolve_image } = &args.deploy;
-    let is_described = !files.compose_file.is_empty() || !files.env_file.is_empty() || !files.profile.is_empty();
-    if is_described || *prune || resolve_image != "always" || args.check_index.is_some() {
+    let has_compose_flags = !files.compose_file.is_empty() || !files.env_file.is_empty() || !files.profile.is_empty();
+    if has_compose_flags || *prune || resolve_image != "always" || args.check_index.is_some() {
         bail!(
             "--apply deploys the plan as saved: pass Compose files and deploy options to `skep stack plan --out` \
                instead"

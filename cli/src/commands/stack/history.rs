@@ -18,24 +18,24 @@ use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
 
-/// The width of the message and the images in the default table.
+/// The maximum width of the message and image columns in the default table.
 const COLUMN_WIDTH_MAX: usize = 60;
 
 /// Implements `skep stack history`.
 pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
-    let (releases, mut modified) = context::block_on_current_thread(async {
+    let (releases, mut modified_services) = context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
         let releases = swarm.stack_history(&args.stack).await?;
-        let modified = match releases.last() {
+        let modified_services = match releases.last() {
             Some(latest) => swarm.services_changed_since(latest).await?,
             None => Vec::new(),
         };
-        Ok((releases, modified.join(",")))
+        Ok((releases, modified_services.join(",")))
     })?;
     let is_table = matches!(output::non_empty_format(args.format.as_deref()), None | Some("table")) && !args.quiet;
-    let note =
-        (is_table && !modified.is_empty()).then(|| format!("Changed by hand since the last release: {modified}"));
-    let row = |release| to_row(release, &std::mem::take(&mut modified), is_table && !args.no_trunc);
+    let note = (is_table && !modified_services.is_empty())
+        .then(|| format!("Changed by hand since the last release: {modified_services}"));
+    let release_row = |release| to_row(release, &std::mem::take(&mut modified_services), is_table && !args.no_trunc);
     let list = List {
         columns: &[
             ("RELEASE", "Number"),
@@ -54,7 +54,7 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
             ("ROLLBACK TO", "RollbackTo"),
             ("MODIFIED", "Modified"),
         ],
-        rows: releases.iter().rev().map(row).collect(),
+        rows: releases.iter().rev().map(release_row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("Number"))?;
     if let Some(note) = note {
@@ -65,13 +65,14 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
 
 fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
     let ReleaseOptions { message, account, rollback_to, .. } = release.options.clone().unwrap_or_default();
-    let fit = |text: String| if truncates { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
+    let fit_column = |text: String| if truncates { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
     let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
     let (rollback_to, error) =
         ((rollback_to != 0).then(|| rollback_to.to_string()), describe_release_failures(release));
-    let rollback = rollback_to.as_ref().map(|number| format!("Rollback to {number}")).unwrap_or_default();
-    let description =
-        Vec::from_iter([&rollback, &message, &error].map(String::as_str).into_iter().filter(|it| !it.is_empty()));
+    let rollback_note = rollback_to.as_ref().map(|number| format!("Rollback to {number}")).unwrap_or_default();
+    let description = Vec::from_iter(
+        [&rollback_note, &message, &error].map(String::as_str).into_iter().filter(|part| !part.is_empty()),
+    );
     json!({
         "ID": release.id,
         "Number": release.number.to_string(),
@@ -80,8 +81,8 @@ fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
         "EndedAt": time(release.ended_at_ns),
         "Result": release_state_name(release.state()),
         "Account": account,
-        "Images": fit(list_images(release, truncates).join(",")),
-        "Description": fit(description.join("; ")),
+        "Images": fit_column(list_images(release, truncates).join(",")),
+        "Description": fit_column(description.join("; ")),
         "Message": message,
         "Error": error,
         "RollbackTo": rollback_to.unwrap_or_default(),
@@ -121,23 +122,23 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
     let mut rollback = RollBackStack::default();
     (rollback.to, rollback.run_jobs, rollback.with_secrets) = (args.to, args.run_jobs, args.with_secrets);
     let settings = DeployStack { with_registry_auth: args.with_registry_auth, ..DeployStack::default() };
-    let waiting = WaitOptions::new(args.quiet, true, &args.limits);
-    let (options, registries) = (release_options(args.message.as_deref(), waiting), context::registry_options()?);
+    let wait_options = WaitOptions::new(args.quiet, true, &args.limits);
+    let (options, registries) = (release_options(args.message.as_deref(), wait_options), context::registry_options()?);
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let first = swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?;
-        rollback.to = first.rollback_target();
+        let initial_plan = swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?;
+        rollback.to = initial_plan.rollback_target();
         if args.format == plan::PRETTY {
             let verb = if args.plan { "This would roll back" } else { "Rolling back" };
             output::print_line(format!("{verb} {} to release {}", args.stack, rollback.to.unwrap_or_default()))?;
         }
         if args.plan {
-            return plan::print_plan(&first, &args.format);
+            return plan::print_plan(&initial_plan, &args.format);
         }
         let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?);
-        let started = start_release(&swarm, first, replan, settings, &options, &registries).await?;
+        let started = start_release(&swarm, initial_plan, replan, settings, &options, &registries).await?;
         if !args.detach {
-            wait_for_deploy(&swarm, &started, waiting).await?;
+            wait_for_deploy(&swarm, &started, wait_options).await?;
         }
         Ok(0)
     })

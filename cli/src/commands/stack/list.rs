@@ -15,10 +15,11 @@ use crate::parse::filter;
 
 /// Implements `skep stack ls`.
 pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
-    let mut found = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
-    found.sort_by(|a, b| natural_order(&a.name, &b.name));
-    let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
-    let rows = found.iter().map(row).collect();
+    let mut all_stacks =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
+    all_stacks.sort_by(|a, b| natural_order(&a.name, &b.name));
+    let to_row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
+    let rows = all_stacks.iter().map(to_row).collect();
     let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], extra_columns: &[], rows };
     list.print(args.format.as_deref(), None)?;
     Ok(0)
@@ -30,13 +31,13 @@ pub(super) fn list_stack_services(node: &Node, args: &Services) -> Result<i32> {
     filters.add("label", format!("{NAMESPACE}={}", args.stack));
     let request = ListServices { filters };
     request.check()?;
-    let found =
+    let stack_services =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
-    if found.is_empty() {
+    if stack_services.is_empty() {
         eprintln!("Nothing found in stack: {}", args.stack);
         return Ok(0);
     }
-    service::list::print_service_table(&found, &args.list)
+    service::list::print_service_table(&stack_services, &args.list)
 }
 
 /// Implements `skep stack ps`.
@@ -47,12 +48,13 @@ pub(super) fn list_stack_tasks(node: &Node, args: &Tasks) -> Result<i32> {
         let services = swarm.list_services(&ListServices { filters: stacks::stack_filters(&args.stack) }).await?;
         let service_ids: Vec<String> = services.into_iter().map(|service| service.id).collect();
         if service_ids.is_empty() {
-            // Scripts wait for this to fail before they touch the volumes of a stack that they have removed.
-            let ending = swarm.ending_tasks(&args.stack, filters).await?;
-            if ending.is_empty() {
+            // After removing a stack, scripts wait for `stack ps` to fail before they touch its volumes, so tasks that are still stopping
+            // must be listed.
+            let stopping_tasks = swarm.ending_tasks(&args.stack, filters).await?;
+            if stopping_tasks.is_empty() {
                 bail!("nothing found in stack: {}", args.stack);
             }
-            return Ok(ending);
+            return Ok(stopping_tasks);
         }
         Ok(swarm.list_tasks(&ListTasks { service_ids, filters, ..ListTasks::default() }).await?)
     })?;

@@ -47,7 +47,7 @@ pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     print_plan(&plan, &args.format)
 }
 
-/// Prints a plan, as JSON or for people. Returns the exit code: 1 if the swarm will refuse a step.
+/// Prints a plan as JSON or as human-readable text. Returns the exit code: 1 if the swarm will reject a step.
 pub(crate) fn print_plan(plan: &Plan, format: &str) -> Result<i32> {
     let code = i32::from(plan.refusals() > 0);
     if format != PRETTY {
@@ -70,7 +70,7 @@ fn action_style(action: Action) -> (char, u8, &'static str) {
 }
 
 fn format_plan(plan: &Plan, is_coloured: bool) -> String {
-    let paint = |colour: u8, text: &str| match is_coloured {
+    let colorize = |colour: u8, text: &str| match is_coloured {
         true => format!("\x1b[{colour}m{}\x1b[0m", printable::lines(text)),
         false => printable::lines(text),
     };
@@ -79,16 +79,16 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
         let (sign, colour, description) = action_style(step.action);
         let line = format!("{sign} {} {}", step.kind.word(), step.name);
         // Writing to a string cannot fail.
-        writeln!(text, "{} {description}", paint(colour, &line)).ok();
-        if let Some(refused) = &step.refused {
-            writeln!(text, "    {}", paint(31, &format!("will be refused: {refused}"))).ok();
+        writeln!(text, "{} {description}", colorize(colour, &line)).ok();
+        if let Some(rejection) = &step.refused {
+            writeln!(text, "    {}", colorize(31, &format!("will be refused: {rejection}"))).ok();
         }
         for line in step.changes.iter().flat_map(format_diff_lines) {
             let colour = if line.starts_with('+') { 32 } else { 31 };
-            writeln!(text, "    {}", paint(colour, &line)).ok();
+            writeln!(text, "    {}", colorize(colour, &line)).ok();
         }
         for grant in &step.grants {
-            writeln!(text, "    {}", paint(33, &format!("grants {grant}"))).ok();
+            writeln!(text, "    {}", colorize(33, &format!("grants {grant}"))).ok();
         }
         if !step.tasks.is_empty() {
             writeln!(
@@ -138,7 +138,7 @@ fn format_diff_lines(change: &Change) -> Vec<String> {
 }
 
 fn format_plan_summary(plan: &Plan) -> String {
-    let count = |action: Action| plan.steps.iter().filter(|step: &&Step| step.action == action).count();
+    let count_steps = |action: Action| plan.steps.iter().filter(|step: &&Step| step.action == action).count();
     match plan.is_empty() {
         true if plan.stack.is_empty() => format!("Nothing changes: {} is as it would be.", plan.unchanged.join(", ")),
         true if plan.unchanged.len() == 1 => "Nothing changes: 1 service is as its file says.".to_owned(),
@@ -148,10 +148,10 @@ fn format_plan_summary(plan: &Plan) -> String {
         }
         false => format!(
             "{} to create, {} to change in place, {} to change with new tasks, {} to remove; {} {}.",
-            count(Action::Create),
-            count(Action::Update),
-            count(Action::Replace),
-            count(Action::Remove),
+            count_steps(Action::Create),
+            count_steps(Action::Update),
+            count_steps(Action::Replace),
+            count_steps(Action::Remove),
             plan.unchanged.len(),
             if plan.unchanged.len() == 1 { "service stays as it is" } else { "services stay as they are" }
         ),

@@ -29,7 +29,7 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
             }
             code |= print_failures(removed.failures);
             ending.extend(removed.services);
-            // A limit must not keep later stacks from being removed.
+            // With `--timeout`, do not wait here: a timeout must not prevent the remaining stacks from being removed.
             if !args.detach && args.timeout.is_none() {
                 swarm.wait_for_tasks_to_stop(&ending).await?;
             }
@@ -50,23 +50,24 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
     })
 }
 
-/// Lists the volumes and asks, before anything is removed.
+/// Lists the volumes and prompts for confirmation before anything is removed.
 fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
     let volumes =
         context::block_on(async { Ok(node.engine().swarm().await?.list_stack_volumes(&args.stacks).await?) })?;
-    let retained = volumes.kept.iter().map(|(volume, reason)| format!("volume {} is kept: {reason}", describe(volume)));
-    print_warnings(&Vec::from_iter(retained));
+    let retention_notes =
+        volumes.kept.iter().map(|(volume, reason)| format!("volume {} is kept: {reason}", describe(volume)));
+    print_warnings(&Vec::from_iter(retention_notes));
     if args.force || volumes.removable.is_empty() {
         return Ok(volumes);
     }
     print_warnings(&volumes.failures);
     #[allow(clippy::cast_precision_loss)]
-    let row = |volume: &StackVolume| {
+    let to_row = |volume: &StackVolume| {
         let size = volume.size.map_or_else(|| "N/A".to_owned(), |bytes| human::size(bytes as f64, 3));
         serde_json::json!({ "Node": volume.node, "Name": volume.name, "Size": size })
     };
     let columns = [("NODE", "Node"), ("VOLUME", "Name"), ("SIZE", "Size")];
-    List { columns: &columns, extra_columns: &[], rows: volumes.removable.iter().map(row).collect() }
+    List { columns: &columns, extra_columns: &[], rows: volumes.removable.iter().map(to_row).collect() }
         .print(None, None)?;
     if !prompt_confirmation("WARNING! This will remove these volumes and their data.")? {
         bail!("nothing was removed: answer y, or use --force");
@@ -74,7 +75,7 @@ fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
     Ok(volumes)
 }
 
-/// Returns the exit code.
+/// Removes the stacks' volumes and returns the exit code.
 async fn remove_volumes(swarm: &Swarm, args: &Remove, mut volumes: StackVolumes) -> Result<i32> {
     // A task that was starting may have created a volume since the first list.
     let StackVolumes { removable: mut added, mut failures, .. } = swarm.list_stack_volumes(&args.stacks).await?;
@@ -98,7 +99,7 @@ fn describe(volume: &StackVolume) -> String {
     printable::line(&format!("{} on {}", volume.name, volume.node))
 }
 
-/// Returns the exit code.
+/// Prints the failures and returns the exit code.
 fn print_failures(failures: Vec<skep_engine::Error>) -> i32 {
     let code = i32::from(!failures.is_empty());
     for error in failures {

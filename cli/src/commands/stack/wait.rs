@@ -14,14 +14,14 @@ use crate::commands::service::converge::{
 use crate::format::{output, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the causes of unfinished services are fetched.
+/// How often the client fetches the reasons why services have not converged yet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A slow check must not delay the log of a failed task, which a rollback may remove.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long after `--timeout` the client ends the wait if the leader has not.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-/// Waits until the release has ended, or waits only for the promotion of a canary.
+/// Waits until the release has ended, or until all that remains is the promotion of a canary.
 pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: WaitOptions) -> Result<()> {
     let mut follower = Follower {
         swarm,
@@ -43,10 +43,14 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         }
     }
     follower.report(options)?;
-    let settled = follower.settled_services();
+    let converged_ids = follower.settled_services();
     // A rollback skips jobs, so "job complete" would be wrong.
     let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
-    if options.quiet || is_rollback || settled.is_empty() { Ok(()) } else { print_final_lines(swarm, &settled).await }
+    if options.quiet || is_rollback || converged_ids.is_empty() {
+        Ok(())
+    } else {
+        print_final_lines(swarm, &converged_ids).await
+    }
 }
 
 struct Follower<'a> {
@@ -62,7 +66,7 @@ struct Follower<'a> {
 
 impl Follower<'_> {
     async fn follow(&mut self, options: WaitOptions) -> Result<()> {
-        // The rollback of an atomic release begins when the time may already be up.
+        // The rollback of an atomic release may start after the release's timeout has already expired.
         let rollback_timeout = options.timeout.map(|timeout| timeout.max(PROGRESS_TIMEOUT_DEFAULT));
         for (state, timeout) in
             [(ReleaseState::Running, options.timeout), (ReleaseState::RollingBack, rollback_timeout)]
@@ -108,7 +112,8 @@ impl Follower<'_> {
         if ids.is_empty() || self.checked_at.elapsed() < CHECK_INTERVAL {
             return;
         }
-        // These only explain the progress: the release reports failures, and its request reports lost managers.
+        // Errors are ignored because the checks only explain the progress. Service failures are reported by the release, and unreachable
+        // managers by the request for the release.
         let request = self.swarm.check_services(&ids, Some(Duration::MAX));
         if let Ok(Ok(checks)) = tokio::time::timeout(CHECK_TIMEOUT, request).await {
             self.checks = checks;
@@ -183,15 +188,16 @@ fn find_check<'a>(checks: &'a [ServiceCheck], service: &ReleaseService) -> Optio
 
 /// Whether a running release has nothing left to wait for: only canaries remain or, after a failure, stalled services.
 fn is_at_rest(release: &Release, checks: &[ServiceCheck], options: WaitOptions) -> bool {
-    let in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
-    let is_stalled = |service| find_check(checks, service).is_some_and(|it| it.outcome() == ServiceOutcome::Stalled);
+    let services_in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
+    let is_stalled =
+        |service| find_check(checks, service).is_some_and(|check| check.outcome() == ServiceOutcome::Stalled);
     release.state() == ReleaseState::Running
-        && match in_stage(ReleaseStage::Applied).next() {
-            None => in_stage(ReleaseStage::Canary).next().is_some(),
+        && match services_in_stage(ReleaseStage::Applied).next() {
+            None => services_in_stage(ReleaseStage::Canary).next().is_some(),
             Some(_) => {
                 release.failure.is_some()
                     && !is_tolerated(release, options)
-                    && in_stage(ReleaseStage::Applied).all(is_stalled)
+                    && services_in_stage(ReleaseStage::Applied).all(is_stalled)
             }
         }
 }
@@ -226,9 +232,9 @@ fn progress_text(service: &ReleaseService, cause: &str) -> String {
     }
 }
 
-/// What a failed release has left: the services by their fate, and the release that runs or can be restored.
+/// Describes the state after a failed release: the services grouped by outcome, and the release that is running or can be restored.
 fn describe_aftermath(release: &Release) -> String {
-    let outcome = |service: &ReleaseService| match (service.stage(), service.action()) {
+    let outcome_label = |service: &ReleaseService| match (service.stage(), service.action()) {
         (ReleaseStage::Failed, _) => Some("Failed"),
         (ReleaseStage::Reverted, ReleaseAction::Create) | (ReleaseStage::Done, ReleaseAction::Remove) => {
             Some("Removed")
@@ -241,25 +247,31 @@ fn describe_aftermath(release: &Release) -> String {
         (ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Reverting, _) => Some("Not finished"),
     };
     let mut groups = std::collections::BTreeMap::<_, Vec<&str>>::new();
-    for (outcome, service) in release.services.iter().filter_map(|service| Some((outcome(service)?, service))) {
-        groups.entry(outcome).or_default().push(&service.name);
+    for (outcome_label, service) in
+        release.services.iter().filter_map(|service| Some((outcome_label(service)?, service)))
+    {
+        groups.entry(outcome_label).or_default().push(&service.name);
     }
     let stack = &release.stack;
-    let ending = match (release.state(), release.previous_good) {
+    let conclusion = match (release.state(), release.previous_good) {
         (ReleaseState::RolledBack, 0) => "The services are as they were before this release.".to_owned(),
         // Other commands may have changed the stack since that release, so it need not be what runs.
-        (ReleaseState::RolledBack, good) => format!("The release was undone. The last good release is {good}."),
+        (ReleaseState::RolledBack, last_good) => {
+            format!("The release was undone. The last good release is {last_good}.")
+        }
         (ReleaseState::RollingBack, _) => format!("The rollback continues: see `skep stack history {stack}`."),
         (ReleaseState::Superseded, _) => {
             format!("A later release has superseded it: see `skep stack history {stack}`.")
         }
         (_, 0) => "The stack has no earlier good release.".to_owned(),
-        (_, good) => {
-            format!("The last good release is {good}: `skep stack rollback --to {good} {stack}` returns to it.")
+        (_, last_good) => {
+            format!(
+                "The last good release is {last_good}: `skep stack rollback --to {last_good} {stack}` returns to it."
+            )
         }
     };
-    let lines = groups.iter().map(|(outcome, names)| format!("{outcome}: {}", names.join(", ")));
-    lines.chain([ending]).collect::<Vec<_>>().join("\n")
+    let lines = groups.iter().map(|(outcome_label, names)| format!("{outcome_label}: {}", names.join(", ")));
+    lines.chain([conclusion]).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::format::output;
 
 pub(super) fn show_or_rotate_ca(node: &Node, args: &Ca) -> Result<i32> {
     validate_ca_flags(args)?;
-    let next = NextRoot {
+    let next_root = NextRoot {
         certificate: args.ca_cert.as_deref().map(read_pem_file).transpose()?,
         key: args.ca_key.as_deref().map(read_pem_file).transpose()?,
         external_cas: external_cas_if_any(&args.external_ca),
@@ -24,7 +24,7 @@ pub(super) fn show_or_rotate_ca(node: &Node, args: &Ca) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         if args.rotate {
-            swarm.rotate_root(&next).await?;
+            swarm.rotate_root(&next_root).await?;
             if args.detach || !wait_for_ca_rotation(&swarm, args.quiet).await? || args.quiet {
                 return Ok(0);
             }

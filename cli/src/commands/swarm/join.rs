@@ -18,7 +18,7 @@ use crate::format::output;
 use crate::terminal;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
-/// After this long, a join says what it is waiting for.
+/// After this delay, `swarm join` prints what it is waiting for.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
@@ -34,14 +34,14 @@ pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
     };
     let timeout = args.check.check_timeout.and_then(positive_duration).unwrap_or(JOIN_CHECK_TIMEOUT);
     let timeout = (!args.check.no_check).then_some(timeout);
-    let (engine, program) = (node.engine(), agent_launch_settings(node)?);
+    let (engine, agent_settings) = (node.engine(), agent_launch_settings(node)?);
     let report = context::block_on(async {
-        let mut joining = std::pin::pin!(engine.swarm_join_with_check(&request, &program, timeout));
-        let result = match tokio::time::timeout(NOTICE_DELAY, &mut joining).await {
+        let mut join_future = std::pin::pin!(engine.swarm_join_with_check(&request, &agent_settings, timeout));
+        let result = match tokio::time::timeout(NOTICE_DELAY, &mut join_future).await {
             Ok(result) => result,
             Err(_) => {
                 eprintln!("Waiting for the connections between this node and the swarm...");
-                joining.await
+                join_future.await
             }
         };
         match result {
@@ -64,7 +64,7 @@ pub(super) fn check_swarm(node: &Node, args: &Check) -> Result<i32> {
     Ok(0)
 }
 
-/// Describes a working member; any other is an error.
+/// Describes this node's swarm membership. Fails unless the node is a working member.
 async fn check_membership(node: &Node, timeout: Duration) -> Result<String> {
     let report = node.engine().check_connectivity(timeout).await.context("cannot check this node's connections")?;
     print_warnings(&report.warnings);
@@ -81,7 +81,7 @@ pub(super) fn print_warnings(warnings: &[Finding]) {
 
 fn read_token_file(path: &Path) -> Result<String> {
     if path != Path::new("-") {
-        // The next error would print it.
+        // Reject a token passed as the file name here, because the error for opening the file would print the token.
         ensure!(!path.to_string_lossy().starts_with("SWMTKN-"), "--token-file takes the name of a file, not the token");
         let token = std::fs::File::open(path).map_err(anyhow::Error::from).and_then(read_token);
         return token.with_context(|| format!("cannot read the join token from {}", path.display()));
@@ -93,7 +93,7 @@ fn read_token_file(path: &Path) -> Result<String> {
     token.context("cannot read the join token from standard input")
 }
 
-/// Errors never quote the content.
+/// Reads a join token. Errors never quote the content, because it is secret.
 fn read_token(source: impl Read) -> Result<String> {
     let mut bytes = Vec::new();
     let length = source.take(TOKEN_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;

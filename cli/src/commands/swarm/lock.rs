@@ -11,11 +11,11 @@ use crate::format::output;
 use crate::terminal;
 
 pub(super) fn unlock_swarm(node: &Node) -> Result<i32> {
-    let program = agent_launch_settings(node)?;
+    let agent_settings = agent_launch_settings(node)?;
     // Do not prompt for a key unless the swarm is locked.
-    context::block_on(async { Ok(node.engine().require_locked_swarm(&program).await?) })?;
+    context::block_on(async { Ok(node.engine().require_locked_swarm(&agent_settings).await?) })?;
     let key = read_unlock_key()?;
-    context::block_on(async { Ok(node.engine().unlock_swarm(&key, &program).await?) })?;
+    context::block_on(async { Ok(node.engine().unlock_swarm(&key, &agent_settings).await?) })?;
     Ok(0)
 }
 

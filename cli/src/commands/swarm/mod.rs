@@ -86,18 +86,18 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     if is_recovery {
         warn_ignored_flags(args);
     }
-    let program = agent_launch_settings(node)?;
-    let founded = context::block_on(async { Ok(node.engine().swarm_init(&request, &program).await?) })?;
+    let agent_settings = agent_launch_settings(node)?;
+    let init_result = context::block_on(async { Ok(node.engine().swarm_init(&request, &agent_settings).await?) })?;
     if is_recovery {
         recover::print_backup_advice(node);
     }
     join::print_warnings(&node.engine().diagnose_firewall());
-    // First, because it may hold the unlock key.
-    let status = print_init_result(&founded)?;
+    // Print the result first, because it may contain the unlock key.
+    let status = print_init_result(&init_result)?;
     if options.is_some() {
-        let set =
+        let apply_proxy_options =
             async { node.engine().swarm().await?.change_with_proxy_options(SwarmChange::default(), options).await };
-        context::block_on(async { Ok(set.await?) })
+        context::block_on(async { Ok(apply_proxy_options.await?) })
             .context("the swarm exists, but lacks its settings for fronts: set them with `skep swarm update`")?;
     }
     Ok(status)
@@ -145,8 +145,8 @@ fn format_join_instructions(role: &str, token: &str, address: &str) -> String {
 }
 
 fn leave_swarm(node: &Node, args: &Leave) -> Result<i32> {
-    let program = agent_launch_settings(node)?;
-    let warning = context::block_on(async { Ok(node.engine().swarm_leave(args.force, &program).await?) })?;
+    let agent_settings = agent_launch_settings(node)?;
+    let warning = context::block_on(async { Ok(node.engine().swarm_leave(args.force, &agent_settings).await?) })?;
     if let Some(warning) = warning {
         eprintln!("WARNING: {warning}");
     }

@@ -8,15 +8,15 @@ use crate::args::route::ProxyFlags;
 
 /// The settings that the flags change; `None` without such a flag.
 pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<ProxyConfig>> {
-    let list = |values: &[String]| {
+    let non_empty_values = |values: &[String]| {
         (!values.is_empty()).then(|| values.iter().filter(|value| !value.is_empty()).cloned().collect())
     };
     let config = ProxyConfig {
         enabled: flags.proxy,
-        constraints: list(&flags.proxy_constraint),
+        constraints: non_empty_values(&flags.proxy_constraint),
         http_port: flags.proxy_http_port,
         https_port: flags.proxy_https_port,
-        proxy_protocol_from: list(&flags.proxy_protocol_from),
+        proxy_protocol_from: non_empty_values(&flags.proxy_protocol_from),
         traefik_labels: flags.proxy_labels,
         access_log: flags.proxy_access_log,
         acme_email: flags.acme_email.clone(),
@@ -41,7 +41,7 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
 
 /// The options that the flags change; `None` without such a flag.
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
-    // CDNs publish their networks one a line, and Traefik lists them with commas.
+    // CDNs publish their networks one per line, and Traefik separates them with commas.
     let list = |values: &[String]| {
         let items = values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
         (!values.is_empty()).then(|| ProxyOptionList { values: items.map(str::to_owned).collect() })

@@ -15,8 +15,8 @@ use crate::context::{self, Node};
 use crate::format::{human, output, table};
 
 pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32> {
-    let program = agent_launch_settings(node)?;
-    let quorum = context::block_on(async { Ok(node.engine().quorum(&program).await?) })?;
+    let agent_settings = agent_launch_settings(node)?;
+    let quorum = context::block_on(async { Ok(node.engine().quorum(&agent_settings).await?) })?;
     output::print(&format_managers(&quorum, Timestamp::now()))?;
     if !args.force {
         quorum.require_quorum_lost()?;
@@ -47,7 +47,7 @@ pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32
         ..InitRequest::default()
     };
     let to_join = context::block_on(async {
-        node.engine().swarm_init(&request, &program).await?;
+        node.engine().swarm_init(&request, &agent_settings).await?;
         Ok(node.engine().swarm().await?.join_info(Role::Manager, false).await?)
     })?;
     output::print(&format_rejoin_instructions(
@@ -70,7 +70,7 @@ pub(super) fn print_backup_advice(node: &Node) {
 
 /// The table of managers and their reachability.
 fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
-    let row = |manager: &Manager| {
+    let to_row = |manager: &Manager| {
         let self_marker = if *manager == quorum.own { " *" } else { "" };
         let status = match &manager.silence {
             Some(_) if manager.refusal().is_some() => "Refused",
@@ -78,21 +78,22 @@ fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
             None if manager.leads => "Leader",
             None => "Reachable",
         };
-        let newest = manager.newest.as_ref().map(|entry| format_newest_raft_entry(entry, now)).unwrap_or_default();
+        let newest_entry =
+            manager.newest.as_ref().map(|entry| format_newest_raft_entry(entry, now)).unwrap_or_default();
         let error = manager.refusal().or(manager.silence.as_deref()).unwrap_or_default().to_owned();
-        vec![format!("{}{self_marker}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
+        vec![format!("{}{self_marker}", manager.name), manager.address.clone(), status.to_owned(), newest_entry, error]
     };
     let header = ["HOSTNAME", "ADDRESS", "MANAGER STATUS", "NEWEST ENTRY", "ERROR"].map(str::to_owned).to_vec();
-    let rows: Vec<_> = std::iter::once(header).chain(quorum.managers().map(row)).collect();
-    let (responding, count, needed) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
+    let rows: Vec<_> = std::iter::once(header).chain(quorum.managers().map(to_row)).collect();
+    let (responding, count, majority) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
     format!(
-        "{}\nManagers that answer: {responding} of {count} ({needed} needed)\n\n",
+        "{}\nManagers that answer: {responding} of {count} ({majority} needed)\n\n",
         table::format_aligned_rows(&rows)
     )
 }
 
 fn format_newest_raft_entry(entry: &Entry, now: Timestamp) -> String {
-    let age = entry.changed_at.map(|then| format!(" ({})", human::format_time_ago(then, now)));
+    let age = entry.changed_at.map(|change_time| format!(" ({})", human::format_time_ago(change_time, now)));
     format!("{}{}", entry.index, age.unwrap_or_default())
 }
 
@@ -118,22 +119,22 @@ fn format_recovery_warning(quorum: &Quorum) -> String {
 
 /// Instructions for adding managers again.
 fn format_rejoin_instructions(quorum: &Quorum, join: &str) -> String {
-    let ids = |responds: bool| {
+    let manager_ids = |responds: bool| {
         let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == responds);
         others.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")
     };
     let mut text = format!("{} is now the only manager of the swarm.\n\n{join}\n", quorum.own.name);
-    let (left, lost) = (ids(true), ids(false));
-    if !lost.is_empty() {
+    let (reachable_ids, unreachable_ids) = (manager_ids(true), manager_ids(false));
+    if !unreachable_ids.is_empty() {
         text.push_str(&format!(
             "If a lost manager returns, it must first leave the swarm:\n\n    skep swarm leave --force\n\nTo remove \
-             its old entry here, run the following command:\n\n    skep node rm {lost}\n\n"
+             its old entry here, run the following command:\n\n    skep node rm {unreachable_ids}\n\n"
         ));
     }
-    if !left.is_empty() {
+    if !reachable_ids.is_empty() {
         text.push_str(&format!(
             "Reachable managers become workers. To promote them again, run the following command:\n\n    skep node \
-             promote {left}\n\n"
+             promote {reachable_ids}\n\n"
         ));
     }
     text

@@ -55,13 +55,13 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
         advertise_addr: args.advertise_addr.unwrap_or_default(),
         data_path_addr: args.data_path_addr.unwrap_or_default(),
     };
-    let program = agent_launch_settings(node)?;
+    let agent_settings = agent_launch_settings(node)?;
     let unlock_key = unlock_key_for(&restore.key)?;
-    let founded = context::block_on(async {
-        Ok(node.engine().swarm_restore_with_unlock_key(&restore, unlock_key.as_deref(), &program).await?)
+    let init_result = context::block_on(async {
+        Ok(node.engine().swarm_restore_with_unlock_key(&restore, unlock_key.as_deref(), &agent_settings).await?)
     })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
-    let code = print_init_result(&founded)?;
+    let code = print_init_result(&init_result)?;
     let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
     if !targets.is_ok_and(|targets| targets.is_empty()) {
         eprintln!(

@@ -24,11 +24,11 @@ pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
         let Plan { steps: plan, warnings, .. } = swarm.plan_upgrade_with_warnings(&release).await?;
         print_plan(&plan, version)?;
         warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        let due: Vec<&Step> =
+        let pending_steps: Vec<&Step> =
             plan.iter().filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))).collect();
-        if !args.dry_run && !due.is_empty() {
+        if !args.dry_run && !pending_steps.is_empty() {
             save_snapshot(node, &swarm).await?;
-            upgrade_nodes_in_batches(&swarm, &due, args, version).await?;
+            upgrade_nodes_in_batches(&swarm, &pending_steps, args, version).await?;
         }
         let skipped = plan.iter().filter(|step| matches!(step.action, Action::Skip(_)));
         let skipped: Vec<&str> = skipped.map(|step| step.hostname.as_str()).collect();
@@ -43,7 +43,7 @@ pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
 }
 
 fn print_plan(plan: &[Step], version: &str) -> Result<()> {
-    let row = |step: &Step| {
+    let to_row = |step: &Step| {
         let role = match step.rank {
             Rank::Worker => "worker",
             Rank::Follower => "manager",
@@ -58,18 +58,20 @@ fn print_plan(plan: &[Step], version: &str) -> Result<()> {
         vec![step.hostname.clone(), role.to_owned(), step.version.clone(), action]
     };
     let header = ["HOSTNAME", "ROLE", "VERSION", "ACTION"].map(str::to_owned).to_vec();
-    output::print(&table::format_aligned_rows(&std::iter::once(header).chain(plan.iter().map(row)).collect::<Vec<_>>()))
+    output::print(&table::format_aligned_rows(
+        &std::iter::once(header).chain(plan.iter().map(to_row)).collect::<Vec<_>>(),
+    ))
 }
 
 async fn save_snapshot(node: &Node, swarm: &Swarm) -> Result<()> {
-    let saved = swarm.save_upgrade_snapshot(&node.engine().roots().root).await;
-    let path = saved.context("cannot save a snapshot of the swarm; no node was changed")?;
+    let save_result = swarm.save_upgrade_snapshot(&node.engine().roots().root).await;
+    let path = save_result.context("cannot save a snapshot of the swarm; no node was changed")?;
     output::print_line(format!("Saved a snapshot of the swarm: {}", path.display()))
 }
 
-async fn upgrade_nodes_in_batches(swarm: &Swarm, due: &[&Step], args: &Upgrade, version: &str) -> Result<()> {
+async fn upgrade_nodes_in_batches(swarm: &Swarm, pending_steps: &[&Step], args: &Upgrade, version: &str) -> Result<()> {
     let limit = Duration::from_nanos(args.timeout.unsigned_abs());
-    let (workers, managers) = due.split_at(due.partition_point(|step| step.rank == Rank::Worker));
+    let (workers, managers) = pending_steps.split_at(pending_steps.partition_point(|step| step.rank == Rank::Worker));
     for batch in workers.chunks(args.parallelism.get()).chain(managers.chunks(1)) {
         let outcomes = join_all(batch.iter().map(|step| swarm.upgrade_node(step, limit))).await;
         let mut failures = Vec::new();

@@ -67,10 +67,10 @@ impl Operation {
 impl Change {
     /// Describes the change, for the confirmation prompt and the result message.
     pub(super) fn describe(&self) -> String {
-        let (word, kind, name) = (self.operation.verb(), self.object.view.object_type_name(), &self.object.name);
+        let (action, kind, name) = (self.operation.verb(), self.object.view.object_type_name(), &self.object.name);
         match self.operation {
-            Operation::Scale(replicas) => format!("{word} {kind} {name} to {replicas}"),
-            _ => format!("{word} {kind} {name}"),
+            Operation::Scale(replicas) => format!("{action} {kind} {name} to {replicas}"),
+            _ => format!("{action} {kind} {name}"),
         }
     }
 
@@ -94,13 +94,13 @@ impl Change {
             (_, Operation::Scale(replicas)) => return Ok(swarm.scale_service(id, replicas).await?.warnings),
             (_, Operation::RollBack) => return Ok(swarm.step_service(id, Step::RollBack).await?.warnings),
             (_, Operation::Restart) => {
-                let again = Edit { force: true, ..Edit::default() };
+                let force_update = Edit { force: true, ..Edit::default() };
                 let registries = || PullOptions::for_environment(&context::registry_environment());
-                swarm.edit_service(id, &again, registries, Pinning::default()).await?;
+                swarm.edit_service(id, &force_update, registries, Pinning::default()).await?;
             }
             (_, Operation::Drain | Operation::Activate) => {
-                let word = if self.operation == Operation::Drain { "drain" } else { "active" };
-                let change = NodeChange { availability: Some(word.to_owned()), ..NodeChange::default() };
+                let new_availability = if self.operation == Operation::Drain { "drain" } else { "active" };
+                let change = NodeChange { availability: Some(new_availability.to_owned()), ..NodeChange::default() };
                 swarm.change_node(id, &change).await?;
             }
             (View::Stacks, _) => {

@@ -120,12 +120,12 @@ fn draw_table(canvas: &mut Canvas<'_>, view: View, rows: &[&Row], selected: usiz
     let headers = format_columns(view.column_headers().iter().copied(), &widths);
     canvas.draw_full_line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
     // Keep the selected row centred, except near the ends of the list.
-    let first = selected.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
-    for (index, row) in rows.iter().enumerate().skip(first).take(height) {
+    let first_row = selected.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
+    for (index, row) in rows.iter().enumerate().skip(first_row).take(height) {
         let style =
             if index == selected { tone_style(row.tone).patch(reverse_video_style()) } else { tone_style(row.tone) };
         let cells = format_columns(row.cells.iter().map(String::as_str), &widths);
-        canvas.draw_full_line(3 + index - first, &cells, style);
+        canvas.draw_full_line(3 + index - first_row, &cells, style);
     }
 }
 
@@ -146,8 +146,8 @@ fn fit_column_widths(headers: &[&str], rows: &[&Row], max_width: usize) -> Vec<u
     let gaps = GAP * widths.len().saturating_sub(1);
     let excess = (widths.iter().sum::<usize>() + gaps).saturating_sub(max_width);
     for _ in 0..excess {
-        let wide = widths.iter_mut().zip(headers).filter(|(width, header)| **width > header.chars().count());
-        let Some((widest, _)) = wide.max_by_key(|(width, _)| **width) else { break };
+        let shrinkable = widths.iter_mut().zip(headers).filter(|(width, header)| **width > header.chars().count());
+        let Some((widest, _)) = shrinkable.max_by_key(|(width, _)| **width) else { break };
         *widest -= 1;
     }
     widths
@@ -156,15 +156,15 @@ fn fit_column_widths(headers: &[&str], rows: &[&Row], max_width: usize) -> Vec<u
 fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
     let visible = text.visible_lines();
     let height = canvas.height().saturating_sub(2);
-    let first = text.first_visible_line(visible.len(), height);
+    let first_line = text.first_visible_line(visible.len(), height);
     let heading = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
     let filter = if text.filter.is_empty() { String::new() } else { format!(" with \"{}\"", text.filter) };
     let (kind, name) = (text.object.view.object_type_name(), &text.object.name);
-    let position = format!("{}-{}/{}", first + 1, visible.len().min(first + height), visible.len());
+    let position = format!("{}-{}/{}", first_line + 1, visible.len().min(first_line + height), visible.len());
     canvas.draw_full_line(0, &format!("{heading} of {kind} {name}{filter} {position}"), reverse_video_style());
-    for (index, line) in visible.iter().skip(first).take(height).enumerate() {
-        let part: String = line.chars().skip(text.scroll_x).collect();
-        canvas.draw_text_at(0, index + 1, &part, usize::MAX, Style::new());
+    for (index, line) in visible.iter().skip(first_line).take(height).enumerate() {
+        let scrolled_line: String = line.chars().skip(text.scroll_x).collect();
+        canvas.draw_text_at(0, index + 1, &scrolled_line, usize::MAX, Style::new());
     }
 }
 
@@ -188,7 +188,7 @@ fn draw_status_line(canvas: &mut Canvas<'_>, model: &Model) {
             let filter = model.text.as_ref().map_or(&model.page.filter, |text| &text.filter);
             (format!("/{filter}_"), bold_style())
         }
-        (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold_style()),
+        (Prompt::Count(object, input), _) => (format!("How many tasks for {}? {input}_", object.name), bold_style()),
         (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold_style()),
         (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
         (Prompt::Nothing, Some((tone, message))) => {

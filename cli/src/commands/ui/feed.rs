@@ -39,7 +39,7 @@ use crate::format::output;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between samples of container usage.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between requests for the problems.
+/// The interval between requests for the swarm's problem list.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long events are debounced before a list is reloaded.
 const RELOAD_DEBOUNCE: Duration = Duration::from_millis(200);
@@ -113,15 +113,15 @@ impl Feed {
     async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Subscription) -> T, read: impl AsyncFn(T)) {
         let mut subscription = self.subscription.clone();
         loop {
-            let now = part(&subscription.borrow_and_update());
-            let reading = async {
-                read(now.clone()).await;
+            let current = part(&subscription.borrow_and_update());
+            let read_future = async {
+                read(current.clone()).await;
                 std::future::pending::<()>().await;
             };
             // Cancel safe: the data being read is no longer needed.
             tokio::select! {
-                () = reading => {}
-                other = subscription.wait_for(|subscription| part(subscription) != now) => if other.is_err() { return },
+                () = read_future => {}
+                other = subscription.wait_for(|subscription| part(subscription) != current) => if other.is_err() { return },
             }
         }
     }
@@ -131,11 +131,11 @@ impl Feed {
     /// # Errors
     /// A change failed after the UI had closed, so the error could not be shown there.
     pub(super) async fn apply_changes(&self, mut changes: mpsc::Receiver<Change>) -> Result<()> {
-        let mut unheard = Ok(());
+        let mut unreported_result = Ok(());
         while let Some(change) = changes.recv().await {
             let result = change.apply(&self.node).await;
             if self.sender.updates.is_closed() {
-                unheard = unheard.and(result.map(drop).with_context(|| change.describe()));
+                unreported_result = unreported_result.and(result.map(drop).with_context(|| change.describe()));
                 continue;
             }
             let update = match result {
@@ -147,16 +147,16 @@ impl Feed {
             };
             self.sender.send_update(update).await;
         }
-        unheard
+        unreported_result
     }
 
     /// Problems also begin and end without a change in the store, so they are polled.
     async fn poll_problems(&self) {
-        let mut before = None;
+        let mut previous = None;
         loop {
             let status = self.node.engine().swarm_status(true).await;
             let problems = Problems::new(status.map_err(|error| error.to_string()));
-            if before.replace(problems.clone()).as_ref() != Some(&problems) {
+            if previous.replace(problems.clone()).as_ref() != Some(&problems) {
                 self.sender.send_update(FeedUpdate::Problems(problems)).await;
             }
             tokio::time::sleep(PROBLEMS_INTERVAL).await;
@@ -186,18 +186,18 @@ impl Feed {
         received: Vec<skep_engine::Result<events::EventItem>>,
         event_cursor: &Cell<Timestamp>,
     ) -> Result<Vec<String>> {
-        let mut happened = Vec::new();
+        let mut messages = Vec::new();
         for received in received {
             match received? {
-                events::EventItem::Event(event) => happened.push(event),
+                events::EventItem::Event(event) => messages.push(event),
                 events::EventItem::Notice(notice) => self.sender.send_update(FeedUpdate::Missing(notice)).await,
             }
         }
-        if let Some(last) = happened.last() {
-            event_cursor.set(Timestamp::from_nanosecond(i128::from(last.time_nano) + 1)?);
+        if let Some(last_event) = messages.last() {
+            event_cursor.set(Timestamp::from_nanosecond(i128::from(last_event.time_nano) + 1)?);
         }
-        let kinds = happened.iter().map(|event| event.kind.clone()).collect();
-        self.sender.send_update(FeedUpdate::Events(happened)).await;
+        let kinds = messages.iter().map(|event| event.kind.clone()).collect();
+        self.sender.send_update(FeedUpdate::Events(messages)).await;
         Ok(kinds)
     }
 
@@ -253,23 +253,24 @@ impl Feed {
     /// Streams resource usage for a view. Errors are ignored: the values then show as unknown.
     async fn stream_resource_usage(&self, view: View) {
         loop {
-            let measured = match view {
+            let result = match view {
                 View::Services => self.watch_swarm_usage(UsageOf::Services).await,
                 View::Nodes => self.watch_swarm_usage(UsageOf::Nodes).await,
                 View::Containers => self.watch_local_usage().await,
                 _ => return,
             };
-            measured.ok();
+            result.ok();
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn watch_swarm_usage(&self, of: UsageOf) -> Result<()> {
-        let mut samples = self.node.engine().swarm().await?.watch_usage(of, &[]).await?;
-        let mut before = Usages::new();
+    async fn watch_swarm_usage(&self, grouping: UsageOf) -> Result<()> {
+        let mut samples = self.node.engine().swarm().await?.watch_usage(grouping, &[]).await?;
+        let mut previous = Usages::new();
         while let Some(sums) = samples.next().await {
-            let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::usage_table_row(sum)))).collect();
-            self.send_usages_if_changed(&mut before, now).await;
+            let current =
+                sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::usage_table_row(sum)))).collect();
+            self.send_usages_if_changed(&mut previous, current).await;
         }
         Ok(())
     }
@@ -277,19 +278,19 @@ impl Feed {
     async fn watch_local_usage(&self) -> Result<()> {
         let runtime = self.node.runtime()?;
         let mut samples: Vec<StatsSample> = Vec::new();
-        let mut before = Usages::new();
+        let mut previous_usages = Usages::new();
         loop {
             let runtime = runtime.clone();
-            let new = run_blocking(move || {
+            let sampling = run_blocking(move || {
                 let running = runtime.list(false)?;
                 anyhow::Ok(running.iter().filter_map(|container| runtime.stats(&container.id).ok()).collect::<Vec<_>>())
             });
-            let old = std::mem::replace(&mut samples, new.await??);
+            let previous = std::mem::replace(&mut samples, sampling.await??);
             let usage = |sample: &StatsSample| {
-                let old = old.iter().find(|old| old.id == sample.id)?;
-                Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(old), false))))
+                let previous = previous.iter().find(|previous| previous.id == sample.id)?;
+                Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(previous), false))))
             };
-            self.send_usages_if_changed(&mut before, samples.iter().filter_map(usage).collect()).await;
+            self.send_usages_if_changed(&mut previous_usages, samples.iter().filter_map(usage).collect()).await;
             tokio::time::sleep(USAGE_INTERVAL).await;
         }
     }
@@ -301,26 +302,26 @@ impl Feed {
         }
     }
 
-    async fn load_logs_or_inspect(&self, opened: u64, text: Option<(TextViewKind, Object)>) {
+    async fn load_logs_or_inspect(&self, view_number: u64, text: Option<(TextViewKind, Object)>) {
         let Some((topic, object)) = text else { return };
         let outcome = match (topic, self.scope) {
-            (TextViewKind::Inspect, _) => self.load_inspect_json(opened, &object).await,
-            (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(opened, &object).await,
-            (TextViewKind::Logs, Scope::Machine) => self.stream_container_logs(opened, &object).await,
+            (TextViewKind::Inspect, _) => self.load_inspect_json(view_number, &object).await,
+            (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(view_number, &object).await,
+            (TextViewKind::Logs, Scope::Machine) => self.stream_container_logs(view_number, &object).await,
         };
-        let last = match outcome {
+        let final_line = match outcome {
             Err(error) => format!("-- {}", failure::format_error_chain(&error)),
             Ok(()) if topic == TextViewKind::Logs => "-- there is no more to come".to_owned(),
             Ok(()) => return,
         };
-        self.sender.send_update(FeedUpdate::Lines(opened, vec![last])).await;
+        self.sender.send_update(FeedUpdate::Lines(view_number, vec![final_line])).await;
     }
 
-    async fn load_inspect_json(&self, opened: u64, object: &Object) -> Result<()> {
+    async fn load_inspect_json(&self, view_number: u64, object: &Object) -> Result<()> {
         let (node, kind, id) = (self.node.clone(), object.view.object_type_name(), object.id.clone());
-        let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await??;
-        let lines = output::to_indented_json(&found)?.lines().map(str::to_owned).collect();
-        self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
+        let inspect_json = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await??;
+        let lines = output::to_indented_json(&inspect_json)?.lines().map(str::to_owned).collect();
+        self.sender.send_update(FeedUpdate::Lines(view_number, lines)).await;
         Ok(())
     }
 
@@ -336,7 +337,7 @@ impl Feed {
     }
 
     /// Streams a task's or a service's logs. A service's lines are prefixed with the task name.
-    async fn stream_task_logs(&self, opened: u64, object: &Object) -> Result<()> {
+    async fn stream_task_logs(&self, view_number: u64, object: &Object) -> Result<()> {
         let swarm = self.node.engine().swarm().await?;
         let request =
             ReadServiceLogs { follow: true, tail: Some(u64::from(LOG_TAIL_LINES)), ..ReadServiceLogs::default() };
@@ -357,7 +358,7 @@ impl Feed {
                     ServiceLog::Notice(notice) => format!("-- {notice}"),
                 });
             }
-            self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
+            self.sender.send_update(FeedUpdate::Lines(view_number, lines)).await;
         }
         Ok(())
     }
@@ -373,8 +374,8 @@ async fn resolve_task_name(
     if let Some(name) = names.get(task) {
         return name.clone();
     }
-    let found = swarm.task(task).await.map(|task| task.name_in(&service.name));
-    let name = found.unwrap_or_else(|_| short_id(task).to_owned());
+    let name_result = swarm.task(task).await.map(|task| task.name_in(&service.name));
+    let name = name_result.unwrap_or_else(|_| short_id(task).to_owned());
     names.insert(task.to_owned(), name.clone());
     name
 }

@@ -57,20 +57,25 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
         };
         let mut model = Model::new(scope, args.allow_changes);
         model.notice = notice.map(|notice| (Tone::Busy, notice));
-        let (want, subscription_rx) = watch::channel(model.subscription());
-        let (order, orders) = mpsc::channel(CHANGES_MAX);
+        let (subscription_tx, subscription_rx) = watch::channel(model.subscription());
+        let (change_tx, change_rx) = mpsc::channel(CHANGES_MAX);
         let (updates, update_rx) = mpsc::channel(UPDATES_MAX);
-        let (bell, rung) = UnixStream::pair().context("socketpair failed")?;
-        bell.set_nonblocking(true)?;
-        rung.set_nonblocking(true)?;
-        let feed =
-            Feed { node: node.clone(), scope, subscription: subscription_rx, sender: UpdateSender { updates, bell } };
-        let ui_thread = UiThread { node: node.clone(), model, want, order, update_rx, rung };
+        let (wakeup_tx, wakeup_rx) = UnixStream::pair().context("socketpair failed")?;
+        wakeup_tx.set_nonblocking(true)?;
+        wakeup_rx.set_nonblocking(true)?;
+        let feed = Feed {
+            node: node.clone(),
+            scope,
+            subscription: subscription_rx,
+            sender: UpdateSender { updates, bell: wakeup_tx },
+        };
+        let ui_thread =
+            UiThread { node: node.clone(), model, want: subscription_tx, order: change_tx, update_rx, rung: wakeup_rx };
         let ui_signals = Arc::clone(&signals);
         let ui_task = skep_common::blocking::spawn_blocking(move || ui_thread.run_event_loop(ui_signals));
         let ui_closed = || feed.sender.updates.closed();
         // Cancel safe: the UI has closed.
-        let reading = async {
+        let fetch_task = async {
             tokio::select! {
                 () = feed.fetch_subscribed_data() => {}
                 () = ui_closed() => {}
@@ -78,15 +83,15 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
         };
         // Requested changes run to completion (an interrupted restart would leave a container stopped), unless a signal
         // arrives after the UI has closed.
-        let applying = async {
+        let apply_task = async {
             tokio::select! {
-                applied = feed.apply_changes(orders) => applied.map(|()| None),
+                apply_result = feed.apply_changes(change_rx) => apply_result.map(|()| None),
                 signal = async { ui_closed().await; signals.wait_for_termination().await } => Ok(Some(128 + signal)),
             }
         };
-        let (ui_result, (), applied) = tokio::join!(ui_task, reading, applying);
+        let (ui_result, (), apply_result) = tokio::join!(ui_task, fetch_task, apply_task);
         let code = ui_result.context("the UI thread failed")??;
-        Ok(applied?.unwrap_or(code))
+        Ok(apply_result?.unwrap_or(code))
     })
 }
 
@@ -123,25 +128,25 @@ impl UiThread {
         let is_coloured = std::env::var_os("NO_COLOR").is_none();
         let mut screen = Screen::open(signals, is_coloured).context("cannot set up the terminal")?;
         self.fit_to_terminal();
-        let mut is_new = true;
+        let mut needs_redraw = true;
         loop {
-            if is_new && screen.is_ready_to_draw() {
+            if needs_redraw && screen.is_ready_to_draw() {
                 screen
                     .draw_frame(|frame| draw::draw_frame(frame, &self.model))
                     .context("cannot draw on the terminal")?;
-                is_new = false;
+                needs_redraw = false;
             }
-            let presses = screen.wait_for_input(self.rung.as_fd()).context("cannot read from the terminal")?;
-            is_new |= self.drain_updates() || !presses.is_empty();
-            for press in presses {
-                if let Some(code) = self.handle_input(press, &mut screen) {
+            let inputs = screen.wait_for_input(self.rung.as_fd()).context("cannot read from the terminal")?;
+            needs_redraw |= self.drain_updates() || !inputs.is_empty();
+            for input in inputs {
+                if let Some(code) = self.handle_input(input, &mut screen) {
                     return Ok(code);
                 }
             }
             self.want.send_if_modified(|current| {
-                let now = self.model.subscription();
-                let has_changed = *current != now;
-                *current = now;
+                let latest = self.model.subscription();
+                let has_changed = *current != latest;
+                *current = latest;
                 has_changed
             });
         }
@@ -149,8 +154,8 @@ impl UiThread {
 
     /// Applies pending updates, and returns whether there were any.
     fn drain_updates(&mut self) -> bool {
-        let mut rings = [0; UPDATES_MAX];
-        while matches!((&self.rung).read(&mut rings), Ok(1..)) {}
+        let mut wakeup_bytes = [0; UPDATES_MAX];
+        while matches!((&self.rung).read(&mut wakeup_bytes), Ok(1..)) {}
         // At most this many were queued before the wakeups were drained; later ones wake the loop again.
         let updates: Vec<FeedUpdate> =
             std::iter::from_fn(|| self.update_rx.try_recv().ok()).take(UPDATES_MAX).collect();
@@ -160,8 +165,8 @@ impl UiThread {
     }
 
     /// Handles one input. Returns the exit code if it ends the UI.
-    fn handle_input(&mut self, press: InputEvent, screen: &mut Screen) -> Option<i32> {
-        let key = match press {
+    fn handle_input(&mut self, input: InputEvent, screen: &mut Screen) -> Option<i32> {
+        let key = match input {
             InputEvent::Key(key) => key,
             InputEvent::End(signal) => return Some(128 + signal),
             InputEvent::Window => {

@@ -111,8 +111,8 @@ impl Page {
 
     /// The rows that match the filter.
     pub(super) fn visible_rows(&self) -> Vec<&Row> {
-        let has_it = |row: &&Row| row.cells.iter().any(|cell| contains_ignoring_case(cell, &self.filter));
-        self.rows.iter().filter(has_it).collect()
+        let matches_filter = |row: &&Row| row.cells.iter().any(|cell| contains_ignoring_case(cell, &self.filter));
+        self.rows.iter().filter(matches_filter).collect()
     }
 
     fn selected_object(&self) -> Option<Object> {
@@ -122,21 +122,21 @@ impl Page {
 
     /// Applies `change`, keeping the same row selected.
     fn preserve_selection(&mut self, change: impl FnOnce(&mut Self)) {
-        let chosen = self.selected_object().map(|object| object.id);
+        let selected_id = self.selected_object().map(|object| object.id);
         change(self);
         let visible = self.visible_rows();
-        let new_index = visible.iter().position(|row| Some(&row.id) == chosen.as_ref());
+        let new_index = visible.iter().position(|row| Some(&row.id) == selected_id.as_ref());
         self.chosen = new_index.unwrap_or(self.chosen.min(visible.len().saturating_sub(1)));
     }
 }
 
 impl Model {
     pub(super) fn new(scope: Scope, allows_changes: bool) -> Self {
-        let first = scope.tab_views().first().copied().unwrap_or(View::Events);
+        let first_view = scope.tab_views().first().copied().unwrap_or(View::Events);
         Self {
             scope,
             allows_changes,
-            page: Page::new(first, None),
+            page: Page::new(first_view, None),
             parent_pages: Vec::new(),
             text: None,
             opened: 0,
@@ -159,7 +159,7 @@ impl Model {
         Subscription { view: self.page.view, text, opened: self.opened }
     }
 
-    /// What the title says besides the list's name: the state of its parent service, or else how many problems there are.
+    /// The text after the list's name in the title: the state of its parent service, or else the number of problems.
     pub(super) fn title_remark(&self) -> String {
         match &self.page.parent {
             Some(parent) => self.snapshot.problems.describe_service(&parent.id),
@@ -237,7 +237,7 @@ impl Model {
             Prompt::Nothing => return self.handle_list_key(key),
             Prompt::Help => {}
             Prompt::Filter => self.handle_filter_key(key),
-            Prompt::Count(object, typed) => self.handle_count_key(object, typed, key),
+            Prompt::Count(object, input) => self.handle_count_key(object, input, key),
             Prompt::Sure(change) if matches!(key, Key::Char('y' | 'Y')) => return Some(Action::Change(change)),
             Prompt::Sure(_) => self.notice = Some((Tone::Usual, "nothing was changed".to_owned())),
         }
@@ -283,9 +283,9 @@ impl Model {
     /// Moves `offset` tabs forward, wrapping around.
     fn cycle_tab(&mut self, offset: usize) {
         let views = self.scope.tab_views();
-        let top = self.parent_pages.first().map_or(self.page.view, |page| page.view);
-        let at = views.iter().position(|view| *view == top).unwrap_or_default();
-        self.show_tab((at + offset) % views.len().max(1));
+        let root_view = self.parent_pages.first().map_or(self.page.view, |page| page.view);
+        let tab_index = views.iter().position(|view| *view == root_view).unwrap_or_default();
+        self.show_tab((tab_index + offset) % views.len().max(1));
     }
 
     fn show_tab(&mut self, index: usize) {
@@ -299,8 +299,8 @@ impl Model {
     fn open_selected_row(&mut self) {
         let (child, object) = (self.page.view.child_view(), self.page.selected_object());
         // Only swarm networks have services to list.
-        let of_network = self.page.view == View::Networks && self.scope == Scope::Swarm;
-        match (child.or(of_network.then_some(View::Services)), object) {
+        let is_swarm_network = self.page.view == View::Networks && self.scope == Scope::Swarm;
+        match (child.or(is_swarm_network.then_some(View::Services)), object) {
             (Some(view), Some(object)) => {
                 let parent_page = std::mem::replace(&mut self.page, Page::new(view, Some(object)));
                 self.parent_pages.push(parent_page);
@@ -314,12 +314,12 @@ impl Model {
     }
 
     fn open_text_view(&mut self, topic: TextViewKind) {
-        let can_be = match topic {
+        let is_supported = match topic {
             TextViewKind::Logs => self.page.view.has_processes(),
             // These have nothing to inspect.
             TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events | View::Problems),
         };
-        self.text = self.page.selected_object().filter(|_| can_be).map(|object| Text::new(topic, object));
+        self.text = self.page.selected_object().filter(|_| is_supported).map(|object| Text::new(topic, object));
         self.opened += 1;
     }
 
@@ -343,19 +343,19 @@ impl Model {
         };
     }
 
-    fn handle_count_key(&mut self, object: Object, mut typed: String, key: Key) {
-        self.prompt = match (key, typed.parse::<u64>()) {
+    fn handle_count_key(&mut self, object: Object, mut input: String, key: Key) {
+        self.prompt = match (key, input.parse::<u64>()) {
             (Key::Escape, _) => Prompt::Nothing,
             (Key::Enter, Ok(replicas)) => Prompt::Sure(Change { operation: Operation::Scale(replicas), object }),
             (Key::Char(digit @ '0'..='9'), _) => {
-                typed.push(digit);
-                Prompt::Count(object, typed)
+                input.push(digit);
+                Prompt::Count(object, input)
             }
             (Key::Backspace, _) => {
-                typed.pop();
-                Prompt::Count(object, typed)
+                input.pop();
+                Prompt::Count(object, input)
             }
-            _ => Prompt::Count(object, typed),
+            _ => Prompt::Count(object, input),
         };
     }
 
@@ -363,7 +363,7 @@ impl Model {
         if key != Key::Enter && key != Key::Escape {
             self.prompt = Prompt::Filter;
         }
-        let type_into = |filter: &mut String| match key {
+        let edit_filter = |filter: &mut String| match key {
             Key::Char(character) => filter.push(character),
             Key::Backspace => {
                 filter.pop();
@@ -372,8 +372,8 @@ impl Model {
             _ => {}
         };
         match &mut self.text {
-            Some(text) => type_into(&mut text.filter),
-            None => self.page.preserve_selection(|page| type_into(&mut page.filter)),
+            Some(text) => edit_filter(&mut text.filter),
+            None => self.page.preserve_selection(|page| edit_filter(&mut page.filter)),
         }
     }
 
@@ -381,9 +381,11 @@ impl Model {
         let height = self.height.saturating_sub(2);
         let Some(text) = &mut self.text else { return };
         let count = text.visible_lines().len();
-        let last = count.saturating_sub(height);
-        if let Some(to) = line_for_navigation_key(key, text.first_visible_line(count, height), height, last + 1) {
-            text.scroll_to(to, count, height);
+        let max_top = count.saturating_sub(height);
+        if let Some(target_line) =
+            line_for_navigation_key(key, text.first_visible_line(count, height), height, max_top + 1)
+        {
+            text.scroll_to(target_line, count, height);
             return;
         }
         match key {
@@ -400,7 +402,7 @@ impl Model {
 
 /// The line that a navigation key moves to, among `count` lines of which `height` are visible.
 fn line_for_navigation_key(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
-    let to = match key {
+    let target_line = match key {
         Key::Up | Key::Char('k') => from.saturating_sub(1),
         Key::Down | Key::Char('j') => from.saturating_add(1),
         Key::PageUp | Key::Ctrl('b') => from.saturating_sub(height),
@@ -409,7 +411,7 @@ fn line_for_navigation_key(key: Key, from: usize, height: usize, count: usize) -
         Key::End | Key::Char('G') => count,
         _ => return None,
     };
-    Some(to.min(count.saturating_sub(1)))
+    Some(target_line.min(count.saturating_sub(1)))
 }
 
 #[cfg(test)]

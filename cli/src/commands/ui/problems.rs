@@ -21,10 +21,11 @@ impl Problems {
     pub(super) fn new(status: Result<GetStatusResponse, String>) -> Self {
         let GetStatusResponse { problems: list, unchecked, services, .. } =
             status.unwrap_or_else(|error| GetStatusResponse { unchecked: vec![error], ..GetStatusResponse::default() });
-        let owner = |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };
-        let first = list.iter().enumerate().rev().map(|(index, problem)| (owner(problem), index)).collect();
+        let owner_id = |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };
+        let first_index_by_owner =
+            list.iter().enumerate().rev().map(|(index, problem)| (owner_id(problem), index)).collect();
         let stacks = list.iter().map(|problem| problem.stack.clone()).collect();
-        Self { is_loaded: true, list, unchecked, services, first, stacks }
+        Self { is_loaded: true, list, unchecked, services, first: first_index_by_owner, stacks }
     }
 
     /// The first problem of a service or a node.
@@ -51,7 +52,7 @@ impl Problems {
         reason.filter(|it| !it.is_empty()).map(|it| format!("{}: {it}", self.service_state(id).1)).unwrap_or_default()
     }
 
-    /// Points to the list from the other tabs.
+    /// The summary shown on the other tabs to point the user to the problem list.
     pub(super) fn headline(&self) -> String {
         match self.list.len() {
             0 if self.unchecked.is_empty() => String::new(),

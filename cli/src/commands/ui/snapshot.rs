@@ -60,8 +60,8 @@ struct TaskCounts {
 impl Usage {
     /// Reads the usage from a row of `top` or `stats`.
     pub(super) fn from_row(row: &Value) -> Self {
-        let text = |field: &str| row.get(field).and_then(Value::as_str).unwrap_or(UNKNOWN).to_owned();
-        Self { cpu: text("CPUPerc"), memory: text("MemUsage") }
+        let field_text = |field: &str| row.get(field).and_then(Value::as_str).unwrap_or(UNKNOWN).to_owned();
+        Self { cpu: field_text("CPUPerc"), memory: field_text("MemUsage") }
     }
 }
 
@@ -101,12 +101,12 @@ impl Snapshot {
 
     /// Sets this host's networks.
     pub(super) fn set_networks(&mut self, networks: Vec<Network>) {
-        let line = |network: Network| {
+        let to_line = |network: Network| {
             let Network { id, name, driver, ipam, .. } = network;
             let subnets = ipam.config.into_iter().flatten().filter_map(|pool| pool.subnet).collect();
             (id.clone(), NetworkLine { id, name, driver, subnets, ..NetworkLine::default() })
         };
-        self.networks = networks.into_iter().map(line).collect();
+        self.networks = networks.into_iter().map(to_line).collect();
     }
 
     pub(super) fn set_usages(&mut self, usages: Usages) {
@@ -161,8 +161,12 @@ impl Snapshot {
             None => true,
         };
         let counts = self.task_counts_by_service();
-        let mut rows: Vec<Row> =
-            self.services.values().filter(belongs_to_parent).map(|one| self.build_service_row(one, &counts)).collect();
+        let mut rows: Vec<Row> = self
+            .services
+            .values()
+            .filter(belongs_to_parent)
+            .map(|service_line| self.build_service_row(service_line, &counts))
+            .collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
@@ -200,19 +204,19 @@ impl Snapshot {
             Some(service) => task.service == service.id,
             None => true,
         };
-        let name = |id: &str| self.services.get(id).map_or("", |service| &service.name);
+        let service_name = |id: &str| self.services.get(id).map_or("", |service| &service.name);
         let global_task_node =
             |task: &TaskLine| if task.slot == 0 { self.node_name(&task.node).to_owned() } else { String::new() };
         let mut tasks: Vec<&TaskLine> = self.tasks.values().filter(belongs_to_parent).collect();
         tasks.sort_by_cached_key(|&task| {
             // Within a slot: the current task first, then earlier ones.
-            let was = task.desired != "running";
+            let is_historical = task.desired != "running";
             (
-                name(&task.service),
+                service_name(&task.service),
                 task.service.as_str(),
                 task.slot,
                 global_task_node(task),
-                was,
+                is_historical,
                 -task.since,
                 task.id.as_str(),
             )
@@ -239,11 +243,11 @@ impl Snapshot {
     }
 
     fn node_rows(&self) -> Vec<Row> {
-        let mut running: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut running_counts: BTreeMap<&str, u64> = BTreeMap::new();
         for task in self.tasks.values().filter(|task| task.state == "running") {
-            *running.entry(&task.node).or_default() += 1;
+            *running_counts.entry(&task.node).or_default() += 1;
         }
-        let row = |node: &NodeLine| {
+        let to_row = |node: &NodeLine| {
             let cause = self.problems.first_of(&node.id).map_or("", |problem| &problem.cause);
             let tone = match (node.state, node.availability) {
                 _ if !cause.is_empty() => Tone::Bad,
@@ -252,13 +256,13 @@ impl Snapshot {
             };
             let error = if cause.is_empty() { &node.trouble } else { cause };
             let role = if node.leads { "leader" } else { node.role };
-            let tasks = running.get(node.id.as_str()).copied().unwrap_or_default().to_string();
+            let tasks = running_counts.get(node.id.as_str()).copied().unwrap_or_default().to_string();
             let (cpu, memory) = self.cpu_and_memory_cells(&node.id);
             let columns = [node.state, node.availability, role, &tasks, &cpu, memory, error];
             let cells = std::iter::once(node.name.as_str()).chain(columns).map(str::to_owned).collect();
             Row { id: node.id.clone(), name: node.name.clone(), tone, cells }
         };
-        let mut rows: Vec<Row> = self.nodes.values().map(row).collect();
+        let mut rows: Vec<Row> = self.nodes.values().map(to_row).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
@@ -268,35 +272,35 @@ impl Snapshot {
         let mut stacks: BTreeMap<&str, (u64, TaskCounts)> = BTreeMap::new();
         for service in self.services.values().filter(|service| !service.stack.is_empty()) {
             let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
-            let (services, all) = stacks.entry(&service.stack).or_default();
+            let (services, totals) = stacks.entry(&service.stack).or_default();
             *services += 1;
-            all.running += count.running;
-            all.desired += count.desired;
+            totals.running += count.running;
+            totals.desired += count.desired;
         }
-        let row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
+        let to_row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
             let tone = if self.problems.affects_stack(name) { Tone::Bad } else { Tone::Usual };
             let tasks = format!("{}/{}", count.running, count.desired);
             let cells = vec![name.to_owned(), services.to_string(), tasks];
             Row { id: name.to_owned(), name: name.to_owned(), tone, cells }
         };
-        stacks.into_iter().map(row).collect()
+        stacks.into_iter().map(to_row).collect()
     }
 
     fn network_rows(&self) -> Vec<Row> {
-        let row = |network: &NetworkLine| {
+        let to_row = |network: &NetworkLine| {
             let tone = if network.trouble.is_empty() { Tone::Usual } else { Tone::Bad };
             let subnets = network.subnets.join(", ");
             let cells = vec![network.name.clone(), network.driver.clone(), subnets, network.trouble.clone()];
             Row { id: network.id.clone(), name: network.name.clone(), tone, cells }
         };
-        let mut rows: Vec<Row> = self.networks.values().map(row).collect();
+        let mut rows: Vec<Row> = self.networks.values().map(to_row).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
 
     fn build_container_row(&self, container: &Summary) -> Row {
         let table_row = containers::container_table_row(container, Timestamp::UNIX_EPOCH, false);
-        let text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let field_text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
         // The exit code or health, without the age, which would go stale.
         let detail = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
         let detail = detail.filter(|detail| !detail.eq_ignore_ascii_case(&container.state));
@@ -309,17 +313,17 @@ impl Snapshot {
             _ => Tone::Busy,
         };
         let (cpu, memory) = self.cpu_and_memory_cells(&container.id);
-        let cells = vec![text("Names"), state, cpu, memory.to_owned(), text("Image"), text("Ports")];
-        Row { id: container.id.clone(), name: text("Names"), tone, cells }
+        let cells = vec![field_text("Names"), state, cpu, memory.to_owned(), field_text("Image"), field_text("Ports")];
+        Row { id: container.id.clone(), name: field_text("Names"), tone, cells }
     }
 }
 
 fn build_image_row(image: &Image) -> Option<Row> {
     let table_row = images::row_for_first_name(image, false, Timestamp::UNIX_EPOCH)?;
-    let text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let name = format!("{}:{}", text("Repository"), text("Tag"));
+    let field_text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let name = format!("{}:{}", field_text("Repository"), field_text("Tag"));
     let created = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
-    let cells = vec![name.clone(), text("ID"), text("Size"), created];
+    let cells = vec![name.clone(), field_text("ID"), field_text("Size"), created];
     Some(Row { id: image.id.clone(), name, tone: Tone::Usual, cells })
 }
 

@@ -177,8 +177,8 @@ impl Text {
 
     /// The first visible line, for `count` lines on a screen of this height.
     pub(super) fn first_visible_line(&self, count: usize, height: usize) -> usize {
-        let last = count.saturating_sub(height);
-        self.top.map_or(last, |top| top.min(last))
+        let max_top = count.saturating_sub(height);
+        self.top.map_or(max_top, |top| top.min(max_top))
     }
 
     /// Scrolls to a line. Scrolling to the end of a log follows it.
@@ -194,8 +194,8 @@ pub(super) fn contains_ignoring_case(text: &str, part: &str) -> bool {
 }
 
 /// Strips escape sequences and control characters from process output.
-pub(super) fn strip_control_sequences(printed: &[u8]) -> String {
-    let text = String::from_utf8_lossy(printed);
+pub(super) fn strip_control_sequences(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(output);
     let mut stripped = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {

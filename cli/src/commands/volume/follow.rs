@@ -15,10 +15,10 @@ pub(in crate::commands) fn print_notes(notes: &[String]) {
     notes.iter().for_each(|note| eprintln!("{note}"));
 }
 
-/// Follows operations as the flags say.
+/// Waits for volume operations and prints their progress, according to the command's flags.
 pub(in crate::commands) struct Follower<'a> {
     flags: &'a OperationFlags,
-    /// An operation's message repeats its notes in every phase.
+    /// The notes already printed, tracked because an operation's message repeats its notes in every phase.
     printed: BTreeSet<String>,
 }
 
@@ -27,7 +27,7 @@ impl<'a> Follower<'a> {
         Self { flags, printed: BTreeSet::new() }
     }
 
-    /// Starts and follows the operations of a request. `print_result` gets each that completes.
+    /// Starts and follows the operations of a request. `print_result` is called for each operation that completes.
     pub(in crate::commands) fn run(
         mut self,
         node: &Node,

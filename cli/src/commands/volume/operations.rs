@@ -33,7 +33,7 @@ pub(super) fn move_volume(node: &Node, args: Move) -> Result<i32> {
 pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
     let local = local_repository(args.target.as_deref(), &args.repository, &args.operation)?;
     let inherit_consistency = args.consistency.is_none();
-    let shell =
+    let to_shell_command =
         |hook: Option<String>| hook.map(|hook| vec!["/bin/sh".to_owned(), "-c".to_owned(), hook]).unwrap_or_default();
     let consistency = match args.consistency.as_deref() {
         Some("stop") => BackupConsistency::Stop,
@@ -44,8 +44,8 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
         target: args.target.unwrap_or_default(),
         keep: merge_retention(&args.retention, None),
         consistency: consistency.into(),
-        pre_hook: shell(args.pre_hook),
-        post_hook: shell(args.post_hook),
+        pre_hook: to_shell_command(args.pre_hook),
+        post_hook: to_shell_command(args.post_hook),
         ..BackupPolicy::default()
     };
     if let Some(files) = local {
@@ -76,9 +76,10 @@ fn print_saved(outcome: &Outcome, volume: &str, is_quiet: bool) -> Result<()> {
     if !is_quiet {
         saved.iter().for_each(|entry| eprintln!("Saved {}", describe_snapshot(entry)));
     }
-    let named = saved.iter().find(|entry| SnapshotSummary::from(*entry).volume == volume).map(|entry| &entry.id);
-    let only = (outcome.operation.volume == volume).then_some(&outcome.operation.snapshot);
-    named.or(only).map_or(Ok(()), |id| output::print_line(short_snapshot_id(id)))
+    let named_snapshot =
+        saved.iter().find(|entry| SnapshotSummary::from(*entry).volume == volume).map(|entry| &entry.id);
+    let single_snapshot = (outcome.operation.volume == volume).then_some(&outcome.operation.snapshot);
+    named_snapshot.or(single_snapshot).map_or(Ok(()), |id| output::print_line(short_snapshot_id(id)))
 }
 
 /// `swarm snapshot save --target`.
@@ -104,7 +105,7 @@ pub(super) fn cancel_operations(node: &Node, args: &Names) -> Result<i32> {
 pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
     let operations = context::block_on(async { Ok(node.engine().swarm().await?.list_volume_operations().await?) })?;
     let now = Timestamp::now();
-    let row = |operation: &Operation| {
+    let to_row = |operation: &Operation| {
         let time = match operation.time.as_second() - now.as_second() {
             seconds @ 1.. => format!("in {}", skep_common::human::duration(seconds).to_lowercase()),
             _ => human::format_time_ago(operation.time, now),
@@ -135,7 +136,7 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
             ("MESSAGE", "Message"),
         ],
         extra_columns: &[("SNAPSHOT", "Snapshot")],
-        rows: operations.iter().map(row).collect(),
+        rows: operations.iter().map(to_row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)

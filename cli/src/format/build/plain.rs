@@ -34,8 +34,8 @@ struct PrintedStep {
 
 impl PrintedStep {
     fn counters_to_print<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
-        let last = |count: &StepCount| self.counts.iter().find(|printed| printed.name == count.name);
-        step.counts.iter().filter(|count| should_print_counter(count, last(count))).collect()
+        let find_last_printed = |count: &StepCount| self.counts.iter().find(|printed| printed.name == count.name);
+        step.counts.iter().filter(|count| should_print_counter(count, find_last_printed(count))).collect()
     }
 
     fn has_unprinted_output(&self, step: &Step) -> bool {
@@ -47,12 +47,14 @@ impl PrintedStep {
     }
 }
 
-fn should_print_counter(count: &StepCount, last: Option<&StepCount>) -> bool {
-    let Some(last) = last else { return true };
-    let increase = count.current.saturating_sub(last.current) as f64;
-    let after = last.at.zip(count.at).map(|(last, now)| seconds(last, now)).unwrap_or_default();
-    let is_worth_it = increase >= COUNTER_STEP_FRACTION * count.total as f64 || after >= COUNTER_INTERVAL_SECONDS;
-    last.completed.is_none() && (count.completed.is_some() || (increase > 0.0 && is_worth_it))
+fn should_print_counter(count: &StepCount, last_printed: Option<&StepCount>) -> bool {
+    let Some(last_printed) = last_printed else { return true };
+    let increase = count.current.saturating_sub(last_printed.current) as f64;
+    let elapsed_seconds =
+        last_printed.at.zip(count.at).map(|(last_printed, now)| seconds(last_printed, now)).unwrap_or_default();
+    let exceeds_threshold =
+        increase >= COUNTER_STEP_FRACTION * count.total as f64 || elapsed_seconds >= COUNTER_INTERVAL_SECONDS;
+    last_printed.completed.is_none() && (count.completed.is_some() || (increase > 0.0 && exceeds_threshold))
 }
 
 impl PlainRenderer {
@@ -60,38 +62,40 @@ impl PlainRenderer {
     pub(super) fn render_new_lines(&mut self, steps: &Steps, now: Timestamp) -> String {
         self.printed.resize_with(steps.all.len(), PrintedStep::default);
         let mut text = String::new();
-        while let Some(next) = self.next_step_to_print(steps, now) {
-            self.write_step(next, &steps.all[next], now, &mut text);
+        while let Some(step_index) = self.next_step_to_print(steps, now) {
+            self.write_step(step_index, &steps.all[step_index], now, &mut text);
         }
         text
     }
 
     /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
     fn next_step_to_print(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
-        let has_more = |at: &usize| self.printed[*at].has_unprinted_output(&steps.all[*at]);
-        let current = self.current.map(|(at, _)| at).filter(has_more);
-        let ended = (0..steps.all.len()).filter(|at| steps.all[*at].outcome().is_some() && has_more(at));
-        let ended = ended.min_by_key(|at| steps.all[*at].status.completed);
-        let is_free = self.current.is_none_or(|(_, last)| seconds(last, now) > SILENCE_SECONDS_MAX);
-        current.or(ended).or_else(|| (0..steps.all.len()).find(has_more).filter(|_| is_free))
+        let has_new_output = |index: &usize| self.printed[*index].has_unprinted_output(&steps.all[*index]);
+        let current = self.current.map(|(index, _)| index).filter(has_new_output);
+        let finished_step =
+            (0..steps.all.len()).filter(|index| steps.all[*index].outcome().is_some() && has_new_output(index));
+        let finished_step = finished_step.min_by_key(|index| steps.all[*index].status.completed);
+        let can_switch_step =
+            self.current.is_none_or(|(_, last_printed_at)| seconds(last_printed_at, now) > SILENCE_SECONDS_MAX);
+        current.or(finished_step).or_else(|| (0..steps.all.len()).find(has_new_output).filter(|_| can_switch_step))
     }
 
-    fn write_step(&mut self, at: usize, step: &Step, now: Timestamp, text: &mut String) {
-        if self.current.is_none_or(|(current, _)| current != at) {
+    fn write_step(&mut self, index: usize, step: &Step, now: Timestamp, text: &mut String) {
+        if self.current.is_none_or(|(current, _)| current != index) {
             if let Some((previous, _)) = self.current {
                 text.push_str(&format!("#{} ...\n", self.printed[previous].number));
             }
             if self.number > 0 {
                 text.push('\n');
             }
-            if self.printed[at].number == 0 {
+            if self.printed[index].number == 0 {
                 self.number += 1;
-                self.printed[at].number = self.number;
+                self.printed[index].number = self.number;
             }
-            text.push_str(&format!("#{} {}\n", self.printed[at].number, step.status.name));
+            text.push_str(&format!("#{} {}\n", self.printed[index].number, step.status.name));
         }
-        self.current = Some((at, now));
-        let printed = &mut self.printed[at];
+        self.current = Some((index, now));
+        let printed = &mut self.printed[index];
         let number = printed.number;
         let counts: Vec<StepCount> = printed.counters_to_print(step).into_iter().cloned().collect();
         for count in counts {
@@ -103,8 +107,8 @@ impl PlainRenderer {
             .iter()
             .for_each(|line| text.push_str(&format!("#{number} {line}\n")));
         printed.lines = step.complete_output_lines().len();
-        if let Some(end) = step.outcome() {
-            let status = match end {
+        if let Some(outcome) = step.outcome() {
+            let status = match outcome {
                 StepOutcome::Done => format!("DONE {:.1}s", step.seconds(now)),
                 StepOutcome::Cached => "CACHED".to_owned(),
                 StepOutcome::Canceled => "CANCELED".to_owned(),
@@ -120,8 +124,8 @@ impl PlainRenderer {
 fn format_counter(count: &StepCount) -> String {
     let time = count.started.zip(count.completed.or(count.at)).map(|(start, end)| seconds(start, end));
     let time = time.filter(|time| *time > 0.01).map(|time| format!(" {time:.1}s")).unwrap_or_default();
-    let done = if count.completed.is_some() { " done" } else { "" };
-    format!("{}{}{time}{done}", count.name, format_byte_progress(count))
+    let done_suffix = if count.completed.is_some() { " done" } else { "" };
+    format!("{}{}{time}{done_suffix}", count.name, format_byte_progress(count))
 }
 
 #[cfg(test)]

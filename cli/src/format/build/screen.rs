@@ -29,8 +29,8 @@ impl Screen {
         let (rows, columns) = usable_terminal_size();
         let mut lines = render_progress_lines(steps, steps.server_time(Timestamp::now()), columns);
         // Keep the heading and the last lines.
-        let excess = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
-        lines.drain(1..=excess);
+        let excess_lines = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
+        lines.drain(1..=excess_lines);
         self.0.set_message(lines.join("\n"));
     }
 
@@ -52,11 +52,12 @@ fn usable_terminal_size() -> (usize, usize) {
 
 fn render_progress_lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
     let start = steps.all.iter().filter_map(|step| step.status.started).min().unwrap_or(now);
-    let ended = steps.all.iter().filter(|step| step.outcome().is_some()).count();
+    let finished_count = steps.all.iter().filter(|step| step.outcome().is_some()).count();
     let total = steps.all.len();
-    let is_over = ended == total && total > 0;
-    let finished = if is_over { " FINISHED" } else { "" };
-    let mut lines = vec![format!("[+] Building {:.1}s ({ended}/{total}){finished}", seconds(start, now).max(0.0))];
+    let is_finished = finished_count == total && total > 0;
+    let finished_suffix = if is_finished { " FINISHED" } else { "" };
+    let mut lines =
+        vec![format!("[+] Building {:.1}s ({finished_count}/{total}){finished_suffix}", seconds(start, now).max(0.0))];
     let mut started_steps: Vec<&Step> = steps.all.iter().filter(|step| step.has_started()).collect();
     started_steps.sort_by_key(|step| step.status.started);
     started_steps.into_iter().for_each(|step| push_step_lines(step, now, columns, &mut lines));
@@ -80,8 +81,8 @@ fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<
         ));
     }
     if step.outcome().is_none() {
-        let last = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
-        lines.extend(last.iter().map(|line| sanitize_line(&format!(" => => # {line}"), columns)));
+        let last_lines = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
+        lines.extend(last_lines.iter().map(|line| sanitize_line(&format!(" => => # {line}"), columns)));
     }
 }
 

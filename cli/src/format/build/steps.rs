@@ -99,8 +99,8 @@ impl Steps {
         let mut text = String::new();
         for step in self.all.iter().filter(|step| step.outcome() == Some(StepOutcome::Failed)) {
             text.push_str(&format!("------\n > {}:\n", step.status.name));
-            let last = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
-            last.iter().for_each(|line| text.push_str(&format!("{line}\n")));
+            let last_lines = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
+            last_lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
             text.push_str("------\n");
         }
         text + self.error_location.as_deref().unwrap_or_default()
@@ -123,12 +123,15 @@ impl Step {
         for line in text.split_inclusive('\n') {
             let content = line.trim_end_matches(['\n', '\r']);
             match self.output_lines.last_mut().filter(|_| self.is_open) {
-                Some(last) => last.push_str(content),
+                Some(last_line) => last_line.push_str(content),
                 None => {
                     let start = self.spans.keys().next_back().copied();
-                    let after = start.zip(output.at).map(|(start, at)| seconds(start, at).max(0.0)).unwrap_or_default();
-                    let digits = if after < 10.0 { 3 } else { 2 };
-                    self.output_lines.push(format!("{after:.digits$} {content}"));
+                    let elapsed_seconds = start
+                        .zip(output.at)
+                        .map(|(start, output_time)| seconds(start, output_time).max(0.0))
+                        .unwrap_or_default();
+                    let digits = if elapsed_seconds < 10.0 { 3 } else { 2 };
+                    self.output_lines.push(format!("{elapsed_seconds:.digits$} {content}"));
                 }
             }
             self.is_open = !line.ends_with('\n');
@@ -167,11 +170,11 @@ pub(super) fn seconds(from: Timestamp, to: Timestamp) -> f64 {
 
 /// Formats byte progress such as ` 1.2MB / 3MB`, omitting unknown parts.
 pub(super) fn format_byte_progress(count: &StepCount) -> String {
-    let size = |bytes: u64| human::size(bytes as f64, DIGITS);
+    let format_size = |bytes: u64| human::size(bytes as f64, DIGITS);
     match (count.current, count.total) {
         (0, 0) => String::new(),
-        (current, 0) => format!(" {}", size(current)),
-        (current, total) => format!(" {} / {}", size(current), size(total)),
+        (current, 0) => format!(" {}", format_size(current)),
+        (current, total) => format!(" {} / {}", format_size(current), format_size(total)),
     }
 }
 

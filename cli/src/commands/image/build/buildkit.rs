@@ -28,11 +28,11 @@ const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// The BuildKit daemon that the environment configures, if any.
 pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
-    let variable = |name| env::read_process_variable(name).filter(|value| !value.is_empty());
+    let read_variable = |name| env::read_process_variable(name).filter(|value| !value.is_empty());
     Some(BuildKit {
-        address: variable(HOST_VARIABLE)?,
-        certificates: variable(TLS_DIR_VARIABLE).map(PathBuf::from),
-        server_name: variable(TLS_SERVER_NAME_VARIABLE),
+        address: read_variable(HOST_VARIABLE)?,
+        certificates: read_variable(TLS_DIR_VARIABLE).map(PathBuf::from),
+        server_name: read_variable(TLS_SERVER_NAME_VARIABLE),
     })
 }
 
@@ -52,27 +52,27 @@ pub(super) fn build_with_buildkit(
         }
         request.options.push((name.to_owned(), attributes));
     }
-    let work = |output, target| {
+    let run_build = |output, target| {
         run_with_progress(node, progress, server, request, create_build_session(args, output, target)?)
     };
     let kind = output.kind.clone();
     match (kind.as_str(), destination) {
-        ("docker", None) => work(output, BuildTarget::Images),
+        ("docker", None) => run_build(output, BuildTarget::Images),
         ("local", Some(path)) => {
             // The files arrive as one tar archive, which is extracted locally.
             output.kind = "tar".to_owned();
-            work(output, BuildTarget::Directory(path.into()))
+            run_build(output, BuildTarget::Directory(path.into()))
         }
         (_, Some(path)) => {
             let path = Some(path.as_str()).filter(|path| *path != "-");
             let mut built = BuildResult::default();
             archive::write_to_file_or_stdout(path, "save what was built", |file: &File| {
-                built = work(output, BuildTarget::Archive(file.try_clone()?))?;
+                built = run_build(output, BuildTarget::Archive(file.try_clone()?))?;
                 Ok(())
             })?;
             Ok(built)
         }
-        (_, None) => work(output, BuildTarget::Elsewhere),
+        (_, None) => run_build(output, BuildTarget::Elsewhere),
     }
 }
 
@@ -83,8 +83,10 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
         parse::parse_output_flag(args.output.as_deref().unwrap_or(default_output)).map_err(|error| anyhow!(error))?;
     let is_loaded = output.kind == "docker" && destination.is_none();
     let goes_to_registry = output.kind == "image";
-    for (flag, is_done) in [("load", !args.load || is_loaded), ("push", !args.push || is_loaded || goes_to_registry)] {
-        if !is_done {
+    for (flag, is_satisfied) in
+        [("load", !args.load || is_loaded), ("push", !args.push || is_loaded || goes_to_registry)]
+    {
+        if !is_satisfied {
             bail!("--{flag} needs an image, but --output exports something else: leave out one of them");
         }
     }
@@ -95,30 +97,30 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
 }
 
 fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
-    let wrong = |error: String| anyhow!(error);
+    let to_error = |error: String| anyhow!(error);
     let secrets = args.secret.iter().map(|text| parse::parse_build_secret(text, env::read_process_variable));
     let agents = args.ssh.iter().map(|text| parse::parse_ssh_agent(text, env::read_process_variable));
-    let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(wrong)?;
+    let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(to_error)?;
     for (_, socket) in &agents {
-        if !socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        if !socket.metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
             bail!("{} is not an ssh-agent socket: add the key to an agent with ssh-add", socket.display());
         }
     }
-    let caches = |texts: &[String]| -> Result<Vec<BuildPlace>> {
+    let parse_caches = |texts: &[String]| -> Result<Vec<BuildPlace>> {
         let locations = texts
             .iter()
             .map(|text| parse::parse_cache_locations(text))
             .collect::<Result<Vec<_>, _>>()
-            .map_err(wrong)?;
+            .map_err(to_error)?;
         Ok(locations.into_iter().flatten().collect())
     };
     Ok(BuildSession {
         input: Box::new(std::io::stdin()),
-        secrets: secrets.collect::<Result<_, _>>().map_err(wrong)?,
+        secrets: secrets.collect::<Result<_, _>>().map_err(to_error)?,
         agents: agents.into_iter().collect(),
         credentials: context::registry_options()?.credential_files,
-        cache_from: caches(&args.cache_from)?,
-        cache_to: caches(&args.cache_to)?,
+        cache_from: parse_caches(&args.cache_from)?,
+        cache_to: parse_caches(&args.cache_to)?,
         output,
         target,
     })
@@ -135,12 +137,12 @@ fn run_with_progress(
     let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
     let built = context::block_on(async {
         let on_update = |update| progress.record_update(update);
-        let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &on_update));
+        let mut build_future = pin!(node.engine().build_with_buildkit(server, request, session, &on_update));
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         loop {
             // Cancel safe: the first two futures are pinned and resume, and dropping the build cancels it.
             tokio::select! {
-                built = &mut building => return Ok(built?),
+                built = &mut build_future => return Ok(built?),
                 _ = &mut interrupt => {
                     let message = "the build was canceled".to_owned();
                     return Err(Failure { message, code: INTERRUPTED_EXIT_CODE }.into());

@@ -14,7 +14,7 @@ use super::{PROGRESS_TIMEOUT_DEFAULT, WaitOptions};
 use crate::format::{human, printable};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for a last check, which only explains an error.
+/// The timeout of the final service check, which only adds detail to an error.
 const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOG_LINES: u16 = 20;
 const LOG_LINE_WIDTH_MAX: usize = 1000;
@@ -25,7 +25,7 @@ pub(super) struct Watchdog<'a> {
     options: WaitOptions,
     started: Instant,
     timer: StallTimer,
-    /// From the latest check.
+    /// The failure details from the latest service check.
     detail: ReleaseFailure,
     /// False once the managers turn out to be too old for checks.
     is_supported: bool,
@@ -69,7 +69,7 @@ impl<'a> Watchdog<'a> {
         Ok(())
     }
 
-    /// Checks the service once; `None` if the managers cannot.
+    /// Checks the service once. Returns `None` if the managers cannot perform the check.
     async fn check(&mut self, route_grace: Option<Duration>, show: impl Fn(&str)) -> Result<Option<ServiceOutcome>> {
         let Some(check) = self.request_check(route_grace).await? else { return Ok(None) };
         if self.options.tolerates_refusal && self.detail.kind() == ReleaseFailureKind::RouteRefused {
@@ -119,7 +119,7 @@ impl<'a> Watchdog<'a> {
 
     /// The error for `--timeout`.
     pub(super) async fn timeout_error(&mut self) -> Error {
-        // A check without a probe would lose a route's refusal.
+        // Another check would not probe the routes, and so would overwrite the finding that a route refuses connections.
         if self.detail.kind() != ReleaseFailureKind::RouteRefused
             && !matches!(timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await, Ok(Ok(_)))
         {
