@@ -9,8 +9,8 @@ pub(super) struct Pax {
     pub(super) path: Option<Vec<u8>>,
     pub(super) link: Option<Vec<u8>>,
     pub(super) size: Option<u64>,
-    pub(super) uid: Option<u64>,
-    pub(super) gid: Option<u64>,
+    pub(super) uid: Option<i128>,
+    pub(super) gid: Option<i128>,
     pub(super) mtime: Option<(i64, u32)>,
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) access_acl: Option<Vec<u8>>,
@@ -51,13 +51,14 @@ fn apply_pax_record(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), Archi
         return pax.sparse.get_or_insert_default().apply_record(key, value);
     }
     let parse_number = |text| parse_ascii_number(text).ok_or(Malformed("a PAX number is malformed"));
+    let parse_id = |text| parse_signed_number(text).ok_or(Malformed("a PAX number is malformed"));
     let parse_time = |text| parse_pax_time(text).ok_or(Malformed("a PAX time is malformed"));
     match key {
         b"path" => pax.path = value.map(Vec::from),
         b"linkpath" => pax.link = value.map(Vec::from),
         b"size" => pax.size = value.map(parse_number).transpose()?,
-        b"uid" => pax.uid = value.map(parse_number).transpose()?,
-        b"gid" => pax.gid = value.map(parse_number).transpose()?,
+        b"uid" => pax.uid = value.map(parse_id).transpose()?,
+        b"gid" => pax.gid = value.map(parse_id).transpose()?,
         b"mtime" => pax.mtime = value.map(parse_time).transpose()?,
         b"SCHILY.acl.access" => pax.access_acl = value.map(Vec::from),
         b"SCHILY.acl.default" => pax.default_acl = value.map(Vec::from),
@@ -71,9 +72,19 @@ pub(super) fn parse_ascii_number(digits: &[u8]) -> Option<u64> {
     is_all_digits.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
 }
 
+/// An ID may be negative, as that of `nobody` is on macOS. This is an error only for callers that keep the archive's owners.
+fn parse_signed_number(text: &[u8]) -> Option<i128> {
+    let (sign, digits) = text.strip_prefix(b"-").map_or((1, text), |digits| (-1, digits));
+    Some(sign * i128::from(parse_ascii_number(digits)?))
+}
+
 /// Parses `[-]SECONDS[.FRACTION]`, rounding towards the past.
 fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
+    // Python's tarfile writes a very small or large time with an exponent.
+    if text.contains('e') {
+        return parse_pax_time(format!("{:.9}", text.parse::<f64>().ok()?).as_bytes());
+    }
     let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {

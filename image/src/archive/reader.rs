@@ -254,7 +254,7 @@ impl<R: BufRead> Archive<R> {
         if size > self.options.file_bytes_max {
             return Err(Limit(format!("entry {:?} has {size} bytes", display_name(&path))));
         }
-        let id = |pax: Option<u64>, field: &[u8]| pax.map_or_else(|| parse_number(field), |id| Ok(i128::from(id)));
+        let id = |pax: Option<i128>, field: &[u8]| pax.map_or_else(|| parse_number(field), Ok);
         Ok(Entry {
             kind,
             mode: (parse_number::<u64>(&fields.mode)? & 0o7777) as u32,

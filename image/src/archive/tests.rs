@@ -117,6 +117,15 @@ fn append(builder: Builder, flag: u8, data: &[u8]) -> Builder {
 }
 
 #[test]
+fn pax_negative_id_and_time_with_exponent_are_read() {
+    let bytes = Builder::default().pax(&[("uid", b"-2"), ("mtime", b"1e-05")]).file("a", "").end();
+    let entry = read_all(&bytes, Options::FILES).unwrap().remove(0);
+    assert_eq!((entry.uid, entry.mtime), (-2, (0, 10_000)));
+    assert!(entry.owner().is_err());
+    assert_eq!(accepted(&Builder::default().pax(&[("mtime", b"1e999")]).file("a", "").end()), [false; 3]);
+}
+
+#[test]
 fn tar_end_marker_rules_depend_on_reader_options() {
     let file = Builder::default().file("a", "x").0;
     let ending = |zeros: usize, rest: &[u8]| accepted(&[&file[..], &vec![0; zeros][..], rest].concat());
