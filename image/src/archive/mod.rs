@@ -51,7 +51,7 @@ impl Options {
     };
 
     /// For `cp`, build contexts and release tarballs.
-    pub const FILES: Self = Self { dialect: Dialect::Go, end_marker: EndMarker::FirstZeroBlock, ..Self::VOLUME };
+    pub const FILES: Self = Self { dialect: Dialect::Go, end_marker: EndMarker::Optional, ..Self::VOLUME };
 }
 
 /// Whether to follow Go's `archive/tar` or GNU tar where they differ.
@@ -71,8 +71,6 @@ enum EndMarker {
     Required,
     /// The input may end after any entry, but data after a single zero block is an error.
     Optional,
-    /// The input may end after any entry, and the reader does not wait for the marker's second block.
-    FirstZeroBlock,
 }
 
 #[cfg(test)]

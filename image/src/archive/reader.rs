@@ -178,9 +178,6 @@ impl<R: BufRead> Archive<R> {
 
     /// Reads what follows the first zero block.
     fn read_end_marker(&mut self) -> Result<(), ArchiveError> {
-        if self.options.end_marker == EndMarker::FirstZeroBlock {
-            return Ok(());
-        }
         if self.read_tar_block()?.is_some_and(|block| block != [0; BLOCK]) {
             return Err(Malformed("a zero block is followed by a non-zero block"));
         }

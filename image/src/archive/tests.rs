@@ -131,7 +131,7 @@ fn tar_end_marker_rules_depend_on_reader_options() {
     let ending = |zeros: usize, rest: &[u8]| accepted(&[&file[..], &vec![0; zeros][..], rest].concat());
     assert_eq!(ending(0, b""), [true, false, true]);
     assert_eq!(ending(512, b""), [true, false, true]);
-    assert_eq!(ending(512, &file), [false, false, true]);
+    assert_eq!(ending(512, &file), [false; 3]);
     assert_eq!(ending(2000, b"x"), [true, false, true]);
     assert_eq!(ending(2000, b""), [true; 3]);
 }

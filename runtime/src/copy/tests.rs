@@ -460,3 +460,36 @@ fn tar_label_or_global_header_does_not_remove_file_of_the_same_name() {
         .unwrap();
     assert_eq!(to.names(""), ["file"]);
 }
+
+#[test]
+fn cp_extracts_directories_of_incremental_archive() {
+    let to = TestDirectory::new();
+    put(&to, "/", &hostile(&[("empty", tar::EntryType::new(b'D'), "\0")])).unwrap();
+    assert_eq!(fs::metadata(to.path("empty")).unwrap().mode(), 0o44755);
+}
+
+#[test]
+fn cp_keeps_file_that_archive_links_to_itself() {
+    let to = TestDirectory::new();
+    put(&to, "/", &hostile(&[("file", tar::EntryType::Regular, "text"), ("file", tar::EntryType::Link, "file")]))
+        .unwrap();
+    assert_eq!(fs::read(to.path("file")).unwrap(), b"text");
+}
+
+#[test]
+fn cp_rejects_invalid_entry_and_keeps_existing_file() {
+    use tar::EntryType::{Link, Regular, XHeader};
+    for (archive, message) in [
+        (hostile(&[("file", tar::EntryType::new(b'M'), "new")]), "is unknown"),
+        (hostile(&[("file", Link, "missing")]), "does not exist"),
+        // chown(2) ignores this ID, which would leave a setuid file to root.
+        (hostile(&[("pax", XHeader, "18 uid=4294967295\n"), ("file", Regular, "new")]), "out of range"),
+        ([vec![0; 512], hostile(&[("file", Regular, "new")])].concat(), "zero block"),
+    ] {
+        let to = TestDirectory::new();
+        fs::write(to.path("file"), "old").unwrap();
+        let error = put(&to, "/", &archive).unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+        assert_eq!(fs::read(to.path("file")).unwrap(), b"old");
+    }
+}

@@ -112,14 +112,19 @@ fn unpack_archive(
     Ok(unpacker.restore_directory_times())
 }
 
-/// Skips entries that are not files of any type, such as the archive's label.
+/// Skips the archive's label, and rejects an unknown type before the entry can replace a file.
 fn next_known_entry(archive: &mut Archive<impl BufRead>) -> io::Result<Option<Entry>> {
-    loop {
-        match archive.next_entry()? {
-            Some(Entry { kind: Kind::Unknown(_), .. }) => {}
-            entry => return Ok(entry),
+    while let Some(mut entry) = archive.next_entry()? {
+        match entry.kind {
+            Kind::Unknown(b'V') => continue,
+            // A directory in an incremental archive of GNU tar.
+            Kind::Unknown(b'D') => entry.kind = Kind::Directory,
+            Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
+            _ => {}
         }
+        return Ok(Some(entry));
     }
+    Ok(None)
 }
 
 /// Determines the name of a copy at its destination, as `docker cp` does.
@@ -240,8 +245,19 @@ impl Unpacker {
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let entry_name = CString::new(name)?;
         let existing = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges_directory =
-            remove_conflicting_entry(parent, &entry_name, existing.as_ref(), kind == Kind::Directory, self.replaces)?;
+        let owner = match self.owners {
+            Owners::OfArchive => Some(self.host_owner(entry.owner()?)?),
+            Owners::Given(user, group) => Some(self.host_owner((user, group))?),
+            Owners::Caller => None,
+        };
+        let merges_directory = kind != Kind::HardLink
+            && remove_conflicting_entry(
+                parent,
+                &entry_name,
+                existing.as_ref(),
+                kind == Kind::Directory,
+                self.replaces,
+            )?;
         let owner_only_mode = Mode::S_IRUSR | Mode::S_IWUSR;
         let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, owner_only_mode, device);
         match kind {
@@ -251,16 +267,16 @@ impl Unpacker {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let file = File::from(openat(parent, entry_name.as_c_str(), flags, owner_only_mode)?);
                 write_content(archive, entry, &file)?;
-                return self.apply_attributes(entry, attributes::Target::Open(file.as_fd()));
+                return Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()));
             }
             Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
-            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name),
+            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name, existing.as_ref()),
             Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
             Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
             Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
             Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
         }
-        self.apply_attributes(entry, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))?;
+        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))?;
         if kind == Kind::Directory {
             self.times.push((path.to_owned(), entry.mtime));
         }
@@ -268,13 +284,7 @@ impl Unpacker {
     }
 
     /// Sets the owner, mode and times, and a regular file's capabilities.
-    fn apply_attributes(&self, entry: &Entry, target: attributes::Target<'_>) -> io::Result<()> {
-        let id = |id: i128| u32::try_from(id).map_err(|_| io::Error::other("its uid or gid is too large"));
-        let owner = match self.owners {
-            Owners::OfArchive => Some(self.host_owner(id(entry.uid)?, id(entry.gid)?)?),
-            Owners::Given(user, group) => Some(self.host_owner(user, group)?),
-            Owners::Caller => None,
-        };
+    fn apply_attributes(entry: &Entry, owner: Option<(u32, u32)>, target: attributes::Target<'_>) -> io::Result<()> {
         // Drop setuid and setgid, so that a program does not run as the user who copied it.
         let mode_mask = if owner.is_some() { 0o7777 } else { 0o1777 };
         let keeps_capabilities = owner.is_some() && entry.kind == Kind::File;
@@ -291,25 +301,34 @@ impl Unpacker {
     }
 
     /// Maps the container's IDs to those that this process sees.
-    fn host_owner(&self, user: u32, group: u32) -> io::Result<(u32, u32)> {
+    fn host_owner(&self, (user, group): (u32, u32)) -> io::Result<(u32, u32)> {
         let mapped = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
         mapped.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
     }
 
-    /// Creates a hard link to a previously unpacked file.
-    fn create_hard_link(&self, link_target: &[u8], parent: &OwnedFd, entry_name: &CString) -> io::Result<()> {
-        let missing_target_error =
+    /// Creates a hard link to a previously unpacked file. It replaces `existing` only once that file has been found.
+    fn create_hard_link(
+        &self,
+        source: &[u8],
+        parent: &OwnedFd,
+        entry_name: &CString,
+        existing: Option<&FileStat>,
+    ) -> io::Result<()> {
+        let missing_error =
             || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
-        let mut link_target = self.rebase_entry_path(path_components(link_target)?);
-        let name = CString::new(link_target.pop().ok_or_else(missing_target_error)?)?;
-        let path = format!("{}/{}", self.directory.trim_end_matches('/'), link_target.join("/"));
-        let directory =
-            self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing_target_error())?;
+        let mut source = self.rebase_entry_path(path_components(source)?);
+        let name = CString::new(source.pop().ok_or_else(missing_error)?)?;
+        let path = format!("{}/{}", self.directory.trim_end_matches('/'), source.join("/"));
+        let directory = self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing_error())?;
         // If the source is a symlink, link to the symlink itself and not to its target.
-        match linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty()) {
-            Err(Errno::ENOENT) => Err(missing_target_error()),
-            result => Ok(result?),
+        let status = fstatat(&directory, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let status = status.filter(|status| file_type_of(status) != SFlag::S_IFDIR).ok_or_else(missing_error)?;
+        // tar stores a file that is named twice as a link to itself.
+        if existing.is_some_and(|existing| (existing.st_dev, existing.st_ino) == (status.st_dev, status.st_ino)) {
+            return Ok(());
         }
+        remove_conflicting_entry(parent, entry_name, existing, false, self.replaces)?;
+        Ok(linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty())?)
     }
 
     /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
