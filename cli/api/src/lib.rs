@@ -12,7 +12,7 @@
 //!   response.
 //! - An unsupported option is rejected by name, never ignored.
 //! - A client that is slow, disconnects or never finishes a request uses bounded memory and leaks nothing.
-//! The API gives access only to files that the command line can also access.
+//! - The API gives access only to files that the command line can also access.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 
