@@ -34,7 +34,7 @@ pub(crate) struct Ssh {
 }
 
 impl Ssh {
-    /// Starts ssh. Also returns a function that waits for the greeting, and returns `None` if ssh exits first.
+    /// Starts ssh. Also returns a function that waits for the greeting. That function returns `None` if ssh exits first.
     pub(crate) fn start(
         destination: &Destination,
     ) -> Result<(Self, impl FnOnce() -> Result<Option<Connection>> + use<>)> {

@@ -94,7 +94,7 @@ pub(super) fn api_pid() -> Result<Option<i32>> {
     Ok(Tool::find_or_fail("systemctl")?.run_for_stdout(&["show", "--value", "--property=MainPID", API])?.parse().ok())
 }
 
-/// Restarts the API service. Clients wait at its socket during the restart.
+/// Restarts the API service if it is running. Clients wait at its socket during the restart.
 pub(super) fn restart_api() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", API]).map(drop)
 }

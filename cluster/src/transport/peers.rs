@@ -204,7 +204,7 @@ fn build_grpc_endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, W
         .keep_alive_while_idle(true))
 }
 
-/// Connects with TLS, accepting only a certificate for `name`. `read_buffer_bytes` is the minimum read size.
+/// Connects with TLS, accepting only a certificate for `name`. `read_buffer_bytes` is the capacity of the read buffer.
 async fn connect_tls(
     target: SocketAddr,
     config: Arc<ClientConfig>,

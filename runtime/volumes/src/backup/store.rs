@@ -46,7 +46,7 @@ pub(super) trait Store: Send + Sync {
     /// `None` if the object is missing. A range is cut off at the object's end.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
-    /// Writes an object. An existing [`CONFIG`] is never overwritten.
+    /// Writes an object. If [`CONFIG`] already exists, this leaves it unchanged and succeeds.
     fn write(&self, name: &str, data: &Bytes) -> Result<()>;
 
     /// Succeeds if the object is missing.
