@@ -67,22 +67,31 @@ pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) 
 
 /// An archive being written.
 struct Packer<'a> {
-    archive: Builder<BufWriter<&'a mut dyn Write>>,
+    archive: Builder<BufWriter<Box<dyn Write + 'a>>>,
     /// Each hard-linked file's first path and remaining link count, by device and inode.
     names: HashMap<(u64, u64), (PathBuf, libc::nlink_t)>,
     /// The ID mapping of file owners, if this process sees other IDs than the container does.
     ids: Option<OwnIds>,
 }
 
+impl Drop for Packer<'_> {
+    /// A dropped `Builder` writes the end marker, with which a failed archive would look complete. So its output is closed first.
+    fn drop(&mut self) {
+        *self.archive.get_mut() = BufWriter::new(Box::new(io::sink()));
+    }
+}
+
 impl<'a> Packer<'a> {
     fn new(archive: &'a mut dyn Write, ids: Option<OwnIds>) -> Self {
-        let mut archive = Builder::new(BufWriter::with_capacity(CHUNK_BYTES, archive));
+        let output: Box<dyn Write + 'a> = Box::new(archive);
+        let mut archive = Builder::new(BufWriter::with_capacity(CHUNK_BYTES, output));
         archive.preserve_absolute(true);
         Self { archive, names: HashMap::new(), ids }
     }
 
-    fn finish(self) -> io::Result<()> {
-        self.archive.into_inner()?.flush()
+    fn finish(mut self) -> io::Result<()> {
+        self.archive.finish()?;
+        self.archive.get_mut().flush()
     }
 
     /// Appends a change as a layer entry, without recursing; a deletion becomes a whiteout.
@@ -141,9 +150,7 @@ impl<'a> Packer<'a> {
             }
             SFlag::S_IFLNK => {
                 let target = readlinkat(parent, entry_name)?;
-                append_pax_header(&mut self.archive, name, None)?;
-                let mut header = tar_header_from_stat(&status, EntryType::Symlink, self.ids);
-                self.archive.append_link(&mut header, name, Path::new(&target)).map_err(add_context)
+                self.append_symlink(&status, name, target.as_bytes()).map_err(add_context)
             }
             SFlag::S_IFREG => {
                 let file = open_file(parent, entry_name).map_err(io::Error::from).map_err(&add_context)?;
@@ -152,6 +159,20 @@ impl<'a> Packer<'a> {
             _ => self.append_device_or_fifo(&status, name).map_err(add_context),
         }?;
         Ok(None)
+    }
+
+    /// Stores the target byte for byte. `Builder::append_link` would normalize it as a path.
+    fn append_symlink(&mut self, status: &FileStat, name: &Path, target: &[u8]) -> io::Result<()> {
+        append_pax_header(&mut self.archive, name, None)?;
+        let mut header = tar_header_from_stat(status, EntryType::Symlink, self.ids);
+        let inline_length = target.len().min(header.as_old().linkname.len());
+        if inline_length < target.len() {
+            let mut long_link = tar_header_from_stat(status, EntryType::GNULongLink, self.ids);
+            long_link.set_size(target.len() as u64 + 1);
+            self.archive.append_data(&mut long_link, "@LongLink", target.chain(&b"\0"[..]))?;
+        }
+        header.set_link_name_literal(&target[..inline_length])?;
+        self.archive.append_data(&mut header, name, io::empty())
     }
 
     fn append_directory(&mut self, directory: &File, name: &Path) -> io::Result<()> {

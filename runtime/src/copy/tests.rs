@@ -493,3 +493,40 @@ fn cp_rejects_invalid_entry_and_keeps_existing_file() {
         assert_eq!(fs::read(to.path("file")).unwrap(), b"old");
     }
 }
+
+#[test]
+fn cp_keeps_symlink_targets_byte_for_byte() {
+    for target in ["/", "http://host/path", "a/./b/", &"a//b".repeat(25), &"a//b".repeat(26), &"a//b".repeat(200)] {
+        let (from, to) = (TestDirectory::new(), TestDirectory::new());
+        symlink(target, from.path("link")).unwrap();
+        put(&to, "/", &packed(&from, "/.", false)).unwrap();
+        assert_eq!(fs::read_link(to.path("link")).unwrap().as_os_str(), target);
+    }
+}
+
+#[test]
+fn cp_does_not_replace_a_device_that_is_its_destination() {
+    use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+    let to = TestDirectory::new();
+    mknod(&to.path("null"), SFlag::S_IFCHR, Mode::S_IRUSR, makedev(1, 3)).unwrap();
+    let error = put(&to, "/null", &packed(&source(), "/a/run", false)).unwrap_err();
+    assert!(error.to_string().contains("is a device"), "{error}");
+    assert!(fs::metadata(to.path("null")).unwrap().file_type().is_char_device());
+}
+
+#[test]
+fn archive_of_failed_cp_has_no_end_marker() {
+    let (from, mut archive) = (TestDirectory::new(), Vec::new());
+    fs::create_dir_all(from.path(&"d/".repeat(LEVELS_MAX + 1))).unwrap();
+    pack::pack_path(&from.root(), "/d", false, &mut archive).unwrap_err();
+    assert!(!archive.is_empty() && !archive.ends_with(&[0; 512]));
+    assert!(packed(&from, "/d/d", false).ends_with(&[0; 1024]));
+}
+
+#[test]
+fn cp_gives_repeated_directory_the_mtime_of_its_last_entry() {
+    use tar::EntryType::{Directory, XHeader};
+    let to = TestDirectory::new();
+    put(&to, "/", &hostile(&[("d", Directory, ""), ("pax", XHeader, "11 mtime=7\n"), ("d", Directory, "")])).unwrap();
+    assert_eq!(fs::metadata(to.path("d")).unwrap().mtime(), 7);
+}

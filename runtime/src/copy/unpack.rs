@@ -143,6 +143,10 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
         if placement != Placement::Onto {
             return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
         }
+        if status.is_some_and(|status| [SFlag::S_IFCHR, SFlag::S_IFBLK].contains(&file_type_of(&status))) {
+            let message = "the destination is a device, which a copy would replace: name a file or a directory";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
         if is_directory.is_none() && split.as_directory && !source_is_dir {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
@@ -333,7 +337,7 @@ impl Unpacker {
 
     /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
     fn restore_directory_times(self) -> usize {
-        for (path, time) in self.times.iter().rev() {
+        for (path, time) in &self.times {
             if let Ok(dir_fd) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
                 let changes = Changes { atime: Some(*time), mtime: Some(*time), ..Changes::default() };
                 changes.apply(attributes::Target::Handle(dir_fd.as_fd())).ok();
