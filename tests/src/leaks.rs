@@ -94,7 +94,7 @@ pub fn kernel_state(node: &Node) -> BTreeSet<String> {
 /// Forms a swarm in a three-node lab, creates `count` published services of three tasks each, and removes them.
 ///
 /// # Panics
-/// When a command fails, or the kernel's network state ([`told`]) differs from that before the services.
+/// When a command fails, or the kernel's network state ([`kernel_state`]) differs from that before the services.
 pub fn none_of_services(lab: &Lab, count: usize) {
     let one = lab.node(1);
     swarm::form(lab, 1);
