@@ -45,6 +45,12 @@ impl Net {
                 Ok(overlay_network_view(&state, node, network))
             }
             (Ok(definition), _) => Ok(local_network_view(&state, definition)),
+            // One more match for an ambiguous ID prefix does not resolve it.
+            (Err(error @ Error::NetworkAmbiguous { .. }), Some((_, network)))
+                if network.name != name && network.id.as_str() != name =>
+            {
+                Err(error)
+            }
             (Err(_), Some((node, network))) => Ok(overlay_network_view(&state, node, network)),
             (Err(failure), None) => Err(failure),
         }

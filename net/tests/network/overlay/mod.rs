@@ -301,6 +301,7 @@ fn services_are_reachable_by_vip_and_through_the_routing_mesh() {
         let view = nodes[0].net.inspect_network("docker_gwbridge").unwrap();
         let on_it: Vec<&str> = view.endpoints.iter().map(|endpoint| endpoint.sandbox.as_str()).collect();
         assert_eq!(on_it, [id(1).as_str(), "ingress-sbox"]);
+        ambiguous_id_prefix_does_not_select_overlay(&nodes[0]);
         drop((servers, closed));
         leave(&nodes);
     });
@@ -794,4 +795,19 @@ fn mesh_preserves_client_address_that_overlaps_an_overlay_subnet() {
         }
         leave_quietly(&nodes);
     });
+}
+
+fn ambiguous_id_prefix_does_not_select_overlay(node: &Node) {
+    let prefix = &APP[..1];
+    for name in ["first", "second"] {
+        let spec = skep_net::NetworkSpec { name: name.to_owned(), ..Default::default() };
+        while !node.net.networks().create(&spec).unwrap().id.as_str().starts_with(prefix) {
+            node.net.remove_network(name).unwrap();
+        }
+    }
+    assert!(matches!(node.net.inspect_network(prefix), Err(skep_net::Error::NetworkAmbiguous { .. })));
+    assert_eq!(node.net.inspect_network(APP).unwrap().id.as_str(), APP);
+    for name in ["first", "second"] {
+        node.net.remove_network(name).unwrap();
+    }
 }
