@@ -15,6 +15,8 @@ use crate::files;
 
 /// XFS wants several hundred KiB free to create an inode.
 const RESERVE_BYTES: u64 = 2 << 20;
+/// A child that another thread has forked holds the deleted reserve open until its exec(2), so the inode may be freed late.
+const INODE_RELEASE_RETRIES: u32 = 50;
 /// The reserve is freed in steps of this size, because the process that filled the disk would consume any excess.
 const STEP_BYTES: u64 = 128 << 10;
 
@@ -38,11 +40,20 @@ impl Volumes {
 
     /// Repeats `write` with more of the reserve freed, for as long as it fails for lack of space.
     pub(super) fn with_reserve<T>(&self, write: impl Fn() -> Result<T>) -> Result<T> {
+        let mut retries_left = 0_u32;
+        let mut free_space = || {
+            if self.shrink_reserve().is_ok() {
+                retries_left = INODE_RELEASE_RETRIES;
+            } else if retries_left > 0 {
+                retries_left -= 1;
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            retries_left > 0
+        };
         loop {
             match write() {
                 Err(Error::File { source, .. })
-                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-                        && self.shrink_reserve().is_ok() => {}
+                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) && free_space() => {}
                 result => return result,
             }
         }
