@@ -1,9 +1,9 @@
 //! Connects to the ports of routes, so that a wrong port is found before any client asks for it.
 //!
-//! A service is probed until it accepts connections, and again when its ports or its oldest task change. The proxies report connections
-//! that are refused later.
+//! A service is probed until it accepts connections, and again when its ports, its tasks' ports or its oldest task change. The proxies
+//! report connections that are refused later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use skep_common::duration::SECOND_NS;
@@ -12,6 +12,7 @@ use crate::env::Clock;
 use crate::logs::LogBroker;
 use crate::model::{RoutePort, Service, Task, TaskId};
 use crate::releases::probe::{ProbeOutcome, probe_ports};
+use crate::routes::serving_port;
 use crate::store::View;
 
 /// How long a new task has to open its port.
@@ -21,27 +22,41 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The last probe of a service.
 #[derive(Debug)]
 pub(crate) struct Probe {
-    pub(super) task: TaskId,
-    pub(super) ports: Vec<RoutePort>,
-    /// By port.
+    task: TaskId,
+    ports: Vec<RoutePort>,
+    /// The [`container_ports`] to which the probe connected.
+    container_ports: BTreeSet<(u32, u32)>,
+    /// The outcome for each target port of the service's routes.
     pub(super) results: BTreeMap<u32, ProbeOutcome>,
-    pub(super) time: Instant,
+    time: Instant,
 }
 
 impl Probe {
+    pub(super) fn new(
+        view: &View,
+        service: &Service,
+        task: &Task,
+        results: BTreeMap<u32, ProbeOutcome>,
+        time: Instant,
+    ) -> Self {
+        let ports = service.route_ports().to_vec();
+        Self { task: task.id.clone(), ports, container_ports: container_ports(view, service), results, time }
+    }
+
     /// Probes the service's route ports. `None` if no task runs, or if the tasks are too new for a refused connection to count.
     pub(super) async fn run(broker: &LogBroker, clock: &dyn Clock, view: &View, service: &Service) -> Option<Self> {
         let task = oldest_task(view, service)?;
         let changed_ns = task.status.running_at_ns.max(service.meta.updated_at_ns);
         let is_new = clock.now_ns().abs_diff(changed_ns) < LISTEN_NS.unsigned_abs();
         let results = probe_ports(broker, clock, view, service).await;
-        let probe =
-            Self { task: task.id.clone(), ports: service.route_ports().to_vec(), results, time: clock.instant() };
+        let probe = Self::new(view, service, task, results, clock.instant());
         (probe.has_passed() || !is_new).then_some(probe)
     }
 
     pub(super) fn is_current(&self, view: &View, service: &Service) -> bool {
-        self.ports == service.route_ports() && view.tasks().get(&self.task).is_some_and(|it| it.is_running_as_desired())
+        self.ports == service.route_ports()
+            && view.tasks().get(&self.task).is_some_and(|it| it.is_running_as_desired())
+            && self.container_ports == container_ports(view, service)
     }
 
     pub(super) fn has_passed(&self) -> bool {
@@ -51,6 +66,17 @@ impl Probe {
     pub(super) fn is_due(&self, now: Instant) -> bool {
         !self.has_passed() && now.saturating_duration_since(self.time) >= RETRY_INTERVAL
     }
+}
+
+/// Pairs each target port with the ports on which running tasks serve it. A task serves a changed route on the old port until the
+/// orchestrator updates the task, so a probe from before that update says nothing about the new port.
+fn container_ports(view: &View, service: &Service) -> BTreeSet<(u32, u32)> {
+    let mut ports = BTreeSet::new();
+    for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired()) {
+        let targets = service.route_ports().iter().map(|route| route.port);
+        ports.extend(targets.filter_map(|target| Some((target, serving_port(service, task, target)?))));
+    }
+    ports
 }
 
 fn oldest_task<'a>(view: &'a View, service: &Service) -> Option<&'a Task> {

@@ -77,6 +77,22 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
+fn probe_of_old_container_port_does_not_count_for_changed_route() {
+    let mut swarm = Swarm::new();
+    swarm.route("off");
+    let task_id = swarm.world.up("web")[0].id.clone();
+    swarm.change(|spec| spec.routes = vec!["host=web.example.com,target=81,tls=off".into()], 0);
+    assert_eq!(swarm.world.view.services()["web"].route_ports()[0].port, 81);
+    assert_eq!(swarm.world.up("web")[0].endpoint.route_ports[0].port, 80);
+    swarm.probe(ProbeOutcome::Accepted);
+    swarm.run(10);
+    assert_eq!(swarm.world.up("web")[0].id, task_id);
+    assert!(swarm.evaluate().has_pending_checks);
+    swarm.probe(ProbeOutcome::Accepted);
+    assert!(!swarm.evaluate().has_pending_checks);
+}
+
+#[test]
 fn status_reports_rejected_router_from_traefik_files() {
     let mut swarm = Swarm::new();
     swarm.change_cluster(|it| {
@@ -207,9 +223,10 @@ impl Swarm {
     }
 
     fn probe(&mut self, result: ProbeOutcome) {
-        let (task, ports) =
-            (self.world.up("web")[0].id.clone(), self.world.view.services()["web"].route_ports().to_vec());
-        let probe = Probe { task, ports, results: [(80, result)].into(), time: Instant::now() };
+        let view = &self.world.view;
+        let (service, task) = (&view.services()["web"], &view.tasks()[&self.world.up("web")[0].id]);
+        let results = [(service.route_ports()[0].port, result)].into();
+        let probe = Probe::new(view, service, task, results, Instant::now());
         self.reports.probes.insert("web".into(), Arc::new(probe));
     }
 
