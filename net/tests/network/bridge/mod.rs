@@ -188,7 +188,8 @@ fn host_port_is_allocated_to_single_container() {
         );
         assert!(host.net.sandbox(&id(2)).unwrap().is_none());
         assert_eq!(host.namespaces().len(), 1);
-        let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8081)).unwrap();
+        // `Server` shuts its socket down. A socket that is only closed keeps listening in another test's child process until its exec.
+        let listener = Server::start_here(Ipv4Addr::UNSPECIFIED, 8081, "other");
         let failure = host.net.connect(&with_port(3, None, Some(8081))).unwrap_err();
         assert!(failure.to_string().contains("address already in use"), "{failure}");
         drop(listener);
