@@ -51,7 +51,13 @@ impl Net {
             {
                 Err(error)
             }
-            (Err(_), Some((node, network))) => Ok(overlay_network_view(&state, node, network)),
+            (Err(_), Some((node, network))) => {
+                let count = node.intent.networks.iter().filter(|other| other.id.as_str().starts_with(name)).count();
+                if count > 1 && network.name != name && network.id.as_str() != name {
+                    return Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count });
+                }
+                Ok(overlay_network_view(&state, node, network))
+            }
             (Err(failure), None) => Err(failure),
         }
     }

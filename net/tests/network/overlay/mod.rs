@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::{
     Machine, Server, id, inside, make_namespace, move_link, on_a_host, run, tcp_request, tcp_request_in,
@@ -643,7 +643,11 @@ fn overlay_setup_failures_are_reported_with_a_reason() {
         assert!(node.run(|net| net.apply_node(&other_port)).unwrap().failures.is_empty());
         assert!(tunnel(node).contains("dstport 4790"), "{}", tunnel(node));
         drop(squatter);
-        assert!(node.run(|net| net.apply_node(&conflicting)).unwrap().failures.is_empty());
+        // Another test's child process keeps the socket open until its exec.
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while let [failure, ..] = &node.run(|net| net.apply_node(&conflicting)).unwrap().failures[..] {
+            assert!(matches!(failure.error, Error::VxlanPortTaken { .. }) && Instant::now() < deadline, "{failure:?}");
+        }
         assert!(tunnel(node).contains("dstport 4789"), "{}", tunnel(node));
         node.run(Net::teardown_node).unwrap();
         assert_eq!(node.tables(), "");
@@ -731,4 +735,18 @@ fn ambiguous_id_prefix_does_not_select_overlay(node: &Node) {
     for name in ["first", "second"] {
         node.net.remove_network(name).unwrap();
     }
+}
+
+#[test]
+fn id_prefix_of_two_overlays_is_ambiguous() {
+    on_a_host(|| {
+        let (_machine, nodes) = wire();
+        let mut desired = intent(&nodes, &nodes[0], &[]);
+        let id = network("app0000000000000000000000c");
+        desired.networks.push(OverlayIntent { id, name: "other".into(), vni: 4999, ..desired.networks[1].clone() });
+        nodes[0].run(|net| net.apply_node(&desired)).unwrap();
+        assert!(matches!(nodes[0].net.inspect_network("app0"), Err(Error::NetworkAmbiguous { count: 2, .. })));
+        assert_eq!(nodes[0].net.inspect_network("app").unwrap().id.as_str(), APP);
+        nodes[0].run(Net::teardown_node).unwrap();
+    });
 }
