@@ -268,7 +268,7 @@ fn normalize_depends_on(node: Node) -> Result<Node> {
 
 fn normalize_command(node: Node) -> Result<Node> {
     let Some(text) = node.as_text() else { return Ok(node) };
-    let words = shell_words::split(text).map_err(|words| Error::at(&node.position, words))?;
+    let words = shell_words::split(text).map_err(|message| Error::at(&node.position, message))?;
     let words = words.into_iter().map(|word| Node::text(&node.position, word)).collect();
     Ok(Node::new(&node.position, Value::List(words)))
 }

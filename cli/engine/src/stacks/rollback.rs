@@ -20,7 +20,8 @@ use crate::error::{Error, Result};
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct RollBackStack {
-    /// The release to return to. The default is the last successful release that differs from the running stack.
+    /// The release to return to. The default is the last successful release that differs from the running stack. After a
+    /// failed deploy, it is the last successful release even if that is already running.
     pub to: Option<u64>,
     /// Run the jobs that change.
     pub run_jobs: bool,
