@@ -38,6 +38,8 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{parse_time_arg, rfc3339};
+#[doc(hidden)]
+pub use compressed::decompress_archive;
 #[allow(deprecated)]
 pub use skep_buildkit::BuildNews;
 pub use skep_buildkit::{

@@ -485,13 +485,39 @@ fn cp_rejects_invalid_entry_and_keeps_existing_file() {
         // chown(2) ignores this ID, which would leave a setuid file to root.
         (hostile(&[("pax", XHeader, "18 uid=4294967295\n"), ("file", Regular, "new")]), "out of range"),
         ([vec![0; 512], hostile(&[("file", Regular, "new")])].concat(), "zero block"),
+        (hostile(&[("file", Regular, "new")])[..514].to_vec(), "truncated"),
+        (hostile(&[("other", Regular, "new")])[..514].to_vec(), "truncated"),
     ] {
         let to = TestDirectory::new();
         fs::write(to.path("file"), "old").unwrap();
         let error = put(&to, "/", &archive).unwrap_err().to_string();
         assert!(error.contains(message), "{error}");
         assert_eq!(fs::read(to.path("file")).unwrap(), b"old");
+        assert_eq!(to.names(""), ["file"]);
     }
+}
+
+#[test]
+fn cp_rejects_socket_or_proc_file_as_its_source() {
+    let from = TestDirectory::new();
+    let _socket = std::os::unix::net::UnixListener::bind(from.path("socket")).unwrap();
+    symlink("/proc/version", from.path("link")).unwrap();
+    for (path, message) in
+        [(from.path("socket"), "a socket"), ("/proc/version".into(), "kernel"), (from.path("link"), "kernel")]
+    {
+        let error = pack_host_path(path.to_str().unwrap(), true, &mut Vec::new()).unwrap_err();
+        assert!(error.to_string().contains(message), "{error}");
+    }
+}
+
+#[test]
+fn cp_does_not_replace_the_file_behind_a_descriptor_link() {
+    let to = TestDirectory::new();
+    fs::write(to.path("log"), "old").unwrap();
+    let (log, archive) = (File::open(to.path("log")).unwrap(), packed(&source(), "/a/run", false));
+    let error = unpack_to_host_path(&skep_common::confined::descriptor_path(&log), false, &mut &*archive).unwrap_err();
+    assert!(error.to_string().contains("a link in /proc"), "{error}");
+    assert_eq!(fs::read(to.path("log")).unwrap(), b"old");
 }
 
 #[test]

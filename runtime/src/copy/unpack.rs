@@ -1,6 +1,6 @@
 //! Unpacks a tar archive into files, safely even if it is malicious.
 
-use std::ffi::{CString, OsStr};
+use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -8,10 +8,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::fcntl::{AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat, mknodat};
-use nix::unistd::{linkat, symlinkat};
+use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
 use skep_common::attributes::{self, Changes};
+use skep_common::files::open_unless_mounted;
+use skep_common::names::random_id;
 use skep_image::archive::{Archive, Entry, Kind, Options};
 
 use super::pack::CAPABILITY;
@@ -160,6 +163,11 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
         let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
         let entry_name = CString::new(name.as_bytes())?;
         match nix::fcntl::readlinkat(&parent, entry_name.as_c_str()) {
+            // `/dev/stdout` leads to such a link. Following it would replace the file that the shell has opened.
+            Ok(_) if fstatfs(&parent)?.filesystem_type() == PROC_SUPER_MAGIC => {
+                let message = "the destination is a link in /proc: name a file or a directory, or - for a tar archive";
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+            }
             // Follow the symlink: its target is replaced or created.
             Ok(link) => {
                 let link = link.into_string().map_err(|_| io::Error::other("the link target is not UTF-8"))?;
@@ -254,7 +262,7 @@ impl Unpacker {
             Owners::Given(user, group) => Some(self.host_owner((user, group))?),
             Owners::Caller => None,
         };
-        let merges_directory = kind != Kind::HardLink
+        let merges_directory = !matches!(kind, Kind::File | Kind::HardLink)
             && remove_conflicting_entry(
                 parent,
                 &entry_name,
@@ -268,10 +276,10 @@ impl Unpacker {
             Kind::Directory if merges_directory => {}
             Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
-                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let file = File::from(openat(parent, entry_name.as_c_str(), flags, owner_only_mode)?);
-                write_content(archive, entry, &file)?;
-                return Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()));
+                return create_regular_file(parent, &entry_name, existing.as_ref(), self.replaces, |file| {
+                    write_content(archive, entry, file)?;
+                    Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
+                });
             }
             Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
             Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name, existing.as_ref()),
@@ -347,6 +355,36 @@ impl Unpacker {
     }
 }
 
+/// Creates a file and fills it with `write`. The file replaces `existing` only once it is complete, and is removed after a failure.
+fn create_regular_file(
+    parent: &OwnedFd,
+    name: &CString,
+    existing: Option<&FileStat>,
+    may_replace_directory: bool,
+    write: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<()> {
+    let temporary_name = existing.map(|_| CString::new(format!(".skep-cp-{:.12}", random_id()))).transpose()?;
+    let new_name: &CStr = temporary_name.as_ref().unwrap_or(name);
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let file = File::from(openat(parent, new_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
+    let result = write(&file).and_then(|()| {
+        // A program cannot be executed while it is open for writing, and NFS reports write errors on close.
+        nix::unistd::close(file)?;
+        let Some(existing) = existing else { return Ok(()) };
+        if file_type_of(existing) == SFlag::S_IFDIR {
+            remove_conflicting_entry(parent, name, Some(existing), false, may_replace_directory)?;
+        }
+        // rename(2) refuses only the mount points of this process's namespace. It would detach a container's mount.
+        match open_unless_mounted(parent.as_fd(), OsStr::from_bytes(name.as_bytes())) {
+            Ok(None) => return Err(mount_point_error()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        Ok(renameat(parent, new_name, parent, name.as_c_str())?)
+    });
+    result.inspect_err(|_| _ = unlinkat(parent, new_name, UnlinkatFlags::NoRemoveDir))
+}
+
 /// Writes the current entry's data to an empty file. A sparse file keeps its holes.
 fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File) -> io::Result<()> {
     for &(mut offset, length) in entry.sparse.as_deref().unwrap_or(&[(0, entry.size)]) {
@@ -376,10 +414,12 @@ fn remove_conflicting_entry(
     }
     match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(entry_name.as_bytes())) {
         Ok(()) => Ok(false),
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-            let message = "device or resource busy: something is mounted there, and cannot be replaced";
-            Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
-        }
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(mount_point_error()),
         Err(error) => Err(error),
     }
+}
+
+fn mount_point_error() -> io::Error {
+    let message = "device or resource busy: something is mounted there, and cannot be replaced";
+    io::Error::new(io::ErrorKind::ResourceBusy, message)
 }

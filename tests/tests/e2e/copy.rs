@@ -51,6 +51,10 @@ fn cp_copies_files_into_and_out_of_containers() {
     std::io::Write::write_all(&mut child.stdin.take().unwrap(), &archive).unwrap();
     assert!(child.wait().unwrap().success());
     assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/deep/file"]).ok(), "content");
+    let compressed = path("tree.tar.gz");
+    program::run(Command::new("tar").args(["-czf", &compressed, "-C", &path(""), "tree"])).unwrap().ok();
+    assert!(command.stdin(fs::File::open(compressed).unwrap()).status().unwrap().success());
+    assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/tree/deep/file"]).ok(), "content");
 
     // Copy the entire root of a running container, except for the kernel's files.
     let root_copy = node.skep(&["cp", "copied:/", &path("whole")]);
@@ -61,6 +65,7 @@ fn cp_copies_files_into_and_out_of_containers() {
     for (from, to, expected) in [
         (path("tree/deep/file").as_str(), "copied:/etc/hostname", "device or resource busy"),
         ("copied:/none", ".", "Could not find the file /none in container copied"),
+        (path("none").as_str(), "copied:/tmp/inside", "none: No such file"),
         ("nobody:/x", ".", "No such container: nobody"),
         (path("tree").as_str(), "copied:/tmp/inside", "cannot copy a directory onto a file"),
         ("copied:/a", "copied:/b", "copying between containers is not supported"),

@@ -38,7 +38,7 @@ pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<
 ///
 /// # Errors
 /// The archive cannot be read.
-pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut archive = BufReader::with_capacity(BUFFER_BYTES, decompress_bzip2_or_xz(archive)?);
     let is_gzip = archive.fill_buf()?.starts_with(&[0x1f, 0x8b]);
     Ok(if is_gzip { Box::new(MultiGzDecoder::new(archive)) } else { Box::new(archive) })

@@ -5,6 +5,7 @@ use std::thread;
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::human;
+use skep_engine::images::decompress_archive;
 use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 
 use crate::args::container::{Copy, CopyFlags};
@@ -40,6 +41,12 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
         }),
     }
     .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
+    // If the source on the host cannot be read, the container's side reports only that the archive is incomplete.
+    if let (Direction::In { from, .. }, Err(error)) = (&direction, &host_result)
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        bail!("cannot copy {from}: {error}");
+    }
     let size = match container_side.map_err(|_| anyhow!("the copy was interrupted"))? {
         // The host side failed first, and has the real error.
         Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && host_result.is_err() => {
@@ -118,14 +125,14 @@ pub(crate) fn extract_archive_on_host(destination: &str, flags: &CopyFlags, arch
     Ok(archive.bytes)
 }
 
-/// Archives a host path, or copies stdin. Returns the size in bytes.
+/// Archives a host path, or copies and decompresses stdin. Returns the size in bytes.
 ///
 /// # Errors
 /// The source cannot be read, or the archive cannot be written.
 pub(crate) fn archive_host_path(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
     match from {
-        "-" => _ = io::copy(&mut io::stdin().lock(), &mut archive)?,
+        "-" => _ = io::copy(&mut decompress_archive(io::stdin().lock())?, &mut archive)?,
         path => pack_host_path(path, flags.follow_link, &mut archive)?,
     }
     archive.flush()?;
