@@ -37,14 +37,14 @@ pub(crate) struct Launch {
     /// Whether this configuration was read from `sandbox.json`. The container's shim is then from the first release, and reads that file.
     #[serde(skip)]
     pub(crate) is_legacy: bool,
-    /// Whether it is a swarm task.
+    /// Whether the container is a swarm task.
     #[serde(default)]
     pub(crate) is_task: bool,
     pub(crate) stdin_open: bool,
     pub(crate) stdin_once: bool,
     /// The number of the container's stop signal.
     pub(crate) stop_signal: i32,
-    /// In seconds; -1 waits forever.
+    /// How long the container has to exit after its stop signal, in seconds. -1 waits forever.
     pub(crate) stop_timeout: i64,
     #[serde(default)]
     pub(crate) health: Option<HealthCheck>,

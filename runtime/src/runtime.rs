@@ -131,7 +131,7 @@ impl Runtime {
     /// The ID of the container with this name, ID or unique ID prefix.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
+    /// [`Error::NoSuchContainer`] if no container matches, [`Error::AmbiguousId`] if the ID prefix matches several.
     pub fn resolve(&self, name_or_id: &str) -> Result<String> {
         let reference = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
         let not_found_error = || Error::NoSuchContainer(name_or_id.to_owned());
@@ -159,7 +159,7 @@ impl Runtime {
     /// A container's stored record, after crash recovery.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
+    /// [`Error::NoSuchContainer`] if no container matches, [`Error::AmbiguousId`] if the ID prefix matches several.
     pub fn record(&self, name_or_id: &str) -> Result<(ContainerRecord, ContainerState)> {
         let id = self.resolve(name_or_id)?;
         if let Err(error) = self.repair_container(&id) {
@@ -167,7 +167,7 @@ impl Runtime {
             {
                 return Err(error);
             }
-            // The repair may keep failing, and the agent still has to learn that its task has exited.
+            // On a read-only file system, crash recovery may keep failing, but the agent still has to learn that its task has exited.
             let record_and_state = self
                 .load_record_and_state(&id)?
                 .map(|(record, state)| (record, self.state_after_failed_repair(&id, state)));
@@ -286,7 +286,7 @@ impl Runtime {
     /// Reserves a name, taking it over if its container no longer exists.
     ///
     /// # Errors
-    /// [`Error::NameConflict`], [`Error::InvalidName`].
+    /// [`Error::NameConflict`] if another container has the name, [`Error::InvalidName`] if the name is invalid.
     pub(crate) fn reserve_name(&self, name: &str, id: &str) -> Result<()> {
         if !names::is_object_name(name) {
             return Err(Error::InvalidName(name.to_owned()));

@@ -102,7 +102,7 @@ impl Runtime {
     /// Returns when the container's state or log changes, it is removed, or `timeout` expires. May return early.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], or the container cannot be watched.
+    /// [`Error::NoSuchContainer`] if the container does not exist. Also fails if it cannot be watched.
     pub fn wait_for_container_change(&self, name_or_id: &str, timeout: Duration) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         Watch::new(&self.container_paths(&id).directory)?.wait_for_change(timeout)

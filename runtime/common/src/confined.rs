@@ -18,7 +18,7 @@ const ATTEMPTS_MAX: usize = 16;
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
-/// The symlink policy. With each of them, the result is below the root.
+/// How symlinks are treated during resolution. Under every policy, the resolved path stays below the root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Links {
     /// As in a chroot (`RESOLVE_IN_ROOT`): an absolute target starts at the root, and `..` stops there.

@@ -10,7 +10,7 @@ use crate::id_map::in_user_namespace;
 /// The file's path.
 pub const PATH: &str = "/etc/docker/daemon.json";
 
-/// The file exists and cannot be used.
+/// `daemon.json` exists but cannot be read or parsed.
 #[derive(Debug, Error)]
 #[error("cannot read {PATH}: {reason}; correct the file or remove it")]
 pub struct DaemonJsonError {

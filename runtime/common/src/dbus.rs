@@ -11,7 +11,7 @@ use nix::unistd::geteuid;
 /// The system bus socket, which not every host has.
 const BUS: &str = "/run/dbus/system_bus_socket";
 
-/// Longer replies are rejected.
+/// The maximum length of a D-Bus reply, in bytes. Longer replies are rejected.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
 /// D-Bus message types.
@@ -77,7 +77,7 @@ pub enum Value {
     Devices(Vec<(String, String)>),
 }
 
-/// A property of a unit.
+/// A property of a systemd unit.
 pub type Property = (&'static str, Value);
 
 /// A message in wire format. Values are aligned relative to its start.

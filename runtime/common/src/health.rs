@@ -4,7 +4,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// A health check in the format of images and Docker's API. Times are in nanoseconds; 0 means the default.
 ///
-/// Deserialization also accepts the Rust field names, which older records use.
+/// Deserialization also accepts the Rust field names, which older stored state uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthCheck {

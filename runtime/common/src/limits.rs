@@ -71,7 +71,7 @@ pub enum LimitError {
 /// Rejects a memory limit (in bytes) below Docker's minimum.
 ///
 /// # Errors
-/// [`LimitError::MemoryTooSmall`].
+/// [`LimitError::MemoryTooSmall`] if the limit is below the minimum.
 pub fn check_memory(memory: Option<i64>) -> Result<(), LimitError> {
     match memory {
         Some(limit) if limit != 0 && limit < MEMORY_BYTES_MIN => Err(LimitError::MemoryTooSmall),
@@ -82,7 +82,8 @@ pub fn check_memory(memory: Option<i64>) -> Result<(), LimitError> {
 /// Rejects a reservation (in bytes) below Docker's minimum or above the limit.
 ///
 /// # Errors
-/// [`LimitError::ReservationTooSmall`], [`LimitError::ReservationAboveLimit`].
+/// [`LimitError::ReservationTooSmall`] if the reservation is below the minimum, [`LimitError::ReservationAboveLimit`] if it exceeds the
+/// memory limit.
 pub fn check_reservation(memory: Option<i64>, reservation: Option<i64>) -> Result<(), LimitError> {
     match (memory.unwrap_or(0), reservation.unwrap_or(0)) {
         (_, reservation) if reservation > 0 && reservation < MEMORY_BYTES_MIN => Err(LimitError::ReservationTooSmall),
@@ -94,7 +95,8 @@ pub fn check_reservation(memory: Option<i64>, reservation: Option<i64>) -> Resul
 /// Rejects a memory-plus-swap limit below the memory limit. In bytes; -1 is unlimited.
 ///
 /// # Errors
-/// [`LimitError::SwapWithoutMemory`], [`LimitError::SwapBelowMemory`].
+/// [`LimitError::SwapWithoutMemory`] if memory plus swap is limited but memory is not, [`LimitError::SwapBelowMemory`] if the combined
+/// limit is below the memory limit.
 pub fn check_swap(memory: Option<i64>, memory_and_swap: Option<i64>) -> Result<(), LimitError> {
     match (memory.unwrap_or(0), memory_and_swap.unwrap_or(0)) {
         (0, swap) if swap > 0 => Err(LimitError::SwapWithoutMemory),
@@ -106,7 +108,7 @@ pub fn check_swap(memory: Option<i64>, memory_and_swap: Option<i64>) -> Result<(
 /// Rejects a swappiness outside 0 to 100.
 ///
 /// # Errors
-/// [`LimitError::Swappiness`].
+/// [`LimitError::Swappiness`] if the value is out of range.
 pub fn check_swappiness(percent: Option<i64>) -> Result<(), LimitError> {
     match percent.filter(|percent| !(0..=100).contains(percent)) {
         Some(percent) => Err(LimitError::Swappiness(percent)),
@@ -117,7 +119,8 @@ pub fn check_swappiness(percent: Option<i64>) -> Result<(), LimitError> {
 /// Parses a CPU count such as `1.5` into nano-CPUs.
 ///
 /// # Errors
-/// [`LimitError::NotANumber`], [`LimitError::TooPrecise`], [`LimitError::Impossible`].
+/// [`LimitError::NotANumber`] for text that is not a number, [`LimitError::TooPrecise`] for more than nine decimal places,
+/// [`LimitError::Impossible`] for a count that no host could have.
 pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
     let not_a_number = || LimitError::NotANumber(text.to_owned());
     let cpus: f64 = text.parse().map_err(|_| not_a_number())?;
@@ -138,7 +141,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
 /// Rejects a limit, in nano-CPUs, above the `available` CPUs or below 0.01 CPU.
 ///
 /// # Errors
-/// [`LimitError::CpusOutOfRange`].
+/// [`LimitError::CpusOutOfRange`] if the limit is out of range.
 pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitError> {
     let nano_cpus = nano_cpus.unwrap_or(0);
     let maximum = i64::try_from(available).unwrap_or(i64::MAX).saturating_mul(NANO_CPUS_PER_CPU);
@@ -151,7 +154,7 @@ pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitE
 /// Rejects CPUs that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
-/// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
+/// [`LimitError::InvalidSet`] for a malformed list, [`LimitError::SetUnavailable`] if a requested CPU is not available.
 pub fn check_cpuset_cpus(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
     check_cpuset_list(requested, available, "CPUs", "cpuset cpus")
 }
@@ -159,7 +162,7 @@ pub fn check_cpuset_cpus(requested: Option<&str>, available: &str) -> Result<(),
 /// Rejects memory nodes that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
-/// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
+/// [`LimitError::InvalidSet`] for a malformed list, [`LimitError::SetUnavailable`] if a requested memory node is not available.
 pub fn check_cpuset_mems(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
     check_cpuset_list(requested, available, "memory nodes", "cpuset mems")
 }

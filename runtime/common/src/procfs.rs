@@ -39,7 +39,7 @@ impl<'a> Mapping<'a> {
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
-    /// One letter: `R`, `S`, `D`, `Z`, …
+    /// The process state as one letter, such as `R`, `S`, `D` or `Z`.
     pub state: char,
     /// The parent's process id.
     pub parent: i32,

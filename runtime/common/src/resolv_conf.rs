@@ -95,7 +95,7 @@ impl NameServer {
 
     /// The server's socket address; `None` if its interface does not exist on this host.
     ///
-    /// The server's socket address. A scope is resolved in this thread's network namespace.
+    /// A link-local scope is resolved in this thread's network namespace.
     pub fn socket_address(&self) -> Option<SocketAddr> {
         match (self.address, &self.scope) {
             (IpAddr::V6(address), Some(scope)) => {

@@ -12,7 +12,7 @@ const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE
 #[error("invalid signal: {0}")]
 pub struct SignalError(pub String);
 
-/// `KILL`, `SIGKILL`, `9`, `RTMIN+3`… → the number.
+/// Parses a signal such as `KILL`, `SIGKILL`, `9` or `RTMIN+3` into its number.
 ///
 /// # Errors
 /// The text is not a valid signal.

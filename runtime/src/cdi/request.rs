@@ -39,7 +39,7 @@ impl DeviceRequest {
     /// Rejects requests that no host could satisfy.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`].
+    /// [`Error::InvalidConfig`] for a request that no host could satisfy.
     pub(crate) fn validate(&self) -> Result<()> {
         let config_error = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         if self.driver == "cdi" {

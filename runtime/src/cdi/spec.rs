@@ -18,12 +18,12 @@ const VERSIONS: [Version; 10] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6),
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Spec {
     cdi_version: String,
-    /// `vendor.com/class`
+    /// The kind of the spec's devices, as `vendor.com/class`.
     pub(super) kind: String,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
     pub(super) devices: Vec<Device>,
-    /// The edits common to all of its devices.
+    /// The container edits common to all devices in this spec file.
     #[serde(default, deserialize_with = "null_as_default")]
     pub(super) container_edits: Edits,
 }
@@ -44,7 +44,7 @@ pub(super) struct Device {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(super) struct Edits {
-    /// `NAME=value`
+    /// Environment variables to set, as `NAME=value`.
     pub(super) env: Vec<String>,
     pub(super) device_nodes: Vec<DeviceNode>,
     pub(super) mounts: Vec<Mount>,
@@ -118,7 +118,7 @@ fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, 
 }
 
 impl Spec {
-    /// The fully qualified name of one of its devices.
+    /// The fully qualified name of one of this spec's devices.
     pub(super) fn qualified_device_name(&self, device: &Device) -> String {
         format!("{}={}", self.kind, device.name)
     }

@@ -117,7 +117,7 @@ impl Comparison<'_> {
         path: &Path,
         hidden: bool,
     ) -> io::Result<()> {
-        // Each level uses descriptors and stack space.
+        // Limit the directory depth, because each level uses descriptors and stack space.
         if path.components().count() > LEVELS_MAX {
             return Err(nesting_too_deep_error());
         }

@@ -66,7 +66,7 @@ impl Runtime {
     /// Stats `path` in a container, without following a final symbolic link. The container need not run.
     ///
     /// # Errors
-    /// [`Error::NoSuchPath`].
+    /// [`Error::NoSuchPath`] if `path` does not exist in the container.
     pub fn path_status(&self, name_or_id: &str, path: &str) -> Result<PathStatus> {
         let mut path_stat = None;
         self.with_container_root(name_or_id, path, FileScope::All, |root| {
@@ -174,7 +174,7 @@ impl Runtime {
         // An already paused container may be unpaused by another caller before this finishes.
         let can_pause = matches!(state.status, Status::Running | Status::Paused);
         let pause_guard = (pause && can_pause).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
-        // Like Docker, pack a container that cannot be paused while it runs.
+        // As in Docker, a container that cannot be paused is packed while it keeps running.
         let pause_guard = pause_guard.inspect_err(|error| {
             tracing::warn!(
                 container.id = %record.id, %error,
@@ -199,7 +199,8 @@ impl Runtime {
                 return Err(Error::Busy(id.to_owned()));
             }
             let result = work();
-            // The files were mounted in the run directory. Remove it: for a stopped container, leftovers there mean that it was killed.
+            // Remove the run directory in which the files were mounted, because leftovers there would make a stopped container look as if
+            // it had been killed.
             result.and(self.container_paths(id).remove_run_directory())
         })
     }

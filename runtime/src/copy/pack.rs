@@ -90,7 +90,8 @@ struct Packer<'a> {
 }
 
 impl Drop for Packer<'_> {
-    /// A dropped `Builder` writes the end marker, with which a failed archive would look complete. So its output is closed first.
+    /// Closes the output before the `Builder` is dropped, because the builder would then write the end marker and make a failed archive
+    /// look complete.
     fn drop(&mut self) {
         *self.archive.get_mut() = BufWriter::new(Box::new(io::sink()));
     }
@@ -143,7 +144,7 @@ impl<'a> Packer<'a> {
     }
 
     fn append_tree(&mut self, parent: BorrowedFd<'_>, entry_name: &CStr, name: &Path) -> io::Result<()> {
-        // Each level uses a descriptor and stack space.
+        // Limit the depth, because each directory level uses a descriptor and stack space.
         if name.components().count() > LEVELS_MAX {
             return Err(nesting_too_deep_error());
         }

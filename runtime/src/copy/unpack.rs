@@ -30,7 +30,7 @@ pub enum Placement {
     /// The first entry is the item copied: it goes into an existing directory, replaces an existing file, or is created
     /// at the path.
     Onto,
-    /// Into an existing directory.
+    /// The entries are extracted into an existing directory.
     Within,
     /// Like `Within`, but a directory may replace a non-directory and vice versa.
     InPlaceOf,
@@ -43,7 +43,7 @@ enum Owners {
     OfArchive,
     /// This uid and gid.
     Given(u32, u32),
-    /// The caller. Devices are skipped, and privileges such as setuid and setgid are dropped.
+    /// The calling user owns the files. Devices are skipped, and privileges such as setuid and setgid are dropped.
     Caller,
 }
 

@@ -29,7 +29,8 @@ const CHECK_INTERVAL_MS: u16 = 250;
 /// The shortest time between two starts of the API.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Creates the container's socket and starts its activator. The socket has the group and mode of `source` only if that is skep's.
+/// Creates the container's Engine API socket and starts its activator. The socket gets the group and mode of `source` only if `source` is
+/// skep's own API socket.
 pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> Result<()> {
     let paths = roots.container_paths(id);
     let path = paths.api_socket();
@@ -74,7 +75,7 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     inherited::detach_from_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
-    // After an upgrade, the kernel appends this to the path of the old binary.
+    // After an upgrade, the kernel appends ` (deleted)` to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
     let path = roots.container_paths(id).api_socket();
     let inode = || fs::metadata(&path).map(|stat| stat.ino()).ok();

@@ -13,7 +13,7 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin";
 
 static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
 
-/// Records that this program has no `api` command.
+/// Records that this program has no `api` command, so an installed `skep` must serve the Engine API.
 pub(crate) fn require() {
     IS_REQUIRED.store(true, Ordering::Relaxed);
 }

@@ -1,6 +1,7 @@
 //! Bind mounts of Docker's well-known host paths: its API socket, and its directories of volumes and container logs.
 //!
-//! Unless Docker itself uses such a path, a container gets skep's equivalent. Records keep the path that was requested.
+//! Unless Docker itself uses such a path, a container gets skep's equivalent. The container's stored configuration keeps the path that was
+//! requested.
 
 pub(crate) mod activator;
 pub(crate) mod installed_api;
@@ -25,7 +26,7 @@ pub(crate) enum Source {
     ApiSocket,
     /// A path below skep's root.
     Data(PathBuf),
-    /// The path as it is.
+    /// The host path, exactly as requested.
     Host,
 }
 

@@ -1,7 +1,7 @@
 //! The fully resolved, low-level configuration of one container, independent of Docker's API.
 //!
-//! Written by the life cycle, read by [`super::create`], [`super::exec::spawn`] and
-//! [`super::delete`]. It is plain data: it can be stored and read back by another process.
+//! The container life cycle code writes this configuration, and [`super::create`], [`super::exec::spawn`] and [`super::delete`] read it. It
+//! is plain data, so it can be stored and read back by another process.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ pub struct KernelConfig {
     /// The AppArmor profile, if the kernel has AppArmor.
     #[serde(default)]
     pub apparmor: AppArmor,
-    /// The SELinux label of its processes; empty if they have no label of their own.
+    /// The SELinux label of the container's processes; empty if they have no label of their own.
     #[serde(default)]
     pub label: String,
     /// Devices in addition to the default ones.
@@ -252,7 +252,7 @@ pub enum MountKind {
         /// Device nodes cannot be used.
         #[serde(default)]
         nodev: bool,
-        /// No programs can be executed from it.
+        /// No programs can be executed from this mount.
         #[serde(default)]
         noexec: bool,
         /// Files are stored with the container's own IDs, whichever host IDs these map to (volumes).
@@ -319,7 +319,7 @@ pub struct MemoryFile {
     pub uid: u32,
     /// The owner's GID.
     pub gid: u32,
-    /// Permissions.
+    /// The file's permission bits.
     pub mode: u32,
 }
 
@@ -383,7 +383,7 @@ pub struct Device {
 pub struct DeviceNode {
     /// Path inside the container, below `/dev`.
     pub target: String,
-    /// `b` or `c`.
+    /// The device type: `b` for block or `c` for character.
     pub kind: char,
     /// Major number.
     pub major: u32,
@@ -408,7 +408,7 @@ pub struct Hook {
     pub path: PathBuf,
     /// The arguments, starting with `argv[0]`.
     pub args: Vec<String>,
-    /// `NAME=value`
+    /// The hook's environment variables, as `NAME=value`.
     pub env: Vec<String>,
     /// Seconds until the hook is killed and the start fails; `None` means no timeout.
     pub timeout: Option<i64>,
@@ -448,7 +448,7 @@ pub struct CgroupLimits {
     /// Length of a real-time period, microseconds; one second by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_rt_period: Option<u64>,
-    /// Relative weight, 2 to 262144; 1024 is the default.
+    /// Relative CPU weight, 2 to 262144; 1024 is the default.
     pub cpu_shares: Option<u64>,
     /// CPUs to run on (`0-2,4`).
     pub cpuset_cpus: Option<String>,
@@ -461,7 +461,7 @@ pub struct CgroupLimits {
     /// Per-device block I/O limits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub block_devices: Vec<BlockLimit>,
-    /// How readily its memory is swapped out, 0 to 100 (cgroup v1 only).
+    /// How readily the container's memory is swapped out, 0 to 100 (cgroup v1 only).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_swappiness: Option<i64>,
     /// Processes wait instead of being killed when memory is short (cgroup v1 only).
@@ -509,7 +509,7 @@ pub struct Resources {
 /// The container's path in every cgroup hierarchy: `PARENT/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CgroupPath {
-    /// Absolute, `/skep` by default.
+    /// The parent cgroup's absolute path, `/skep` by default.
     pub parent: String,
     /// One path component, usually the container's id.
     pub name: String,

@@ -82,7 +82,7 @@ impl TreeCopier {
 
     fn copy_directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let source_dir = open_directory(source, name)?;
-        // Private until its owner and mode are set.
+        // Keep the directory private until its owner and mode are set.
         let created = match mkdirat(target, name, Mode::S_IRWXU) {
             Ok(()) => true,
             Err(Errno::EEXIST) => false,

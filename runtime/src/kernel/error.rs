@@ -171,7 +171,7 @@ pub enum KernelError {
     File {
         /// The attempted action.
         action: &'static str,
-        /// The file.
+        /// The file's path.
         path: PathBuf,
         /// The OS error.
         #[source]

@@ -157,7 +157,8 @@ pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdi
     if let Some(agent) = &plan.agent
         && let Err(error) = agent.send_notify_fd(&channel, &mut report)
     {
-        // The process may be unable to exit by itself: its seccomp filter may delegate the necessary system calls to the agent.
+        // Kill the process, which may be unable to exit by itself because its seccomp filter may delegate the necessary system calls to the
+        // seccomp agent.
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
         waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
         return Err(error);
@@ -170,7 +171,7 @@ pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdi
     Ok(ExecChild { pid, pty_master: report.terminal, warnings: report.warnings })
 }
 
-/// The error for a failed entry: the container may have exited meanwhile.
+/// The error for a failed attempt to enter a container, which may have exited meanwhile.
 fn entry_error(running: RunningContainer<'_>, failure: Option<ProcessError>) -> KernelError {
     match failure.filter(|_| start_time(running.init_pid) == Some(running.init_start_time)) {
         Some(failure) => KernelError::Process(failure),

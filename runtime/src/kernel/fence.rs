@@ -34,7 +34,8 @@ pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
     let (mut ready, ready_writer) = io::pipe()?;
     unshare(CloneFlags::CLONE_NEWPID)?;
     let Fork::Parent(child) = sys::fork()? else {
-        // Before Linux 5.9 the fence finds its descriptors in /proc, which this process is about to replace.
+        // Wait until the fence process has closed its descriptors. Before Linux 5.9 it finds them in /proc, which this process is about to
+        // replace.
         drop(ready_writer);
         ready.read_to_end(&mut Vec::new())?;
         nix::unistd::setsid()?;
@@ -61,7 +62,7 @@ pub(super) fn find_enclosed(fence: i32) -> Option<i32> {
 /// Dropping this value ends the fence process.
 pub(crate) struct ExternalFence {
     process: ProcessId,
-    /// Closes when the shim dies.
+    /// A pipe to the fence process, which closes when the shim dies.
     _lifeline: PipeWriter,
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn kill_container(init: Option<ProcessId>, cgroup: Option<&Paths>) {
     }
 }
 
-/// Closes every other descriptor, including the container's standard streams.
+/// Closes every descriptor except `timer` and `event`, including the container's standard streams.
 fn detach(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> io::Result<()> {
     prctl::set_name(c"skep-fence")?;
     (0..3).try_for_each(|stdio_fd| sys::dup_onto(event, stdio_fd))?;
@@ -114,7 +115,7 @@ fn detach(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the timer has expired.
+/// Waits for `timer` or `event`, and returns whether the timer has expired.
 fn wait_for_either(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> bool {
     let mut fds = [timer, event].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
     while poll(&mut fds, PollTimeout::NONE) == Err(nix::Error::EINTR) {}

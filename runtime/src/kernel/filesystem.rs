@@ -20,8 +20,7 @@ pub(crate) fn unshare_mounts() -> nix::Result<()> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
 }
 
-/// Mounts a file system, or a directory if the options have `bind_flags` or `rbind`. Errors omit the options, which may
-/// contain a password.
+/// Mounts a file system, or a directory if the options have `bind` or `rbind`. Errors omit the options, which may contain a password.
 pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
     let is_bind = |option: &&str| matches!(*option, "bind" | "rbind");
     let (bind_options, other_options): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
@@ -75,7 +74,7 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
             make_slave(outermost).map_err(unmount_error)?;
         }
         match umount2(outermost, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            // The table also lists mounts that another one hides.
+            // The mount table also lists mounts that are hidden by another mount.
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
             result => result.map_err(unmount_error)?,
         }

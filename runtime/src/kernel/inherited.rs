@@ -64,7 +64,7 @@ pub(crate) fn detach_from_caller(name: &CStr, keep_fd: BorrowedFd<'_>) -> Result
 
 /// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
 ///
-/// State that it lacks the privilege to reset is kept: an unprivileged user's limits cannot be raised.
+/// State that the process lacks the privilege to reset is kept. For example, an unprivileged user's limits cannot be raised.
 ///
 /// # Errors
 /// The caller's keyring cannot be dropped: a container must not inherit it.

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - **No host file is mounted for it.** A process that may change mounts in the container could make it writable. PID
 //!   1's /proc/1/exe points to the shim's read-only mount, which is in no namespace of the container.
-//! - **Single-threaded and idle**, because its cost is paid once per container.
+//! - **The init is single-threaded and idle**, because its cost is paid once per container.
 
 use std::ffi::{CString, OsString};
 use std::io;

@@ -32,7 +32,7 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 /// The staging path for a kernel file system before it replaces the host's.
 const REPLACEMENT_STAGE: &str = "/dev/.skep-renewed";
 
-/// The settings of the second stage, decided outside the container.
+/// The settings for the mounts that are made after the root is pivoted. They are decided outside the container.
 #[derive(Debug, Clone)]
 pub(crate) struct PostPivotConfig {
     pub(crate) deferred: Vec<DeferredMount>,
@@ -72,7 +72,7 @@ fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Resu
     mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(mount_failure(&format!("{kind} on {path}")))
 }
 
-/// Mounts everything. `/dev` itself, if the user replaces it, comes with [`finish_deferred_mounts`].
+/// Mounts the container's kernel file systems. A user's replacement for `/dev` itself is mounted later, by [`finish_deferred_mounts`].
 pub(crate) fn mount_kernel_file_systems(config: &PostPivotConfig) -> Result<(), ProcessError> {
     let mut sys_flags = hardened_mount_flags();
     sys_flags.set(MsFlags::MS_RDONLY, !config.writable_kernel);

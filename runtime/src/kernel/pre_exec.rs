@@ -153,7 +153,8 @@ fn c_strings(strings: &[String]) -> Result<Vec<CString>> {
     strings.iter().map(convert).collect()
 }
 
-/// Without CAP_SYS_RESOURCE, which a user namespace cannot give, a hard limit cannot be raised above our own.
+/// Validates the requested ulimits. Without `CAP_SYS_RESOURCE`, which a user namespace cannot give, a hard limit above this process's own
+/// is lowered to that limit, with a warning.
 fn resolve_rlimits(requested: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
     let may_raise = capabilities::is_in_bounding_set(capabilities::SYS_RESOURCE) && !in_user_namespace();
     let mut limits: Vec<Limit> = Vec::with_capacity(requested.len());
@@ -331,7 +332,7 @@ pub(crate) fn set_up_process(
     Ok(environment)
 }
 
-/// For a uid that is not mapped in a user namespace, the kernel only returns `EINVAL`.
+/// Explains a failure to change the user. For a uid that is not mapped in a user namespace, the kernel only returns `EINVAL`.
 fn describe_setuid_error(identity: &Identity, error: io::Error) -> ProcessError {
     let Identity { uid, gid, .. } = identity;
     match error.raw_os_error() {

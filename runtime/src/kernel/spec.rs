@@ -39,7 +39,8 @@ fn check_sysctl(config: &KernelConfig, name: &str) -> Result<()> {
     validate_sysctl_namespace(name, [is_isolated(ipc), is_isolated(network), is_isolated(uts)])
 }
 
-/// Only parameters that belong to one of the container's own namespaces may be set: those of `ipc`, `network` and `uts`.
+/// Checks that a sysctl belongs to one of the container's own namespaces. `ipc`, `network` and `uts` say which of those namespaces are its
+/// own.
 pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 3]) -> Result<()> {
     const IPC: [&str; 8] = [
         "kernel.msgmax",

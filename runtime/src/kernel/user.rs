@@ -120,7 +120,7 @@ enum IdOrName<'a> {
 }
 
 impl<'a> IdOrName<'a> {
-    /// Digits, with or without a sign, are an id; an error if that is out of range.
+    /// Parses a user or group. Digits, with or without a sign, are a numeric ID. An ID that is out of range is an error.
     fn parse(text: &'a str) -> Result<Self, ProcessError> {
         let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
         if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {

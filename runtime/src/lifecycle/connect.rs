@@ -1,6 +1,7 @@
 //! Connects existing containers to networks and disconnects them, whether they are running or not.
 //!
-//! The kernel is changed first and the record last: after a kill in between, repeating the command completes it.
+//! The kernel is changed first and the container's stored configuration last, so that repeating the command completes a change that was
+//! killed in between.
 
 use skep_net::{DnsPorts, Endpoint, Sandbox, SandboxId};
 
@@ -17,8 +18,8 @@ impl Runtime {
     /// Connects a container to another network. A running container is connected by the time this returns.
     ///
     /// # Errors
-    /// [`Error::AlreadyConnected`], [`Error::InvalidConfig`] if the container has no network namespace of its own, or
-    /// the network cannot be joined. Nothing is changed then.
+    /// [`Error::AlreadyConnected`] if the container is already on that network, or [`Error::InvalidConfig`] if it has no network namespace
+    /// of its own. Also fails if the network cannot be joined. Nothing is changed then.
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
         self.record_network_name(&mut endpoint);
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
@@ -41,7 +42,7 @@ impl Runtime {
     /// Disconnects a container from a network given by name, ID or ID prefix. Returns the endpoint's configuration.
     ///
     /// # Errors
-    /// [`Error::NotConnected`], or the network cannot be left.
+    /// [`Error::NotConnected`] if the container is not on that network. Also fails if the network cannot be left.
     pub fn disconnect_network(&self, name_or_id: &str, network: &str) -> Result<EndpointConfig> {
         let network_id =
             self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });

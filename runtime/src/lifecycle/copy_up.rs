@@ -77,7 +77,7 @@ pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data: &Path, 
 /// below `work_dir`, and only if the image has something to copy.
 ///
 /// # Errors
-/// As [`populate_volume_from_image`], or it cannot be mounted.
+/// As [`populate_volume_from_image`], or the volume cannot be mounted.
 pub(crate) fn populate_mounted_volume(
     image: &Image,
     target: &str,

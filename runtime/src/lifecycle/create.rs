@@ -43,8 +43,8 @@ impl Runtime {
     /// Creates a container from a local image, ready to be started.
     ///
     /// # Errors
-    /// [`Error::Image`] when there is no such image (pull it first), [`Error::NameConflict`], and
-    /// everything that is wrong with the configuration. Nothing is left behind then.
+    /// [`Error::Image`] if there is no such image (pull it first), [`Error::NameConflict`] if the name is taken, or another error if the
+    /// configuration is invalid. A failure leaves nothing behind.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created> {
         self.create_container(config, false)
     }
@@ -127,7 +127,7 @@ impl Runtime {
             .iter_mut()
             .map(|mount_point| self.lease_mounted_image(mount_point))
             .collect::<Result<Vec<_>>>()?;
-        // Do this before taking the global volume lock: a remote server may be slow.
+        // Populate these volumes before taking the global volume lock, because a volume's remote server may be slow.
         mount_points
             .iter()
             .try_for_each(|mount_point| self.populate_volume_with_own_mount(mount_point, image, &record.id))?;
@@ -186,8 +186,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// The requested mounts plus those from `--volumes-from`, where the last one wins. These replace anonymous volumes,
-    /// as they replace an image's.
+    /// The requested mounts plus those from `--volumes-from`, among which the last one wins. Mounts from `--volumes-from` replace anonymous
+    /// volumes, just as they replace the volumes that an image declares.
     fn requested_mounts(&self, config: &ContainerConfig) -> Result<Vec<MountPoint>> {
         let mut mount_points = Vec::new();
         for MountSpec { kind, target, read_only } in &config.mounts {
@@ -379,7 +379,7 @@ impl ContainerConfig {
     }
 }
 
-/// The checks that do not depend on the host.
+/// Validates the parts of a container's configuration that do not depend on the host.
 fn validate_container_config(config: &ContainerConfig) -> Result<()> {
     let config_error = |message: String| Err(Error::InvalidConfig(message));
     resolve::parse_security_options(config)?;

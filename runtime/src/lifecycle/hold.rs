@@ -43,7 +43,7 @@ impl Runtime {
 }
 
 impl Hold {
-    /// Whether the container has certainly not run since the hold began.
+    /// Whether the container has certainly not run since it was frozen.
     pub(crate) fn is_intact(&self) -> bool {
         self.is_tracked && self.next_frame_kind() == Err(Errno::EAGAIN)
     }

@@ -10,7 +10,7 @@ use skep_common::resolv_conf::ResolvConf;
 /// The inputs of `/etc/hosts`.
 #[derive(Debug, Default)]
 pub(crate) struct Hosts<'a> {
-    /// `name:address` or `name=address`; the address may be `host-gateway`.
+    /// Extra host entries (`--add-host`), each `name:address` or `name=address`. The address may be `host-gateway`.
     pub(crate) extra: &'a [String],
     /// The address that `host-gateway` resolves to.
     pub(crate) host_gateway: Option<Ipv4Addr>,
@@ -21,7 +21,7 @@ pub(crate) struct Hosts<'a> {
 const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
 ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
-/// /etc/hosts; `base` is the host's own file for containers in the host's network.
+/// Renders a container's `/etc/hosts`. `base` is the host's own file, for containers in the host's network.
 pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String {
     let mut text = base.unwrap_or(DEFAULT_HOSTS).to_owned();
     if !text.ends_with('\n') {
@@ -75,7 +75,7 @@ pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> 
     text.lines().map(update_line).collect()
 }
 
-/// `name:address` or `name=address`, checked. Spaces separate several names.
+/// Parses and validates an extra host entry, `name:address` or `name=address`. Spaces separate several names.
 pub(crate) fn parse_extra_host(line: &str) -> Option<(&str, &str)> {
     let (name, address) = line.split_once(['=', ':'])?;
     let address = address.trim_start_matches('[').trim_end_matches(']');

@@ -10,7 +10,7 @@ use crate::launch::Launch;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
 
-/// Docker's default size, in bytes.
+/// Docker's default size of `/dev/shm`, in bytes.
 const DEFAULT_SHM_SIZE: u64 = 64 << 20;
 
 impl Runtime {

@@ -155,7 +155,7 @@ fn category_seed(record: &ContainerRecord) -> String {
     }
 }
 
-/// The file system is read-only or stores no labels, as NFS and vfat.
+/// Whether the error means that the file system is read-only or stores no SELinux labels, like NFS and vfat.
 fn has_fixed_labels(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EROFS))
 }

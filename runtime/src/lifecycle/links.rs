@@ -21,12 +21,12 @@ pub(crate) struct LinkedContainer {
     pub(crate) address: IpAddr,
     /// The linked container's names in `/etc/hosts`.
     pub(crate) names: String,
-    /// `NAME=value`.
+    /// The environment variables that the link adds, each `NAME=value`.
     pub(crate) variables: Vec<String>,
 }
 
 impl ContainerRecord {
-    /// Its links on the default bridge. Docker gives their targets a second name, `/CONTAINER/ALIAS`.
+    /// The container's links on the default bridge. Docker gives their targets a second name, `/CONTAINER/ALIAS`.
     pub(crate) fn legacy_links(&self) -> impl Iterator<Item = &Link> {
         self.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge").flat_map(|it| &it.links)
     }

@@ -49,8 +49,8 @@ impl JoinedNetworks {
         !self.dns_networks.is_empty()
     }
 
-    /// The addresses at which other containers on its networks reach it, in order. A task that is only on the ingress
-    /// network gets those at which the routing mesh reaches it.
+    /// The addresses at which other containers on its networks reach this container, in order. A task that is only on the ingress network
+    /// gets those at which the routing mesh reaches it.
     pub(crate) fn addresses(&self, config: &ContainerConfig) -> Vec<IpAddr> {
         self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| reachable_addresses(sandbox, config))
     }
@@ -148,7 +148,7 @@ impl Runtime {
         };
         match &record.config.network {
             NetworkMode::Host => {
-                // Use localhost, since there may be no bridge.
+                // In the host's network, `host-gateway` resolves to localhost, because there may be no bridge.
                 return Ok(JoinedNetworks {
                     host_gateway: Some(Ipv4Addr::LOCALHOST),
                     ..without_sandbox(Namespace::Host, None)

@@ -234,7 +234,7 @@ impl Runtime {
         let Some(ids) = files::load_json::<Vec<String>>(&path)? else { return Ok(0) };
         let (boot_id, mut still_waiting) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
-            // Removed or started meanwhile.
+            // Skip a container that was removed or started meanwhile.
             let Some(state) = self.load_container_state(id)?.filter(|state| state.boot_id != boot_id) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
             if self.is_waiting_for_overlay(&record, &still_waiting) {

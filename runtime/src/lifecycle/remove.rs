@@ -30,8 +30,9 @@ impl Runtime {
     /// Removes a container.
     ///
     /// # Errors
-    /// [`Error::RemoveRunning`], [`Error::RemovePaused`], [`Error::NoSuchContainer`]; [`Error::VolumeConflict`] if the container was
-    /// removed, but one of its volumes was kept because of a mount in it.
+    /// [`Error::RemoveRunning`] or [`Error::RemovePaused`] if the container is running or paused and `force` is not set,
+    /// [`Error::NoSuchContainer`] if it does not exist, [`Error::VolumeConflict`] if it was removed but one of its volumes was kept because
+    /// of a mount in it.
     pub fn remove(&self, name_or_id: &str, options: &RemoveOptions) -> Result<()> {
         let (record, state) = match self.record(name_or_id) {
             // Force removal whatever prevents the repair: a damaged file, a full disk, a missing network.
@@ -103,7 +104,8 @@ impl Runtime {
     /// Renames a container.
     ///
     /// # Errors
-    /// [`Error::NameConflict`], [`Error::InvalidName`], [`Error::NoSuchContainer`].
+    /// [`Error::NameConflict`] if the new name is taken, [`Error::InvalidName`] if it is invalid, [`Error::NoSuchContainer`] if the
+    /// container does not exist.
     pub fn rename(&self, name_or_id: &str, new_name: &str) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         let new_name = new_name.strip_prefix('/').unwrap_or(new_name);

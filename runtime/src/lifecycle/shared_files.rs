@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 
-/// The maximum size of these files; no legitimate one is larger.
+/// The maximum size of a container's `/etc/hosts` or `/etc/resolv.conf`; no legitimate one is larger.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// The file's text; `None` if the container has made it too large or not UTF-8.

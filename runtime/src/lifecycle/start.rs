@@ -633,7 +633,7 @@ fn read_shim_start_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io
     socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
     loop {
-        // Checked before reading: a shim writes its report before it exits.
+        // Check whether the shim has exited before reading its report, because a shim writes the report before it exits.
         let lost = is_lost();
         match reader.read_until(b'\n', &mut line) {
             Err(error) if error.kind() == ErrorKind::WouldBlock && !lost => {}

@@ -55,7 +55,8 @@ impl Runtime {
     /// and is torn down. It is not an error if it is not running.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], [`Error::NoSuchContainer`], [`Error::Shim`], [`Error::WillNotDie`].
+    /// [`Error::InvalidSignal`] for an unknown signal, [`Error::NoSuchContainer`] if the container does not exist, [`Error::Shim`] if
+    /// communication with its shim fails, [`Error::WillNotDie`] if it does not exit even after SIGKILL.
     pub fn stop(&self, name_or_id: &str, options: &StopOptions) -> Result<()> {
         if let Some(record) = self.stop_without_event(name_or_id, options)? {
             self.journal().record_container_event(&record, "stop", &[]);
@@ -189,7 +190,8 @@ impl Runtime {
     /// down, as docker does.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], [`Error::NotRunning`]; those of [`Runtime::stop`] after SIGKILL.
+    /// [`Error::InvalidSignal`] for an unknown signal, [`Error::NotRunning`] if the container is not running. After SIGKILL, also the
+    /// errors of [`Runtime::stop`].
     pub fn kill(&self, name_or_id: &str, signal: &str) -> Result<()> {
         if signal::parse(signal)? != libc::SIGKILL {
             return self.send_container_signal(name_or_id, signal);
@@ -211,8 +213,8 @@ impl Runtime {
     /// process gets each changed file's signal. Idempotent.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], [`Error::NotRunning`], or out of memory. A shim of an earlier release rejects `None`
-    /// entries.
+    /// [`Error::InvalidSignal`] for an unknown signal, [`Error::NotRunning`] if the container is not running. Also fails if memory runs
+    /// out. A shim of an earlier release rejects `None` entries.
     pub fn replace_files(
         &self,
         name_or_id: &str,
@@ -232,7 +234,7 @@ impl Runtime {
     /// lease. The time includes host suspend.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], [`Error::Refused`] by a shim of an earlier release.
+    /// [`Error::NotRunning`] if the container is not running, [`Error::Refused`] if its shim is of an earlier release without leases.
     pub fn lease(&self, name_or_id: &str, remaining: Option<Duration>) -> Result<()> {
         let until_ms = remaining.map(process::boot_deadline_ms);
         let id = self.resolve(name_or_id)?;
@@ -278,7 +280,8 @@ impl Runtime {
     /// Freezes all processes of a container.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], [`Error::AlreadyPaused`], or the host cannot freeze.
+    /// [`Error::NotRunning`] if the container is not running, [`Error::AlreadyPaused`] if it is paused. Also fails if the host cannot
+    /// freeze processes.
     pub fn pause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Pause.check_allowed_in_status(state.status, &record.id)?;
@@ -288,7 +291,7 @@ impl Runtime {
     /// Thaws all processes of a container.
     ///
     /// # Errors
-    /// [`Error::NotPaused`].
+    /// [`Error::NotPaused`] if the container is not paused.
     pub fn unpause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Unpause.check_allowed_in_status(state.status, &record.id)?;
@@ -298,7 +301,7 @@ impl Runtime {
     /// Sets the size of a container's terminal.
     ///
     /// # Errors
-    /// [`Error::NotRunning`].
+    /// [`Error::NotRunning`] if the container is not running.
     pub fn resize(&self, name_or_id: &str, rows: u16, columns: u16) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Resize.check_allowed_in_status(state.status, &record.id)?;
@@ -308,7 +311,7 @@ impl Runtime {
     /// Waits until a container does not run and will not be started again by itself; returns the exit code.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], [`Error::Shim`].
+    /// [`Error::NoSuchContainer`] if the container does not exist, [`Error::Shim`] if communication with its shim fails.
     pub fn wait(&self, name_or_id: &str) -> Result<i32> {
         let (record, state) = self.record(name_or_id)?;
         if !state.status.is_active() {
@@ -324,7 +327,7 @@ impl Runtime {
     /// Changes limits and restart policy, at once if the container runs.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], or the kernel refuses a limit.
+    /// [`Error::InvalidConfig`] if the new settings are invalid. Also fails if the kernel refuses a limit.
     pub fn update(&self, name_or_id: &str, update: &Update) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || self.update_locked_container(&id, update))

@@ -27,7 +27,7 @@ const RANGE_OWNERS: [&str; 2] = ["skep", "containers"];
 const DEFAULT_OWNER: &str = "dockremap";
 /// Default number of IDs for a container.
 const DEFAULT_RANGE_SIZE: u32 = 65_536;
-/// The fewest IDs that programs work with.
+/// The smallest UID and GID range with which programs still work.
 const MIN_RANGE_SIZE: u32 = 1024;
 /// Fallback ranges if none is configured: IDs left free by distributions, useradd(8), systemd and domain users (SSSD,
 /// FreeIPA). The first is shared by all containers, the second is split among individual ones.
@@ -46,10 +46,10 @@ pub(super) enum UsernsMode {
 }
 
 impl UsernsMode {
-    /// Parses podman's syntax.
+    /// Parses a `--userns` value in podman's syntax.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`].
+    /// [`Error::InvalidConfig`] if `mode` is not a valid `--userns` value.
     pub(super) fn parse(mode: &str) -> Result<Self> {
         let size = match mode {
             "" => return Ok(Self::Default),

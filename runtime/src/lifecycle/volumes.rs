@@ -28,7 +28,7 @@ use crate::records::volumes::Volume;
 use crate::runtime::Runtime;
 
 impl Runtime {
-    /// Mounts what a container's volumes need, for as long as it is not [released](Self::release_volumes).
+    /// Mounts the file systems that back a container's volumes. They stay mounted until they are [released](Self::release_volume_mounts).
     ///
     /// Rejects locked volumes. The container's run directory must already exist, because a volume operation uses it to detect that the
     /// container is starting.

@@ -61,7 +61,7 @@ impl ContainerInfo<'_> {
 /// The labels and variables that the options `labels`, `labels-regex`, `env` and `env-regex` name.
 ///
 /// # Errors
-/// A pattern cannot be read.
+/// A `labels-regex` or `env-regex` pattern is invalid.
 pub fn log_attributes(
     options: &BTreeMap<String, String>,
     labels: &BTreeMap<String, String>,

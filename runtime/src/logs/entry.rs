@@ -32,9 +32,9 @@ impl LogStream {
 /// An entry of a container's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// When it was printed.
+    /// When the container printed the line.
     pub time: Timestamp,
-    /// The stream that it was written to.
+    /// The stream that the line was written to.
     pub stream: LogStream,
     /// The text, including its newline; without one, it is a partial line.
     pub line: Vec<u8>,

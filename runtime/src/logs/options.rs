@@ -30,7 +30,7 @@ impl<'a> Options<'a> {
     /// Returns an option's error, unless invalid options are ignored.
     ///
     /// # Errors
-    /// The given error.
+    /// Returns `error` unless invalid options are ignored.
     pub(super) fn fail_unless_lenient(&self, error: Error) -> Result<()> {
         if !self.is_forgiving {
             return Err(error);

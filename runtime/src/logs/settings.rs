@@ -102,7 +102,7 @@ fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
 /// Rejects an unknown log driver and unknown or invalid options. Does not contact the collector.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`].
+/// [`Error::InvalidConfig`] for an unknown driver, or an unknown or invalid option.
 pub(crate) fn validate_log_config(config: &ContainerConfig) -> Result<()> {
     let resolved = ResolvedConfig::default();
     let subject = ContainerInfo {
@@ -169,7 +169,7 @@ fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Res
     Ok(LogSettings { buffer, remote, ..settings })
 }
 
-/// `mode` and `max-buffer-size`.
+/// Parses the `mode` and `max-buffer-size` log options.
 fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
     let mode = options.take("mode").unwrap_or("blocking");
     let size = options.take_byte_size("max-buffer-size")?;

@@ -67,7 +67,8 @@ impl Containers {
     /// done before this call must be safe to repeat.
     ///
     /// # Errors
-    /// [`Error::Exists`]; the bundle requests something unavailable; a hook fails. Nothing is left behind.
+    /// [`Error::Exists`] if the ID is taken. Also fails if the bundle requests something unavailable or a hook fails. Nothing is left
+    /// behind.
     pub fn create(&self, id: &str, options: &CreateOptions) -> Result<Created> {
         validate_id(id)?;
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
@@ -170,7 +171,7 @@ pub(super) fn prepare_for_fork(callers: &[RawFd], listen_fd_count: u32, extra_fd
     Ok(passed_fds)
 }
 
-/// Processes already in the bundle's cgroup do not belong to the container, but would be killed with it.
+/// Fails if the bundle's cgroup already has processes. They do not belong to the container, but would be killed with it.
 fn require_empty_cgroup(cgroup: &CgroupPath) -> Result<()> {
     match Paths::find(cgroup)?.processes()?.len() {
         0 => Ok(()),

@@ -56,7 +56,7 @@ pub enum Error {
     /// Another process holds the container's lock for too long.
     #[error("container {0} is busy")]
     Busy(String),
-    /// The kernel's side failed.
+    /// The container's process could not be started.
     #[error("unable to start container process")]
     Process(#[source] KernelError),
     /// A kernel-level operation failed.
@@ -65,7 +65,7 @@ pub enum Error {
     /// A file could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A record could not be read.
+    /// A container's state file could not be read.
     #[error(transparent)]
     Load(#[from] LoadError),
     /// A system call failed.

@@ -48,13 +48,13 @@ pub struct ExecOptions {
     pub cgroups: Vec<String>,
     /// In a paused container, wait until it is resumed.
     pub ignore_paused: bool,
-    /// The socket that gets its terminal.
+    /// The socket to which the exec process's terminal is sent.
     pub console_socket: Option<PathBuf>,
     /// The caller stays in the foreground and handles the terminal itself.
     pub attended: bool,
-    /// The file to write its PID to.
+    /// The file to write the exec process's PID to.
     pub pid_file: Option<PathBuf>,
-    /// The number of socket activation descriptors that it gets after the standard streams, see sd_listen_fds(3).
+    /// The number of socket activation descriptors that the exec process gets after the standard streams, see sd_listen_fds(3).
     pub listening: u32,
     /// The number of additional descriptors to pass to the process.
     pub more_files: u32,
@@ -75,7 +75,8 @@ impl Containers {
     /// Runs a program in a container. The caller must meet the requirements of [`Containers::create`].
     ///
     /// # Errors
-    /// [`Error::WrongState`]; the program cannot be executed.
+    /// [`Error::WrongState`] if the container is stopped, or is paused and `ignore_paused` is not set. Also fails if the program cannot be
+    /// executed.
     pub fn exec(&self, id: &str, options: &ExecOptions) -> Result<Executed> {
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
         let (directory, record) = self.load_container_record(id)?;

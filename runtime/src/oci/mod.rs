@@ -85,7 +85,7 @@ pub struct State {
     pub rootfs: PathBuf,
     /// The creation time.
     pub created: Timestamp,
-    /// The annotations from its bundle.
+    /// The annotations from the container's bundle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub annotations: Option<std::collections::HashMap<String, String>>,
     /// The container's owner.
@@ -120,7 +120,7 @@ impl Containers {
     /// A container's current state.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`].
+    /// [`Error::NoSuchContainer`] if no container has this ID.
     pub fn state(&self, id: &str) -> Result<State> {
         let (directory, record) = self.load_container_record(id)?;
         Ok(build_oci_state(&directory, record))
@@ -150,7 +150,8 @@ impl Containers {
     /// Starts the program of a created container. Returns once it is running.
     ///
     /// # Errors
-    /// [`Error::WrongState`]; a hook fails, or the program cannot be executed: the container is stopped then.
+    /// [`Error::WrongState`] unless the container is in the created state. If a hook fails or the program cannot be executed, the call
+    /// fails and the container is stopped.
     pub fn start(&self, id: &str) -> Result<()> {
         let (directory, _) = self.load_container_record(id)?;
         let _lock = lock_container(&directory, id)?;
@@ -205,12 +206,12 @@ impl Containers {
     /// Removes a stopped container or, with `force`, any container. Returns once removal is complete.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], unless forced; [`Error::NotStopped`].
+    /// Without `force`, [`Error::NoSuchContainer`] if no container has this ID, or [`Error::NotStopped`] if it must be stopped first.
     pub fn delete(&self, id: &str, force: bool) -> Result<()> {
         let (directory, record) = match self.load_container_record(id) {
             Ok(found) => found,
             Err(Error::NoSuchContainer | Error::Load(_)) => {
-                // There is no readable record: these are leftovers of a kill, unless another process holds the lock.
+                // Without a readable state file, the directory was left by a killed command, unless another process holds its lock.
                 let directory = self.root.join(id);
                 if !matches!(FileLock::attempt_existing(&directory.join(LOCK)), Ok(None)) {
                     remove_state_directory(&directory)?;
@@ -278,7 +279,7 @@ impl Containers {
     /// Freezes all processes of a container.
     ///
     /// # Errors
-    /// [`Error::WrongState`]; there is no freezer.
+    /// [`Error::WrongState`] unless the container is running or created. Also fails if the host has no cgroup freezer.
     pub fn pause(&self, id: &str) -> Result<()> {
         let (directory, record) = self.load_container_record(id)?;
         match record.status(&directory) {
@@ -290,7 +291,7 @@ impl Containers {
     /// Thaws all processes of a container.
     ///
     /// # Errors
-    /// [`Error::WrongState`].
+    /// [`Error::WrongState`] if the container is not paused.
     pub fn resume(&self, id: &str) -> Result<()> {
         let (directory, record) = self.load_container_record(id)?;
         match record.status(&directory) {
@@ -302,7 +303,7 @@ impl Containers {
     /// The PIDs of a container's processes, in this process's PID namespace.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`].
+    /// [`Error::NoSuchContainer`] if no container has this ID.
     pub fn processes(&self, id: &str) -> Result<Vec<i32>> {
         let (_, record) = self.load_container_record(id)?;
         Ok(Paths::find(&record.cgroup)?.processes()?)
@@ -311,7 +312,7 @@ impl Containers {
     /// A container's processes, with the details that ps(1) shows.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`].
+    /// [`Error::NoSuchContainer`] if no container has this ID.
     pub fn top(&self, id: &str) -> Result<Vec<TopRow>> {
         Ok(self.processes(id)?.into_iter().filter_map(read_top_row).collect())
     }
@@ -320,7 +321,7 @@ impl Containers {
     /// unchanged.
     ///
     /// # Errors
-    /// [`Error::WrongState`]; the kernel refuses a value.
+    /// [`Error::WrongState`] if the container is stopped. Also fails if the kernel rejects a value.
     pub fn update(&self, id: &str, mut resources: Value) -> Result<Vec<String>> {
         let (directory, _) = self.load_container_record(id)?;
         let _lock = lock_container(&directory, id)?;

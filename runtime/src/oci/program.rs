@@ -34,7 +34,8 @@ pub(super) struct ProcessContext<'a> {
     pub(super) state: &'a State<'a>,
 }
 
-/// Validates and converts; what this host cannot provide is reported in `warnings`.
+/// Validates an OCI process spec and converts it to the settings that are applied before exec. What this host cannot provide is reported in
+/// `warnings`.
 pub(super) fn build_pre_exec_plan(
     requested: &Wanted,
     context: ProcessContext<'_>,
@@ -159,7 +160,7 @@ fn seccomp_notify_agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Opti
     if notify_rules.is_empty() {
         return Ok(None);
     }
-    // The process uses `write` to report that it is waiting.
+    // Reject notify rules for `write`, because the process needs that call to report that it is waiting.
     if notify_rules.iter().flat_map(|call| call.names()).any(|name| name == "write") {
         return notify_error("cannot be used for write");
     }

@@ -42,7 +42,7 @@ pub(super) struct Record {
     /// The cgroup's systemd scope, if systemd manages the cgroups.
     #[serde(default)]
     pub(super) scope: Option<Scope>,
-    /// The process that creates or created it.
+    /// The process that is creating, or has created, the container.
     pub(super) creator: ProcessId,
     /// The init process, once it exists.
     pub(super) init: Option<ProcessId>,
@@ -105,7 +105,7 @@ impl Record {
         Ok(files::store(&directory.join(STATE), self, Durability::Volatile)?)
     }
 
-    /// Whether the process that was creating it was killed.
+    /// Whether the process that was creating the container was killed.
     pub(super) fn was_creator_killed(&self) -> bool {
         self.init.is_none() && !self.creator.is_alive()
     }

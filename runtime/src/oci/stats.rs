@@ -47,7 +47,7 @@ impl Containers {
     /// How many of a container's processes were killed because memory ran out.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`].
+    /// [`Error::NoSuchContainer`] if no container has this ID.
     pub fn oom_kills(&self, id: &str) -> Result<u64> {
         let (_, record) = self.load_container_record(id)?;
         Ok(Paths::find(&record.cgroup)?.oom_kills())

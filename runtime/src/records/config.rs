@@ -54,11 +54,11 @@ pub struct ContainerConfig {
     pub stdin_open: bool,
     /// Standard input is closed once the first client leaves.
     pub stdin_once: bool,
-    /// `--attach stdin`, for `inspect`.
+    /// Whether `--attach stdin` was given. Stored for `inspect`.
     pub attach_stdin: bool,
-    /// `--attach stdout`, for `inspect`.
+    /// Whether `--attach stdout` was given. Stored for `inspect`.
     pub attach_stdout: bool,
-    /// `--attach stderr`, for `inspect`.
+    /// Whether `--attach stderr` was given. Stored for `inspect`.
     pub attach_stderr: bool,
     /// Labels; the image's are added.
     pub labels: BTreeMap<String, String>,
@@ -131,11 +131,11 @@ pub struct ContainerConfig {
     pub storage_opt: BTreeMap<String, String>,
     /// Supplementary groups.
     pub group_add: Vec<String>,
-    /// Devices.
+    /// Host devices to make available in the container.
     pub devices: Vec<Device>,
     /// Devices of the Container Device Interface, and graphics cards.
     pub device_requests: Vec<DeviceRequest>,
-    /// `--device-cgroup-rule`.
+    /// Additional rules for the devices cgroup (`--device-cgroup-rule`).
     pub device_rules: Vec<String>,
     /// `--pid`: empty for a namespace of its own, `host`, or `container:ID`.
     pub pid_mode: String,
@@ -180,7 +180,7 @@ pub enum MountType {
         /// Create the directory if it is missing (`-v` does, `--mount` does not).
         #[serde(default)]
         create_source: bool,
-        /// `rprivate`, `rslave`…; empty is `rprivate`.
+        /// The mount propagation mode, such as `rprivate` or `rslave`. Empty means `rprivate`.
         #[serde(default)]
         propagation: String,
         /// Exclude submounts.
@@ -251,7 +251,7 @@ pub enum NetworkMode {
 pub struct EndpointConfig {
     /// The name, ID or ID prefix of a local network, or the ID of an overlay network.
     pub network: String,
-    /// Whether it is an overlay of the swarm.
+    /// Whether the network is a swarm overlay.
     pub overlay: bool,
     /// The name of a swarm network, for `inspect` and `ps`; `None` for a local one.
     pub network_name: Option<String>,
@@ -316,7 +316,7 @@ pub enum RestartPolicy {
     UnlessStopped,
 }
 
-/// Limits. `None` is no limit.
+/// A container's resource limits. `None` means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
@@ -352,9 +352,9 @@ pub struct ContainerRecord {
     pub id: String,
     /// The container name, without Docker's leading slash.
     pub name: String,
-    /// When it was created.
+    /// When the container was created.
     pub created: Timestamp,
-    /// `sha256:…`.
+    /// The ID of the container's image (`sha256:…`).
     pub image_id: String,
     /// The configuration as requested.
     pub config: ContainerConfig,
@@ -368,7 +368,7 @@ pub struct ContainerRecord {
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 impl ContainerRecord {
-    /// Whether it is a swarm task, which runs once and is then replaced.
+    /// Whether the container belongs to a swarm task, which runs once and is then replaced.
     pub fn is_task(&self) -> bool {
         self.resolved.labels.contains_key(TASK_LABEL)
     }
@@ -395,22 +395,22 @@ impl ContainerRecord {
 pub struct ResolvedConfig {
     /// Program and first arguments.
     pub entrypoint: Vec<String>,
-    /// Arguments.
+    /// The command or arguments that follow the entrypoint.
     pub cmd: Vec<String>,
     /// Environment variables, without the container-specific defaults (HOSTNAME, TERM).
     pub env: Vec<String>,
     /// Working directory.
     pub working_dir: String,
-    /// `user[:group]`.
+    /// The user that the process runs as, in the form `user[:group]`.
     pub user: String,
-    /// Labels.
+    /// The container's labels, including those of its image.
     pub labels: BTreeMap<String, String>,
-    /// `80/tcp`…
+    /// The exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
     /// The container's ID mapping, if it does not use the host's IDs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_ids: Option<OwnIds>,
-    /// Name of the signal.
+    /// The name of the signal that stops the container.
     pub stop_signal: String,
     /// Seconds that `stop` waits before it kills the container; -1 waits forever.
     pub stop_timeout: i64,

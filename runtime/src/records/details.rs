@@ -18,11 +18,11 @@ pub struct ContainerDetails {
     pub state: ContainerState,
     /// The container's networks, while it runs.
     pub sandbox: Option<Sandbox>,
-    /// Where its files are.
+    /// The paths of the container's files on the host.
     pub files: ContainerFiles,
     /// The container's parent cgroup.
     pub cgroup_parent: String,
-    /// The SELinux labels of its processes and of its files; `None` if it has no labels of its own.
+    /// The SELinux labels of the container's processes and files. `None` if it has no labels of its own.
     pub labels: Option<(String, String)>,
 }
 
@@ -41,7 +41,7 @@ pub struct ContainerFiles {
     pub upper: PathBuf,
     /// The overlayfs work directory.
     pub work: PathBuf,
-    /// Where its root is mounted, in its own mount namespace.
+    /// The mount point of the container's root file system, in its own mount namespace.
     pub rootfs: PathBuf,
 }
 
@@ -49,7 +49,7 @@ impl Runtime {
     /// A container's full details, after crash recovery.
     ///
     /// # Errors
-    /// [`crate::Error::NoSuchContainer`], [`crate::Error::AmbiguousId`].
+    /// [`crate::Error::NoSuchContainer`] if no container matches, or [`crate::Error::AmbiguousId`] if an ID prefix matches several.
     pub fn details(&self, name_or_id: &str) -> Result<ContainerDetails> {
         let (record, state) = self.record(name_or_id)?;
         let sandbox = match state.status.is_active() {

@@ -24,11 +24,11 @@ pub struct ContainerSummary {
     pub name: String,
     /// The image as the user specified it.
     pub image: String,
-    /// `sha256:…`.
+    /// The ID of the container's image (`sha256:…`).
     pub image_id: String,
     /// The container's command line, formatted as in Docker.
     pub command: String,
-    /// When it was created.
+    /// When the container was created.
     pub created: Timestamp,
     /// The container's state.
     pub state: ContainerState,
@@ -36,11 +36,11 @@ pub struct ContainerSummary {
     pub exposed: Vec<String>,
     /// The container's labels.
     pub labels: BTreeMap<String, String>,
-    /// Its network mode.
+    /// The container's network mode.
     pub network: NetworkMode,
-    /// Names of its networks.
+    /// The names of the container's networks.
     pub networks: Vec<String>,
-    /// Whether it is configured to publish ports on this host.
+    /// Whether the container is configured to publish ports on this host.
     pub publishes: bool,
     /// The container's networks, while it runs. [`Runtime::list`] sets this only if the container publishes ports.
     pub sandbox: Option<Arc<Sandbox>>,
@@ -53,7 +53,7 @@ pub struct ContainerSummary {
 }
 
 impl ContainerSummary {
-    /// Published ports, while it runs.
+    /// The container's published ports, while it is running.
     pub fn ports(&self) -> &[BoundPort] {
         self.sandbox.as_ref().map_or(&[], |sandbox| &sandbox.ports)
     }

@@ -51,9 +51,9 @@ pub(crate) const SHARED_MEMORY: &str = "shm";
 /// The directories and the cgroup that make up one node; several nodes can run on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots {
-    /// Survives a reboot (`--root`, /var/lib/skep).
+    /// The data directory, which survives a reboot (`--root`, /var/lib/skep).
     pub root: PathBuf,
-    /// Lost at a reboot (`--run-root`, /run/skep).
+    /// The runtime directory, which is lost at a reboot (`--run-root`, /run/skep).
     pub run_root: PathBuf,
     /// The absolute path of the containers' parent cgroup (`--cgroup-parent`, /skep).
     pub cgroup_parent: String,

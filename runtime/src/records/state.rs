@@ -140,15 +140,15 @@ pub struct ContainerState {
     pub exit_code: i32,
     /// Whether the container ran out of memory.
     pub oom_killed: bool,
-    /// Why it could not be started.
+    /// Why the container could not be started.
     pub error: String,
-    /// When it was started last.
+    /// When the container was last started.
     pub started_at: Option<Timestamp>,
-    /// When it ended last.
+    /// When the container last exited.
     pub finished_at: Option<Timestamp>,
-    /// How often the restart policy started it.
+    /// How many times the restart policy has restarted the container.
     pub restart_count: u32,
-    /// The user stopped it: the restart policy does not apply.
+    /// Whether the user stopped the container, in which case the restart policy does not apply.
     pub stopped_by_user: bool,
     /// The health check results; `None` without a health check.
     pub health: Option<Health>,
@@ -169,7 +169,7 @@ impl ContainerState {
 pub struct Health {
     /// The overall health status.
     pub status: HealthStatus,
-    /// Failures in a row.
+    /// The number of consecutive failed probes.
     pub failing_streak: u32,
     /// The last probes, oldest first, at most 5.
     #[serde(default)]
@@ -206,7 +206,7 @@ pub struct HealthResult {
     pub start: Timestamp,
     /// When the probe ended.
     pub end: Timestamp,
-    /// 0 is healthy; -1 is a probe that ran out of time.
+    /// The probe's exit code: 0 means healthy, and -1 means that the probe timed out.
     pub exit_code: i32,
     /// The probe's output, at most 4096 bytes.
     pub output: String,

@@ -39,47 +39,47 @@ impl Status {
         self.is_active()
     }
 
-    /// Whether its processes can be frozen.
+    /// Whether a container in this status can be paused.
     pub(crate) const fn can_pause(self) -> bool {
         matches!(self, Self::Running)
     }
 
-    /// Whether its processes can be thawed.
+    /// Whether a container in this status can be unpaused.
     pub(crate) const fn can_unpause(self) -> bool {
         matches!(self, Self::Paused)
     }
 
-    /// Whether a program can be executed in it.
+    /// Whether a program can be executed in a container in this status.
     pub(crate) const fn can_exec(self) -> bool {
         matches!(self, Self::Running)
     }
 
-    /// Whether a client can attach to it.
+    /// Whether a client can attach to a container in this status.
     pub(crate) const fn can_attach(self) -> bool {
         matches!(self, Self::Running)
     }
 
-    /// Whether its terminal can be resized.
+    /// Whether the terminal of a container in this status can be resized.
     pub(crate) const fn can_resize(self) -> bool {
         matches!(self, Self::Running)
     }
 
-    /// Whether its processes can be listed.
+    /// Whether the processes of a container in this status can be listed.
     pub(crate) const fn can_top(self) -> bool {
         self.is_active()
     }
 
-    /// Whether it can be removed without being killed first.
+    /// Whether a container in this status can be removed without being killed first.
     pub(crate) const fn can_remove(self) -> bool {
         !self.is_active()
     }
 
-    /// Whether it can be renamed.
+    /// Whether a container in this status can be renamed.
     pub(crate) const fn can_rename(self) -> bool {
         !matches!(self, Self::Removing | Self::Dead)
     }
 
-    /// Whether its limits and its restart policy can change.
+    /// Whether the limits and restart policy of a container in this status can change.
     pub(crate) const fn can_update(self) -> bool {
         !matches!(self, Self::Removing | Self::Dead)
     }

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 /// The mount that backs a volume, instead of a plain directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeMountSource {
-    /// `nfs`, `ext4`…; `none` for a directory.
+    /// The file system type, such as `nfs` or `ext4`; `none` for a directory.
     pub(crate) kind: String,
     /// The mount source, in the syntax of its file system type.
     pub(crate) device: String,
@@ -22,7 +22,7 @@ impl VolumeMountSource {
     /// Parses the options; without any, the volume is a plain directory.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], with Docker's message.
+    /// [`Error::InvalidConfig`], with Docker's message, if the options are invalid.
     pub(crate) fn from_options(options: &BTreeMap<String, String>) -> Result<Option<Self>> {
         if options.is_empty() {
             return Ok(None);
@@ -49,7 +49,7 @@ impl VolumeMountSource {
         Ok(Some(source))
     }
 
-    /// Whether its files are lost when it is unmounted.
+    /// Whether the volume's files are lost when it is unmounted.
     pub(crate) fn is_memory_backed(&self) -> bool {
         matches!(self.kind.as_str(), "tmpfs" | "ramfs")
     }
@@ -113,7 +113,7 @@ pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Op
 /// Rejects a subpath that is not within the volume.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`], with Docker's message.
+/// [`Error::InvalidConfig`], with Docker's message, if the subpath is not within the volume.
 pub(crate) fn check_subpath(volume: &str, subpath: &str) -> Result<()> {
     if subpath.is_empty() {
         return Ok(());

@@ -53,7 +53,7 @@ const REMOVING_PREFIX: &str = ".gone-";
 pub struct Volume {
     /// The volume's name.
     pub name: String,
-    /// When it was created.
+    /// When the volume was created.
     pub created: Timestamp,
     /// The volume's labels.
     pub labels: BTreeMap<String, String>,
@@ -61,7 +61,7 @@ pub struct Volume {
     pub options: BTreeMap<String, String>,
     /// The volume's directory on the host.
     pub mountpoint: PathBuf,
-    /// Whether its name was generated.
+    /// Whether the volume's name was generated.
     pub anonymous: bool,
 }
 
@@ -192,7 +192,7 @@ impl Volumes {
     /// Looks up one volume.
     ///
     /// # Errors
-    /// [`Error::NoSuchVolume`].
+    /// [`Error::NoSuchVolume`] if no volume has this name.
     pub fn get(&self, name: &str) -> Result<Volume> {
         let volume = if names::is_object_name(name) { self.load(name)? } else { None };
         volume.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))
@@ -201,7 +201,8 @@ impl Volumes {
     /// Removes a volume. With `force`, a missing volume is not an error.
     ///
     /// # Errors
-    /// [`Error::VolumeInUse`], [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if something is mounted in it.
+    /// [`Error::VolumeInUse`] if the volume is in use, [`Error::NoSuchVolume`] if it does not exist, [`Error::VolumeConflict`] if something
+    /// is mounted in it.
     pub fn remove(&self, name: &str, force: bool) -> Result<()> {
         let _lock = self.lock()?;
         match self.get(name) {

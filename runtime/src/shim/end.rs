@@ -61,7 +61,7 @@ impl Shim {
         self.lease = Lease::default();
         // The DNS server's sockets hold the container's network namespace, whose links would otherwise outlive the container.
         self.dns = None;
-        // The next container to start checks that the ports are free.
+        // Release the published ports now, because the next container to start checks that they are free.
         self.ports.release();
         // A client notified of the exit must find the complete log.
         self.output.log.close();
@@ -74,7 +74,7 @@ impl Shim {
         }
         if self.context.paths.config_file().exists() {
             let shim = self.state.shim.take();
-            // The state file is not synced: after a power cut, a stale shim entry means the same as no entry.
+            // The state file's rename is not synced, because after a power cut a stale shim entry means the same as no entry.
             let write_result = self.write_state_file(Durability::Whole);
             if write_result.is_err() {
                 self.log_write_error(self.write_fallback_exit_state(shim));

@@ -59,7 +59,7 @@ impl Shim {
         }
     }
 
-    /// Thaws the container if this client had the last hold and has disconnected.
+    /// Thaws the container if this client has disconnected and was the last one keeping it frozen.
     pub(super) fn thaw_if_released_by(&mut self, index: usize) {
         let client = self.clients.client_mut(index);
         let is_released = client.is_disconnected() && client.request == Some(Request::Hold);
@@ -68,7 +68,7 @@ impl Shim {
         }
     }
 
-    /// A frozen process handles no signal, so it is thawed regardless of what froze it.
+    /// Thaws the container regardless of what froze it, because a frozen process handles no signal.
     pub(super) fn thaw_if_frozen(&mut self) {
         if self.state.status == Status::Paused
             || Cgroup::find(&self.rules.cgroup).is_ok_and(|cgroup| cgroup.is_frozen())

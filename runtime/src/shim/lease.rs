@@ -56,7 +56,7 @@ impl Lease {
         }
     }
 
-    /// The timer for a new fence; `None` without a lease.
+    /// The timer for a new fence process, which kills the container when the timer expires; `None` without a lease.
     pub(super) fn fence_timer(&self) -> Option<BorrowedFd<'_>> {
         self.alarm.as_ref().and(self.fence_timer.as_ref()).map(AsFd::as_fd)
     }

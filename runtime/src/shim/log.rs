@@ -149,7 +149,7 @@ impl LogSink {
 struct LogProcess {
     /// The arguments that identify the container.
     arguments: Vec<std::ffi::OsString>,
-    /// `None` while no log process is running.
+    /// The socket to the log process; `None` while none is running.
     socket: Option<UnixStream>,
     spawned_at: Instant,
     waiting: Vec<u8>,

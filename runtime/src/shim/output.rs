@@ -17,7 +17,7 @@ const READ_SIZE: usize = 16 << 10;
 /// Forwards a container's output.
 pub(super) struct Output {
     pub(super) log: Log,
-    /// Empty until the container writes output.
+    /// The read buffer, which is empty until the container writes output.
     buffer: Vec<u8>,
 }
 

@@ -98,7 +98,7 @@ impl Shim {
             }
             Request::Pause => Some(self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[]))),
             Request::Unpause => Some(self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[]))),
-            // A pause by the user outlasts the hold.
+            // A container that the user has paused stays paused after this client's `Hold` request ends.
             Request::Hold => return self.clients.client_mut(index).send_final_frame(kind::DONE, b""),
             Request::Resize { rows, columns } => Some(self.resize_terminal(*rows, *columns)),
             Request::Reload => Some(Launch::load(&self.context.paths).map(|launch| self.rules.policy = launch.restart)),

@@ -27,7 +27,8 @@ pub(super) enum Phase {
 pub(super) struct ContainerRun {
     /// The program: the container's first process.
     pub(super) init: ProcessId,
-    /// The enclosing fence, if any: the program's parent, which exits with the program's exit code.
+    /// The PID of the fence process, if any, which kills the container when its timer expires or the shim dies. It is the program's parent,
+    /// and exits with the program's exit code.
     pub(super) fence_pid: Option<i32>,
     pub(super) external_fence: Option<ExternalFence>,
     pub(super) started_at: Instant,
@@ -35,7 +36,7 @@ pub(super) struct ContainerRun {
     pub(super) ends: HostStdio,
     /// The container's in-memory files, if it has any.
     pub(super) memory_files: Option<MemoryFiles>,
-    /// `None` without health checks.
+    /// Runs the health check probes. `None` if the container has no health check.
     pub(super) prober: Option<Prober>,
     /// The cgroup's OOM kill count when the run started.
     pub(super) oom_kills: u64,
@@ -70,7 +71,7 @@ pub(super) struct SupervisionSettings {
     /// Close standard input when the first client that wrote to it disconnects.
     pub(super) stdin_once: bool,
     pub(super) stop_signal: i32,
-    /// In seconds; -1 waits forever.
+    /// How long the container has to exit after its stop signal, in seconds. -1 waits forever.
     pub(super) stop_timeout: i64,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) cgroup: CgroupPath,

@@ -30,8 +30,8 @@ impl Runtime {
     /// Connects to the streams of a running container.
     ///
     /// # Errors
-    /// [`Error::NotRunning`](crate::Error::NotRunning), [`Error::Paused`](crate::Error::Paused),
-    /// [`Error::Restarting`](crate::Error::Restarting).
+    /// [`Error::NotRunning`](crate::Error::NotRunning), [`Error::Paused`](crate::Error::Paused) or
+    /// [`Error::Restarting`](crate::Error::Restarting) if the container is stopped, paused or restarting.
     pub fn attach(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Attach.check_allowed_in_status(state.status, &record.id)?;

@@ -159,7 +159,7 @@ pub(crate) struct StartRequest {
     /// The size of each of the container's in-memory files, in bytes.
     #[serde(default)]
     pub(crate) files: Vec<u64>,
-    /// As in [`Request::Lease`].
+    /// When the container is stopped unless its lease is renewed, as in [`Request::Lease`].
     #[serde(default)]
     pub(crate) lease_until_ms: Option<u64>,
 }

@@ -54,7 +54,8 @@ impl Runtime {
     /// As [`Runtime::attach`]; for a container that is not running, the streams of its next run, from the first byte.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`], [`Error::Paused`], [`Error::Restarting`].
+    /// [`Error::NoSuchContainer`] if the container does not exist, or [`Error::Paused`] or [`Error::Restarting`] if it is in one of those
+    /// states.
     pub fn attach_ahead(&self, name_or_id: &str, attach: Attach) -> Result<Ahead> {
         let (record, state) = self.record(name_or_id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
@@ -69,7 +70,7 @@ impl Runtime {
     /// A session that only reports the exit of the container's current run or, if it is not running, of its next.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for a container that is just exiting.
+    /// [`Error::NoSuchContainer`] if the container does not exist, or [`Error::NotRunning`] if it is just exiting.
     pub fn wait_for_next_exit(&self, name_or_id: &str) -> Result<Ahead> {
         let (record, state) = self.record(name_or_id)?;
         let request = Request::Wait { next: true };

@@ -143,7 +143,7 @@ impl Peer {
     /// program has exited.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], or the shim does not respond.
+    /// [`Error::InvalidSignal`] if the number is not a valid signal. Also fails if the shim does not respond.
     pub fn signal(&self, number: i32) -> Result<()> {
         match &self.0 {
             PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &number.to_string()) {
@@ -172,7 +172,8 @@ impl Peer {
     /// another host is waited for until then. Blocks for up to a minute while the container is repaired.
     ///
     /// # Errors
-    /// [`Error::HungUp`] if the process is still running and this client was too slow; [`Error::ExecLost`].
+    /// [`Error::HungUp`] if the process is still running and this client was too slow, or [`Error::ExecLost`] if the `exec` helper died
+    /// without reporting an exit code.
     pub fn after_hang_up(&self) -> Result<i32> {
         match &self.0 {
             PeerKind::Shim { runtime, id, shim } => runtime.exit_code_after_disconnect(id, *shim),

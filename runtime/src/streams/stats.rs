@@ -26,7 +26,7 @@ pub struct StatsSample {
     pub id: String,
     /// The container's name.
     pub name: String,
-    /// When this was read.
+    /// When the sample was taken.
     pub read: Timestamp,
     /// The container's cgroup counters; `None` if the container is not running.
     pub cgroup: Option<Stats>,

@@ -44,7 +44,7 @@ impl Error {
         self.recovery == Recovery::Restart
     }
 
-    /// "cannot `action`: `cause`".
+    /// Wraps an I/O error with the message "cannot `action`: `cause`".
     pub(crate) fn io(action: &str, cause: &io::Error) -> Self {
         let remedy = match cause.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

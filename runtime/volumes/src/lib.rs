@@ -49,7 +49,7 @@ impl Progress {
     }
 }
 
-/// Whether the source has writers.
+/// The kind of copy pass, which depends on whether anything may still write to the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Pass {
     /// Files may change or vanish.

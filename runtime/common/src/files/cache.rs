@@ -34,8 +34,8 @@ struct DirectoryStamp {
 }
 
 impl DirectoryStamp {
-    /// `None` unless the next change is sure to alter the stamp. Call it before reading the directory, so that a change
-    /// in between causes a re-read.
+    /// Reads a directory's stamp; `None` unless the next change is sure to alter it. Call this before reading the directory, so that a
+    /// change in between causes a re-read.
     fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let stat = fstatat(parent, path, AtFlags::empty()).ok()?;
         let stamp = Self { device: stat.st_dev, inode: stat.st_ino, changed: (stat.st_ctime, stat.st_ctime_nsec) };

@@ -51,7 +51,7 @@ impl FileError {
         move |source| Self { action, path, source }
     }
 
-    /// Whether it failed because something on the path does not exist.
+    /// Whether the operation failed because something on the path does not exist.
     pub fn is_not_found(&self) -> bool {
         self.source.kind() == io::ErrorKind::NotFound
     }

@@ -75,7 +75,7 @@ struct Removal<'a> {
     /// The path of the parent directory, for error messages.
     parent_path: &'a Path,
     levels: Vec<Level>,
-    /// The directory of the last level.
+    /// The innermost open directory of the traversal.
     current: Option<OwnedFd>,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Removal<'a> {
     }
 
     fn unlink_or_enter(&mut self, name: &OsStr) -> io::Result<()> {
-        // Files are checked too: unlink(2) refuses only the mount points of the caller's mount namespace.
+        // Check files for mounts too, because unlink(2) refuses only the mount points of the caller's mount namespace.
         let entry = open_unless_mounted(self.directory(), name)?.ok_or_else(|| self.mount_error(name))?;
         let status = fstat(&entry)?;
         if status.st_mode & SFlag::S_IFMT.bits() != SFlag::S_IFDIR.bits() {

@@ -20,9 +20,9 @@ const STAT_BLOCK_BYTES: u64 = 512;
 /// The size of a directory tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DirectorySize {
-    /// Bytes that can be read from its regular files, holes included.
+    /// Bytes that can be read from the tree's regular files, holes included.
     pub content_bytes: u64,
-    /// Bytes that its files take on the disk.
+    /// Bytes that the tree's files take on the disk.
     pub disk_bytes: u64,
 }
 
@@ -41,7 +41,7 @@ pub fn directory_size(directory: &Path) -> DirectorySize {
 /// A directory on the traversal stack.
 struct Level {
     inode: u64,
-    /// Names of its subdirectories that are still to be visited.
+    /// Names of this directory's subdirectories that are still to be visited.
     waiting: Vec<CString>,
 }
 

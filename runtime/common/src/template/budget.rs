@@ -11,7 +11,7 @@ use super::{TOO_COSTLY, functions};
 
 /// The name of the cost-counting function. Templates cannot call it directly.
 const COUNT: &str = ".count";
-/// The cost of one step, in bytes.
+/// The budget charged for one step of template evaluation, in bytes.
 const STEP: usize = 256;
 /// The cost of a value in addition to its text.
 const VALUE: usize = 24;

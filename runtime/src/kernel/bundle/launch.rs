@@ -50,7 +50,7 @@ impl Launched {
 }
 
 impl Bundle {
-    /// The state that is passed to its hooks.
+    /// The OCI state that is passed to the container's hooks.
     pub(crate) fn hook_state<'a>(&'a self, status: &'a str, pid: i32) -> State<'a> {
         State {
             oci_version: &self.version,
@@ -67,8 +67,8 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-/// Creates everything but the cgroups, which must exist. The caller must be single-threaded, and its executable must
-/// not be writable through its processes.
+/// Creates the container, except for its cgroups, which must already exist. The caller must be single-threaded, and its executable must not
+/// be writable through its processes.
 ///
 /// # Errors
 /// Errors reported by the container's processes or hooks. Nothing is left running; the caller cleans up the cgroups.

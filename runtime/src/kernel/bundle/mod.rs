@@ -37,13 +37,13 @@ use super::pre_exec::Plan;
 pub(crate) use enter::CLONE_NEWTIME;
 pub(crate) use launch::{LaunchInputs, Launched, launch_container};
 
-/// A container, checked and resolved. Paths of the host are absolute.
+/// A container's configuration from an OCI bundle, validated and resolved. Host paths are absolute.
 #[derive(Debug, Clone)]
 pub(crate) struct Bundle {
     pub(crate) id: String,
     /// The bundle's OCI specification version.
     pub(crate) version: String,
-    /// Passed to hooks.
+    /// The bundle's annotations, which are passed to hooks.
     pub(crate) annotations: Option<HashMap<String, String>>,
     /// The bundle directory.
     pub(crate) directory: PathBuf,
@@ -75,7 +75,7 @@ pub(crate) struct Bundle {
     pub(crate) masked_paths: Vec<String>,
     pub(crate) read_only_paths: Vec<String>,
     pub(crate) plan: Plan,
-    /// The program is started by an init.
+    /// Whether the program runs under skep's init process instead of being executed directly.
     pub(crate) init: bool,
     pub(crate) hooks: Hooks,
     pub(crate) cgroup: CgroupPath,

@@ -28,7 +28,8 @@ pub(crate) struct StartBarrier {
 }
 
 impl StartBarrier {
-    /// Creates the barrier's FIFOs in a directory. It counts as waiting while any process holds these descriptors.
+    /// Creates the barrier's FIFOs in a directory. The container counts as waiting at the barrier while any process holds these
+    /// descriptors.
     pub(crate) fn create(directory: &Path) -> io::Result<Self> {
         let create_fifo = |name: &str| -> io::Result<OwnedFd> {
             let path = directory.join(name);

@@ -59,7 +59,7 @@ fn format_id_map(ranges: &[Range]) -> String {
 /// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `maps`, if given, are the
 /// mappings of the user namespace that the child also creates.
 ///
-/// Creates a namespace in a forked child. The child only makes system calls, so the caller may be multi-threaded.
+/// The forked child only makes system calls, so the caller may be multi-threaded.
 pub(crate) fn create_namespace_in_child(
     name: &str,
     maps: Option<&IdMaps>,

@@ -107,7 +107,7 @@ fn build_device_rules(devices: &[Device], extra_rules: &[String]) -> Result<Vec<
 /// A device node of the host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Node {
-    /// `b` or `c`.
+    /// `b` for a block device, or `c` for a character device.
     pub(crate) kind: char,
     pub(crate) major: u32,
     pub(crate) minor: u32,

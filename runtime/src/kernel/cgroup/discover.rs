@@ -39,7 +39,7 @@ pub(crate) struct Hierarchy {
     pub(crate) base: PathBuf,
     /// Whether this is the cgroup v2 hierarchy.
     pub(crate) unified: bool,
-    /// Controllers that are set in it; none for a named hierarchy.
+    /// The controllers that are configured in this hierarchy. Empty for a named hierarchy.
     pub(crate) controllers: Vec<String>,
     /// The name of a cgroup v1 hierarchy without controllers.
     pub(crate) name: Option<String>,
@@ -207,7 +207,7 @@ fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
     })
 }
 
-/// Mount points are written with octal escapes for blanks.
+/// Decodes the octal escapes that mountinfo uses for whitespace in a mount point.
 pub(crate) fn unescape_mount_path(text: &str) -> String {
     skep_common::files::unescape_mount_path(text.as_bytes()).to_string_lossy().into_owned()
 }

@@ -159,7 +159,8 @@ pub(super) fn read_number(path: &Path) -> u64 {
     }
 }
 
-/// In cgroup v1 a new cpuset is empty, and no process can join it until it is filled.
+/// Fills an empty cpuset with its parent's CPUs and memory nodes. In cgroup v1 a new cpuset is empty, and no process can join it until it
+/// is filled.
 pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
     let Some(parent) = directory.parent() else {
         return Ok(());

@@ -59,8 +59,8 @@ impl CgroupMask {
         Ok(mask)
     }
 
-    /// With v2, libcontainer does not read the mount table, as it does for each v1 controller. It writes its PID to
-    /// `cgroup.procs` in whatever directory it is given; here that is a link to `/dev/null`.
+    /// Points libcontainer at a dummy cgroup v2 directory whose `cgroup.procs` is a link to `/dev/null`. With v2, libcontainer writes its
+    /// PID to that file in whatever directory it is given, and does not read the mount table as it does for each v1 controller.
     fn with_dummy_v2_path(directory: &Path) -> io::Result<Self> {
         match symlink("/dev/null", directory.join("cgroup.procs")) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

@@ -108,7 +108,7 @@ pub fn are_available() -> bool {
 }
 
 impl Paths {
-    /// Finds the directories, whether they exist or not.
+    /// Finds the container's cgroup directory in each hierarchy, whether or not it exists.
     ///
     /// # Errors
     /// No cgroup hierarchy is mounted, or the path tries to leave its hierarchy.
@@ -464,7 +464,7 @@ impl Paths {
                 return Err(cgroup_error("freeze", &path)(timed_out));
             }
             if self.version == 1 {
-                // A task that forked meanwhile may have been missed.
+                // Request the freeze again, because the v1 freezer may have missed a task that forked meanwhile.
                 self.set_frozen(true)?;
             }
             sleep(Duration::from_millis(1));
@@ -529,7 +529,8 @@ impl Paths {
 /// that started it nor counts against their limits. Also moves the processes in `helper_pids`, which the container depends on. The caller
 /// must be single-threaded.
 ///
-/// On failure the process stays in its cgroups: later cgroup operations will report the cause.
+/// Moves this process and its helpers into the shims' cgroup. On failure they stay in their current cgroups, and later cgroup operations
+/// report the cause.
 pub(crate) fn move_to_shim_cgroup(parent: &str, helper_pids: &[i32]) {
     if let Ok(hierarchies) = discover_hierarchies() {
         discover::CACHED_HIERARCHIES.get_or_init(|| hierarchies);

@@ -19,7 +19,7 @@ use super::error::{KernelError, Result};
 const EXEC_ATTR: &str = "self/attr/exec";
 /// The AppArmor-specific exec attribute file, since Linux 5.8, where a kernel may have several security modules.
 const APPARMOR_EXEC_ATTR: &str = "self/attr/apparmor/exec";
-/// The file in which it sets the label of the keys that it creates.
+/// The file below /proc in which a process sets the label of the keys that it creates.
 const KEYCREATE_ATTR: &str = "self/attr/keycreate";
 
 /// The LSM confinement to apply at the next exec.

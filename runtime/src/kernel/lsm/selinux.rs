@@ -57,12 +57,12 @@ impl Options {
     }
 }
 
-/// The labels of a container.
+/// The SELinux labels of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Labels {
-    /// The label of its processes.
+    /// The label of the container's processes.
     pub(crate) process: String,
-    /// The label of its files.
+    /// The label of the container's files.
     pub(crate) files: String,
     /// The label of files shared with other containers.
     pub(crate) shared: String,
@@ -161,7 +161,8 @@ pub(crate) fn drop_categories() -> io::Result<bool> {
     }
 }
 
-/// `None` if there is nothing to drop, outside the runtime's domain, and for an MLS range, whose clearance the runtime needs.
+/// Returns an SELinux context without its MCS categories. `None` if it has none, is outside the container runtime's domain, or has an MLS
+/// range, whose clearance the runtime needs.
 fn context_without_categories(context: &str) -> Option<String> {
     let parts: Vec<&str> = context.trim_end_matches(['\0', '\n']).splitn(4, ':').collect();
     let [user, role, DOMAIN, range] = parts[..] else { return None };

@@ -228,7 +228,8 @@ impl SyscallRule {
         self.names.iter().flatten().chain(&self.name).map(String::as_str)
     }
 
-    /// All conditions have to hold; but several on the same argument are alternatives.
+    /// The sets of argument conditions under which this rule applies. Normally there is one set, in which all conditions must hold. If
+    /// several conditions test the same argument, the conditions are alternatives instead.
     fn alternative_condition_sets(&self) -> Result<Vec<Vec<Argument>>> {
         let arguments = self.args.clone().unwrap_or_default();
         if let Some(out_of_range) = arguments.iter().find(|argument| argument.index > 5) {

@@ -86,7 +86,7 @@ fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shar
     check_syscall_result(child.into()).map(|_| Pid::from_raw(child))
 }
 
-/// If the caller ignores SIGCHLD, there is no child to wait for.
+/// Waits for a child to exit, retrying on `EINTR`. If the caller ignores SIGCHLD, there is no child to wait for.
 fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
@@ -97,14 +97,13 @@ fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
 }
 
 extern "C" fn intermediate_main(shared: *mut c_void) -> c_int {
-    // SAFETY: it is the pointer passed to `vfork_run`, which outlives this process.
+    // SAFETY: `shared` is the pointer passed to `vfork_run`, and its target outlives this process.
     let shared = unsafe { &*shared.cast::<Shared>() };
     vfork_run(orphan_main, shared.stack, shared).map_or_else(|error| shared.record_exec_error(&error), |_| 0)
 }
 
 extern "C" fn orphan_main(shared: *mut c_void) -> c_int {
-    // SAFETY: it is the pointer passed to `vfork_run`, which is valid until this process has executed its program or
-    // exited.
+    // SAFETY: `shared` is the pointer passed to `vfork_run`, which is valid until this process has executed its program or exited.
     let shared = unsafe { &*shared.cast::<Shared>() };
     shared.set_up_and_exec().map_or_else(|error| shared.record_exec_error(&error), |()| 0)
 }

@@ -9,12 +9,12 @@ use super::check_syscall_result;
 
 /// New files belong to the project of their directory.
 const PROJECT_INHERIT: u32 = 0x200;
-/// `PRJQUOTA`
+/// `PRJQUOTA`, the quotactl(2) quota type for project quotas.
 const PROJECT_QUOTA_TYPE: i32 = 2;
 /// The sector size in bytes, the unit of quota space.
 const SECTOR: u64 = 512;
 
-/// `struct fsxattr`
+/// The kernel's `struct fsxattr`, which holds a file's project ID and flags.
 #[repr(C)]
 #[derive(Default)]
 struct Attributes {
@@ -26,7 +26,7 @@ struct Attributes {
     padding: [u8; 8],
 }
 
-/// `struct fs_disk_quota`
+/// The kernel's `struct fs_disk_quota`, which holds a project's limits and usage.
 #[repr(C)]
 #[derive(Default)]
 struct Quota {

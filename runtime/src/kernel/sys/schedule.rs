@@ -9,9 +9,9 @@ use super::check_syscall_result;
 /// Scheduling attributes of a process, see sched_setattr(2). Times are in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Scheduling {
-    /// `SCHED_…`
+    /// The scheduling policy, a `SCHED_…` constant.
     pub(crate) policy: u32,
-    /// `SCHED_FLAG_…`
+    /// A bit mask of `SCHED_FLAG_…` flags.
     pub(crate) flags: u64,
     pub(crate) nice: i32,
     pub(crate) priority: u32,
@@ -57,7 +57,7 @@ pub(crate) fn set_personality(personality: u64) -> io::Result<()> {
 /// The NUMA nodes that a process allocates memory from, see set_mempolicy(2).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MemoryPolicy {
-    /// `MPOL_…`, with its flags.
+    /// The NUMA policy mode, an `MPOL_…` constant combined with its flags.
     pub(crate) mode: i32,
     /// A bit mask with one bit for each NUMA node.
     pub(crate) nodes: Vec<u64>,

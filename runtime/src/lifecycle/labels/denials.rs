@@ -56,7 +56,7 @@ impl Runtime {
         ))
     }
 
-    /// A remedy that keeps the container confined.
+    /// Advice for resolving an SELinux denial on `path` that keeps the container confined, if there is any.
     fn label_remedy(&self, record: &ContainerRecord, path: &Path, label: &str, takes_z: bool) -> Option<&'static str> {
         match selinux::type_of(label) {
             "nfs_t" => Some("run `setsebool -P virt_use_nfs on`"),

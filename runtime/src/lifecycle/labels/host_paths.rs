@@ -15,7 +15,7 @@ const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/gshadow /etc/passwd
                             /var /var/lib /var/log";
 /// Like `SYSTEM_PATHS`, but everything below these paths is protected too.
 const SYSTEM_TREES: &str = "/boot /etc/pam.d /etc/selinux /etc/ssh /etc/sudoers.d /proc /sys /usr";
-/// The types of directories that the policy has not assigned to a service of the host.
+/// The SELinux types of directories that the policy has not assigned to a service of the host.
 const GENERIC_TYPES: &str = "admin_home_t container_file_t container_runtime_tmpfs_t container_var_lib_t default_t mnt_t tmp_t \
                              tmpfs_t unlabeled_t user_home_t user_tmp_t usr_t var_lib_t var_t";
 
@@ -34,7 +34,7 @@ pub(super) fn is_protected(roots: &Roots, path: &Path) -> bool {
 /// Whether `path` is or contains an account's `authorized_keys`, which sshd cannot read with a container's label.
 fn has_login_keys(path: &Path) -> bool {
     let candidates = [path.join(".ssh/authorized_keys"), path.join("authorized_keys"), path.to_owned()];
-    // The keys of an SSH server in a container, such as a Git host's, have another type.
+    // The keys of an SSH server in a container, such as a Git host's, have another SELinux type.
     candidates.iter().any(|file| {
         file.ends_with(".ssh/authorized_keys")
             && selinux::file_label(file).is_some_and(|label| selinux::type_of(&label) == "ssh_home_t")

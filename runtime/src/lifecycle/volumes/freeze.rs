@@ -16,7 +16,8 @@ use crate::streams::control::Request;
 #[derive(Debug)]
 pub struct FrozenVolume {
     runtime: Runtime,
-    /// The ID and [`Runtime::suspended_since`] of each writer that has no tracked hold.
+    /// The ID and [`Runtime::suspended_since`] of each writing container whose freeze is not tracked by a `Hold`. A change of that time
+    /// shows that the container may have run.
     untracked: Vec<(String, SystemTime)>,
     holds: Vec<Hold>,
     _gates: Vec<VolumeGuard>,
@@ -39,7 +40,7 @@ impl Runtime {
     /// Freezes the writers of a volume. `None` if one is starting or exiting, or another freeze is in progress: try again shortly.
     ///
     /// # Errors
-    /// [`Error::NoSuchVolume`], or a container cannot be frozen.
+    /// [`Error::NoSuchVolume`] if the volume does not exist. Also fails if a container cannot be frozen.
     pub fn freeze_volume(&self, name: &str) -> Result<Option<FrozenVolume>> {
         self.freeze_volumes(&[name], Duration::MAX)
     }

@@ -9,9 +9,9 @@ use super::Entry;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Eviction {
-    /// A whole entry, by ID.
+    /// Evict all archived logs of one task, by the entry's ID.
     Entry(String),
-    /// An entry's oldest file, by rotation index.
+    /// Evict only the oldest file of an archive entry, given by its rotation index.
     File(String, u32),
 }
 

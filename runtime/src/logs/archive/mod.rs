@@ -35,7 +35,7 @@ const MANIFEST_COPY: &str = "task.copy.json";
 const DAMAGED: &str = "(damaged)";
 const LIMITS: &str = "limits.json";
 const LOG: &str = "log";
-/// No node sees all IDs, so a prefix must be long enough to be unambiguous.
+/// The minimum length of a service or task ID prefix. No node sees all IDs, so a prefix must be long enough to be unambiguous.
 const ID_PREFIX_MIN: usize = 12;
 
 /// The task that wrote a log.
@@ -89,9 +89,9 @@ pub(super) struct Manifest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LogArchiveLimits {
-    /// Seconds of the node's uptime since the container was removed.
+    /// How long a log is kept after its container was removed, in seconds of the node's uptime.
     pub max_age_seconds: u64,
-    /// The size of all log files together.
+    /// The maximum total size of all archived log files.
     pub max_bytes: u64,
 }
 
@@ -109,7 +109,7 @@ pub struct ArchivedService {
     pub oldest: LogOwner,
     /// The number of tasks.
     pub tasks: u64,
-    /// The size of their log files.
+    /// The total size of these tasks' log files.
     pub bytes: u64,
 }
 

@@ -15,7 +15,7 @@ const ENTRIES_MAX: u64 = 5000;
 /// The archive leaves a tenth of the disk free, or this much if that is less.
 const FREE_BYTES: u64 = 5 << 30;
 const FREE_INODES: u64 = 50_000;
-/// A directory, two manifests and at least one log file.
+/// The inodes that one archived task uses: a directory, two manifests and at least one log file.
 const INODES_PER_ENTRY: u64 = 4;
 /// On a full disk the archive still keeps 1% of the disk's size, or this many bytes if that is less. Deleting so little would not help, and
 /// the logs may show what filled the disk.
@@ -87,7 +87,7 @@ impl LogSweeper {
         Ok(())
     }
 
-    /// Returns when the next sweep is due.
+    /// Deletes the archived logs that exceed the limits, and returns when the next sweep is due.
     fn sweep(&mut self, now: u64, space: Pressure, inodes: Pressure) -> Result<u64> {
         let archive = &self.archive;
         // If the limits cannot be read, delete nothing because of them. They may have been higher than the defaults.

@@ -113,7 +113,7 @@ impl Connection {
     /// Overrides the read and write timeouts.
     ///
     /// # Errors
-    /// The system refuses it.
+    /// The socket's timeouts cannot be set.
     pub(super) fn set_timeouts(&self, read: Option<Duration>, write: Option<Duration>) -> io::Result<()> {
         let [read, write] = [read, write].map(|time| time.or(Some(IO_TIMEOUT)));
         let set_on_tcp =

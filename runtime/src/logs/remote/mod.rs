@@ -95,7 +95,7 @@ struct Message<'a> {
     piece: Option<PartialLine<'a>>,
     /// Identifies the sending process.
     epoch: &'a str,
-    /// The sequence number of this message in that process.
+    /// The sequence number of this message within the sending process.
     number: u64,
 }
 

@@ -71,7 +71,7 @@ pub trait LogSink {
     fn may_select(&self, _container_name: &str) -> bool {
         true
     }
-    /// A matching line.
+    /// Receives a line that matches the query.
     fn line(&mut self, owner: &LogOwner, line: LogEntry);
     /// Reports that a container's log has been searched up to the line with this timestamp.
     fn searched(&mut self, owner: &LogOwner, until: Timestamp);
@@ -168,7 +168,7 @@ impl Runtime {
     }
 }
 
-/// `sources` is ordered newest first.
+/// Limits each log to its last `limit` matches. `sources` is ordered newest first.
 fn limit_to_tails(
     sources: &mut Vec<Source>,
     archive: &LogArchive,

@@ -43,14 +43,15 @@ impl LogPattern {
         Ok(Self { exact, stored: parsed.ok().and_then(|parsed| compile(&stored_form(&parsed), false).ok()) })
     }
 
-    /// Whether it matches a line, not counting the line's LF or CRLF.
+    /// Whether the pattern matches a line, not counting the line's LF or CRLF.
     pub fn is_match(&self, line: &[u8]) -> bool {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         self.exact.is_match(line.strip_suffix(b"\r").unwrap_or(line))
     }
 }
 
-/// Drops anchors and word boundaries, and lets each character match its escaped form too.
+/// Builds a looser pattern for matching the raw log file. It drops anchors and word boundaries, and lets each character match its
+/// JSON-escaped form too.
 fn stored_form(pattern: &Hir) -> String {
     let join = |parts: &[Hir], separator| parts.iter().map(stored_form).collect::<Vec<_>>().join(separator);
     match pattern.kind() {

@@ -14,7 +14,7 @@ const BLOCK: usize = 64 << 10;
 /// The size limit of an entry. A longer entry is treated as corruption, such as the zeros that a power cut leaves.
 const ENTRY_MAX: usize = 1 << 20;
 
-/// The start of an entry.
+/// The position in a log at which an entry starts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Position {
     /// The number of files left to read, including the current one. It is counted from the newest file, because the oldest files are

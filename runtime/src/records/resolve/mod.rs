@@ -30,7 +30,8 @@ use crate::records::config::{ContainerConfig, ResolvedConfig};
 /// Merges the user's configuration with the image's.
 ///
 /// # Errors
-/// [`Error::NoCommand`], [`Error::InvalidSignal`], [`Error::InvalidConfig`].
+/// [`Error::NoCommand`] if there is neither an entrypoint nor a command, [`Error::InvalidSignal`] for an invalid stop signal,
+/// [`Error::InvalidConfig`] for an invalid health check.
 pub(crate) fn merge_with_image_config(config: &ContainerConfig, image: &ImageConfig) -> Result<ResolvedConfig> {
     let (entrypoint, cmd) = command::resolve_entrypoint_and_cmd(config, image);
     if entrypoint.is_empty() && cmd.is_empty() {

@@ -93,7 +93,7 @@ fn read_identity<T: DeserializeOwned>(directory: &Path, name: &str) -> Result<St
     let value = files::load_json(&directory.join(IDENTITY_FILE))?;
     let record: VolumeRecord =
         files::load_json(&directory.join("volume.json"))?.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))?;
-    // Reversed, so that the short forms of two IDs differ.
+    // Reverse the timestamp's digits, so that the short forms of two IDs differ.
     let derive = || format!("{:016x}", record.created.as_nanosecond()).chars().rev().collect();
     Ok(StoredIdentity {
         predates_ids: record.data_id.is_none(),

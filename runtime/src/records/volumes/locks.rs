@@ -71,7 +71,7 @@ impl VolumeGuard {
 
 impl Drop for VolumeGuard {
     fn drop(&mut self) {
-        // Closing is not enough while a child that another thread has forked has a copy of the descriptor.
+        // Unlock explicitly. Closing is not enough while a child forked by another thread has a copy of the descriptor.
         self.0.unlock().ok();
     }
 }

@@ -43,7 +43,7 @@ impl VolumeOperation {
     /// Whether this operation has locked the volume.
     ///
     /// # Errors
-    /// [`Error::NoSuchVolume`].
+    /// [`Error::NoSuchVolume`] if the volume does not exist.
     pub fn has_locked(&self, name: &str) -> Result<bool> {
         self.volumes.get(name)?;
         self.has_marker(&self.volumes.directory().join(name), LOCKED)

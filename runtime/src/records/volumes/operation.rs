@@ -114,7 +114,7 @@ impl Volumes {
         }
     }
 
-    /// `None` if another process owns the operation.
+    /// Takes ownership of a local volume operation; `None` if another process owns it.
     fn claim_local_operation(&self, id: &str) -> Result<Option<VolumeOperation>> {
         let directory = self.operations_run_directory().join(id);
         files::make_directory(&directory)?;
@@ -200,7 +200,7 @@ impl VolumeOperation {
     /// Fails if the operation has ended on this node.
     ///
     /// # Errors
-    /// [`Error::VolumeConflict`].
+    /// [`Error::VolumeConflict`] if the operation has ended.
     pub fn check_not_ended(&self) -> Result<()> {
         match self.read_tombstone()? {
             None => Ok(()),
@@ -274,7 +274,7 @@ impl VolumeOperation {
         files::remove_tree(&self.run_directory())
     }
 
-    /// Whether [`Self::install_all`] has started, and a member is not installed yet.
+    /// Whether [`Self::install_all`] has started, and one of its staging volumes is not installed yet.
     fn is_half_installed(&self) -> Result<bool> {
         for name in list_names(&self.directory())? {
             if self.has_marker(&self.staging(&name)?.staged(), LOCKED)? {

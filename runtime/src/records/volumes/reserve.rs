@@ -13,7 +13,7 @@ use super::Volumes;
 use crate::error::{Error, Result};
 use crate::files;
 
-/// XFS wants several hundred KiB free to create an inode.
+/// The disk space to set aside. XFS needs several hundred KiB free to create an inode.
 const RESERVE_BYTES: u64 = 2 << 20;
 /// A child that another thread has forked holds the deleted reserve open until its exec(2), so the inode may be freed late.
 const INODE_RELEASE_RETRIES: u32 = 50;

@@ -43,7 +43,7 @@ impl VolumeOperation {
     /// The staging volume for `name`. Nothing is written.
     ///
     /// # Errors
-    /// [`Error::InvalidVolumeName`].
+    /// [`Error::InvalidVolumeName`] if `name` is not a valid volume name.
     pub fn staging<'a>(&'a self, name: &'a str) -> Result<StagingVolume<'a>> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         Ok(StagingVolume { operation: self, volumes: &self.volumes, name, directory: self.directory().join(name) })
@@ -73,7 +73,7 @@ impl VolumeOperation {
 }
 
 impl StagingVolume<'_> {
-    /// The directory of its files.
+    /// The directory that holds the staging volume's files.
     pub fn data(&self) -> PathBuf {
         self.staged().join("_data")
     }
@@ -125,7 +125,7 @@ impl StagingVolume<'_> {
         self.volumes.write_marker(&self.directory, COMPLETE, &self.operation.id)
     }
 
-    /// Whether it is ready to be installed.
+    /// Whether the staging volume is ready to be installed.
     ///
     /// # Errors
     /// A marker cannot be read.
@@ -175,7 +175,8 @@ impl StagingVolume<'_> {
     /// were preserved.
     ///
     /// # Errors
-    /// As [`Self::check_installable`]; [`Error::VolumeBusy`] if it is not complete, or while a task is running on the volume.
+    /// As [`Self::check_installable`]; [`Error::VolumeBusy`] if the staging volume is not complete, or while a task is running on the
+    /// existing volume.
     pub fn install(&self, replace: bool) -> Result<Option<String>> {
         self.volumes.repair_users(self.name)?;
         let _lock = self.volumes.lock()?;
@@ -277,7 +278,7 @@ impl StagingVolume<'_> {
         files::remove_tree(&self.directory)
     }
 
-    /// Whether it has been opened, and neither installed nor (partly) removed since.
+    /// Whether the staging volume has been opened, and neither installed nor (partly) removed since.
     ///
     /// # Errors
     /// A marker cannot be read.

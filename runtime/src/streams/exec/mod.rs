@@ -54,7 +54,8 @@ impl Runtime {
     /// discarded.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], [`Error::Paused`]; [`Error::Exec`] with Docker's message and exit code.
+    /// [`Error::NotRunning`] or [`Error::Paused`] if the container is stopped or paused. [`Error::Exec`], with Docker's message and exit
+    /// code, if the command cannot be executed.
     pub fn exec(&self, name_or_id: &str, options: &ExecOptions) -> Result<Session> {
         let (id, socket, started) = self.start_exec_process(name_or_id, options.clone(), false)?;
         let session = Session::for_exec(id, started.process, socket)?;
@@ -73,7 +74,7 @@ impl Runtime {
     /// Returns the container's ID, if its state allows `exec`.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], [`Error::Paused`], [`Error::Restarting`].
+    /// [`Error::NotRunning`], [`Error::Paused`] or [`Error::Restarting`] if the container is stopped, paused or restarting.
     pub fn resolve_exec_target(&self, name_or_id: &str) -> Result<String> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Exec.check_allowed_in_status(state.status, &record.id)?;

@@ -184,7 +184,7 @@ impl Headers {
     }
 }
 
-/// Adds a record if the value has too many octal digits. The header then has it in base 256.
+/// Adds a PAX record if `value` does not fit in `digits` octal digits. The tar header then stores the value in base 256.
 fn fit_number(records: &mut Records, key: &str, value: u64, digits: u32) -> u64 {
     if value >= 8_u64.pow(digits) {
         records.push(key, value.to_string());

@@ -131,7 +131,8 @@ impl Archiver<'_> {
     }
 
     fn open_directory(&mut self, node: Node, previous: Option<TreeId>) -> Result<()> {
-        // Reading a tree in archive storage would fail the backup.
+        // Ignore the parent snapshot's tree unless it is reusable, because reading a tree that is in S3 archive storage (Glacier) would
+        // fail the backup.
         let previous = previous.filter(|id| self.blobs.is_reusable((**id, BlobType::Tree)));
         let mut previous = previous.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
         previous.reverse();

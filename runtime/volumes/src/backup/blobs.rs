@@ -56,7 +56,7 @@ impl<'a> Blobs<'a> {
         self.copies(key).next().ok_or_else(|| self.unreadable(key))
     }
 
-    /// The pack with the best copy that is not lost.
+    /// The pack that has the best copy of the blob, ignoring copies that are lost.
     pub(super) fn holder(&self, key: BlobKey) -> Option<usize> {
         self.copies(key).find(|(_, blob)| !blob.is_lost).map(|(pack, _)| pack)
     }
@@ -81,7 +81,7 @@ impl<'a> Blobs<'a> {
         })
     }
 
-    /// Returns less than the range if the pack is truncated or missing.
+    /// Reads a byte range of a pack. Returns fewer bytes if the pack is truncated or missing.
     pub(super) fn read_pack(&self, pack: usize, range: Range<u64>) -> Result<Bytes> {
         Ok(self.index.backend.store.read(&self.index.packs[pack].name(), Some(range))?.unwrap_or_default())
     }
@@ -99,7 +99,7 @@ impl<'a> Blobs<'a> {
         Ok(data)
     }
 
-    /// The content of the first intact copy, if there is one.
+    /// The content of the blob's first intact copy, if there is one.
     pub(super) fn read(&self, key: BlobKey) -> Result<Option<Vec<u8>>> {
         for (pack, blob) in self.copies(key) {
             let range = blob.range_in_pack();

@@ -43,7 +43,7 @@ pub struct CheckReport {
 pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progress) -> Result<CheckReport> {
     let mut inspector = Inspector::new(backend, progress);
     restart_if_stale(|| {
-        // A retired pack may have been replaced with a good copy.
+        // Always read the packs that a repair has retired as damaged, because one may have been replaced with a good copy.
         let survey = inspector
             .survey(backend.read_snapshots(|_| true)?, |pack| options.reads_data || pack.state == State::Retired)?;
         let keys = find_damaged_keys(backend)?;

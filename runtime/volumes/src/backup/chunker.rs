@@ -15,7 +15,7 @@ const DEGREE: u32 = 53;
 pub(super) struct Chunker(Rabin64);
 
 impl Chunker {
-    /// `None` if the polynomial has the wrong degree.
+    /// Creates a chunker for a repository's polynomial. Returns `None` if the polynomial has the wrong degree.
     pub(super) fn new(polynomial: u64) -> Option<Self> {
         (polynomial >> DEGREE == 1).then(|| Self(Rabin64::new_with_polynom(WINDOW_BYTES.ilog2(), &polynomial)))
     }

@@ -41,7 +41,7 @@ impl Cipher {
         Ok([&nonce[..], &encrypted.map_err(|_| Error::new("cannot encrypt a repository file"))?].concat())
     }
 
-    /// `None` if the key is wrong or the data is damaged.
+    /// Authenticates and decrypts `data`. Returns `None` if the key is wrong or the data is damaged.
     pub(super) fn decrypt(&self, data: &[u8]) -> Option<Vec<u8>> {
         let (nonce, encrypted) = data.split_first_chunk::<NONCE_BYTES>()?;
         Aes256CtrPoly1305Aes::new(&self.0).decrypt(&(*nonce).into(), encrypted).ok()

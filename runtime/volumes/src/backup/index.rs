@@ -42,7 +42,7 @@ impl IndexEntry {
     }
 }
 
-/// Go writes an empty list as `null`.
+/// Deserializes `null` as an empty list, because Go writes an empty list that way.
 pub(super) fn null_as_empty<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> std::result::Result<Vec<T>, D::Error> {
@@ -99,14 +99,14 @@ impl Pack {
     }
 }
 
-/// New states, by position in [`Index::packs`].
+/// The new states of packs, by their position in [`Index::packs`].
 pub(super) type Changes = BTreeMap<usize, State>;
 
 pub(super) struct Index<'a> {
     pub(super) backend: &'a Backend,
     pub(super) files: BTreeMap<Id, Object>,
     pub(super) damaged_files: Vec<Object>,
-    /// Sorted by ID.
+    /// The repository's packs, sorted by ID.
     pub(super) packs: Vec<Pack>,
 }
 

@@ -62,13 +62,13 @@ impl fmt::Debug for Access {
 pub struct Snapshot {
     /// The snapshot's ID: 64 hexadecimal digits.
     pub id: String,
-    /// When it was taken.
+    /// When the snapshot was taken.
     pub time: jiff::Timestamp,
-    /// The host that it was taken on.
+    /// The host on which the snapshot was taken.
     pub hostname: String,
     /// The snapshot's tags, sorted.
     pub tags: Vec<String>,
-    /// The total size of its files; 0 if the program that made it did not record that.
+    /// The total size of the snapshot's files, or 0 if the program that made the snapshot did not record it.
     pub bytes: u64,
 }
 
@@ -95,11 +95,11 @@ pub struct Listing {
 pub struct NewSnapshot {
     /// The path of the files in the snapshot, such as `/volumes/data`.
     pub name: String,
-    /// The host that it is taken on.
+    /// The host on which the snapshot is taken.
     pub hostname: String,
     /// The snapshot's tags.
     pub tags: Vec<String>,
-    /// When it is taken.
+    /// When the snapshot is taken.
     pub time: jiff::Timestamp,
 }
 

@@ -91,7 +91,7 @@ pub(super) fn to_attributes(metadata: &Metadata) -> Attributes {
     }
 }
 
-/// `None` for a regular file or a directory.
+/// Converts a restic node type to a special file type. Returns `None` for a regular file or a directory.
 pub(super) fn to_special(kind: &NodeType) -> Option<Special> {
     match kind {
         NodeType::File | NodeType::Dir => None,

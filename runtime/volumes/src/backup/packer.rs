@@ -15,7 +15,7 @@ use super::index::{INDEX_FILE_BLOBS, IndexEntry, IndexFile, Pack};
 use super::pack::{Blob, BlobKey, append_header};
 use crate::error::{Error, Result};
 
-/// Each worker holds at most one full pack in memory.
+/// The size at which a pack is full. Each worker holds at most one full pack in memory.
 const PACK_BYTES: usize = 12 << 20;
 pub(super) const PACK_BLOBS: usize = 10_000;
 /// After a kill, at most this many packs are uploaded again.

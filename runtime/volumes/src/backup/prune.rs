@@ -100,7 +100,7 @@ impl Plan {
                     used => used_packs.push((pack_index, pack_size(used))),
                 },
                 State::Marked | State::Retired if mark_age >= delay => plan.delete(survey, pack_index),
-                // The store's clock was set back, so the mark is written again.
+                // The store's clock was set back, so the pack's deletion mark is written again.
                 State::Marked | State::Retired if mark_age <= -DELAY => {
                     plan.changes.insert(pack_index, pack.state);
                 }
@@ -142,7 +142,7 @@ impl Plan {
     }
 }
 
-/// An object without a time counts as new.
+/// The age of a stored object. An object without a timestamp counts as new.
 fn age(time: Option<Timestamp>, now: Timestamp) -> SignedDuration {
     now.duration_since(time.unwrap_or(now))
 }

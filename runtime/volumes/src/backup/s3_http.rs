@@ -47,7 +47,8 @@ pub(super) struct Response {
 }
 
 impl Response {
-    /// A server that fails after it has sent the status 200 sends an error document as the body.
+    /// Whether the request succeeded. The body is checked too, because a server that fails after it has sent the status 200 sends an error
+    /// document as the body.
     pub(super) fn is_success(&self) -> bool {
         let text = str::from_utf8(&self.body).unwrap_or_default().trim_start();
         let root = text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>")).map_or(text, |(_, rest)| rest);
@@ -116,7 +117,7 @@ impl HttpClient {
         })
     }
 
-    /// Returns the last response, whatever its status.
+    /// Sends a request with retries, and returns the last response, whatever its status.
     pub(super) fn send(&self, request: &Request<'_>) -> Result<Response> {
         let (start, mut backoff) = (Instant::now(), BACKOFF_FIRST);
         loop {

@@ -14,7 +14,7 @@ pub(super) const CONFIG: &str = "config";
 /// The maximum object size, because offsets in a repository are 32-bit values.
 pub(super) const OBJECT_BYTES_MAX: u64 = u32::MAX as u64;
 
-/// An entry of a listing.
+/// An object in a listing of the repository's storage.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Object {
     pub(super) id: Id,
@@ -43,13 +43,13 @@ pub(super) trait Store: Send + Sync {
     /// The current time of the store's clock, which sets the objects' modification times.
     fn now(&self) -> Result<Timestamp>;
 
-    /// `None` if the object is missing. A range is cut off at the object's end.
+    /// Reads an object, or returns `None` if it is missing. A range is cut off at the object's end.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
     /// Writes an object. If [`CONFIG`] already exists, this leaves it unchanged and succeeds.
     fn write(&self, name: &str, data: &Bytes) -> Result<()>;
 
-    /// Succeeds if the object is missing.
+    /// Removes an object. Also succeeds if it is already missing.
     fn remove(&self, name: &str) -> Result<()>;
 
     /// Removes the incomplete writes of killed processes.
@@ -82,7 +82,8 @@ pub(super) fn object_name(kind: FileType, id: &Id) -> String {
     }
 }
 
-/// `None` for a file that is no part of the repository, such as one of another repository below ours.
+/// Parses the ID in an object's name. Returns `None` for a file that is not part of this repository, such as one of another repository
+/// nested below it.
 pub(super) fn parse_object_name(kind: FileType, name: &str) -> Option<Id> {
     name.rsplit('/').next()?.parse().ok().filter(|id| object_name(kind, id) == name)
 }

@@ -45,7 +45,8 @@ pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progre
     clone_with_cache(source, target, state, pass, progress, skep_common::procfs::memory_total_bytes() / 8)
 }
 
-/// The first `cache_bytes` of the tree get no fingerprints: comparing with a copy in the page cache is faster.
+/// Clones a tree without computing block fingerprints for its first `cache_bytes`, because comparing with a copy that is in the page cache
+/// is faster.
 fn clone_with_cache(
     source: &Path,
     target: &Path,

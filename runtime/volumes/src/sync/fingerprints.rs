@@ -4,7 +4,8 @@
 //! private state directory, so two blocks collide with a probability below 2^-115, even if an attacker chooses them. The ciphertext is
 //! discarded, which is why the nonce may be constant.
 //!
-//! The file holds the copy's stamp, the key, and one tag for each block. The stamp is zero while the copy changes.
+//! A fingerprint file holds the stamp that identifies the copy's version, a key, and one tag (the fingerprint) for each block. The stamp is
+//! zero while the copy changes.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +21,7 @@ use crate::tree::stamp::Stamp;
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 const SEGMENT_BLOCKS: usize = SEGMENT_BYTES as usize / BLOCK_BYTES;
 
-/// A stamp, a key or a tag.
+/// One field of a fingerprint file: the copy's stamp, the key or a block's tag.
 type Field = [u8; 16];
 
 pub(super) struct Fingerprints {
@@ -77,7 +78,7 @@ impl Fingerprints {
         Ok(std::array::from_fn(|index| new_tags[index] != old_tags[index]))
     }
 
-    /// Declares the tags valid for the complete copy with this stamp.
+    /// Marks the block fingerprints as valid for the completed copy, whose version the stamp `copy` identifies.
     pub(super) fn publish(self, copy: Stamp) -> io::Result<()> {
         self.file.write_all_at(&copy.to_le_bytes(), 0)
     }

@@ -49,7 +49,7 @@ pub(crate) enum Reply {
     },
     EndOfList,
     NeedRequests,
-    /// Consecutive blocks of the oldest unanswered file.
+    /// Consecutive blocks of the file whose request is the oldest not yet fully answered.
     Blocks {
         offset: u64,
         data: ByteBuf,
@@ -71,7 +71,7 @@ pub(super) fn hash_blocks(data: &[u8]) -> Vec<u8> {
     data.chunks(BLOCK_BYTES).map(hash_block).collect::<Vec<_>>().into_flattened()
 }
 
-/// The length of the hashes of this many bytes.
+/// The total length of the block hashes for `bytes` bytes of content.
 pub(super) fn hashes_length(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES as u64) * HASH_BYTES as u64
 }

@@ -91,7 +91,7 @@ impl Sender<'_> {
         self.requests.pop_front().ok_or_else(|| protocol_error("an empty batch of requests"))
     }
 
-    /// The receiver's next segment of the current file.
+    /// The offset and block hashes of the next segment that the receiver has of the current file.
     fn next_hashes(&mut self) -> Result<Option<(u64, ByteBuf)>> {
         match self.next_request()? {
             Request::Segment { offset, hashes } => Ok(Some((offset, hashes))),

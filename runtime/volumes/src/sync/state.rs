@@ -110,12 +110,12 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Closing is not enough while a child that another thread has forked shares the descriptor.
+        // Unlock explicitly. Closing would not release the lock while a child that another thread has forked shares the descriptor.
         let _ = self.directory.unlock();
     }
 }
 
-/// A list that is being written under a temporary name.
+/// A list of records of copied files that is being written under a temporary name.
 pub(super) struct RecordList {
     path: PathBuf,
     output: BufWriter<File>,

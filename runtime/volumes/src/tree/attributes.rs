@@ -18,7 +18,7 @@ use crate::error::invalid_data;
 
 /// The SELinux label depends on the host's policy, so it is neither copied nor removed.
 const SELINUX_LABEL: &[u8] = b"security.selinux";
-/// The kernel's limit for a value, and for the list of names.
+/// The kernel's size limit for an extended attribute's value, and for the list of attribute names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 pub(crate) const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -29,9 +29,9 @@ pub(crate) struct Attributes {
     pub(crate) gid: u32,
     /// The permission bits, without the file type.
     pub(crate) mode: u32,
-    /// Nanoseconds since 1970.
+    /// The modification time, in nanoseconds since 1970.
     pub(crate) mtime: i128,
-    /// Includes ACLs and capabilities.
+    /// The extended attributes, including ACLs and file capabilities.
     pub(crate) xattrs: BTreeMap<ByteBuf, ByteBuf>,
 }
 
@@ -113,7 +113,7 @@ fn read_xattrs(path: &str) -> io::Result<BTreeMap<ByteBuf, ByteBuf>> {
     Ok(xattrs)
 }
 
-/// Tries a small buffer, then the largest.
+/// Calls `read` with a small buffer and, if the result does not fit, again with the largest size that extended attributes can have.
 fn read_sized(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
     let try_read = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
     match try_read(&mut [0; 512]) {

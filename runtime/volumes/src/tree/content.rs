@@ -85,7 +85,7 @@ pub(crate) fn select_runs(
     runs
 }
 
-/// Fails before the disk is full, because a database that shares it would crash.
+/// Fails with `ENOSPC` if writing `bytes` would nearly fill the disk, because a database that shares the disk would crash once it is full.
 fn check_headroom(file: &File, bytes: u64) -> io::Result<()> {
     let space = fs::fstatvfs(file)?;
     let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));

@@ -18,7 +18,8 @@ pub(super) struct Decision {
 }
 
 impl Decision {
-    /// `None` if the policy lacks the class or a label, or does not let this process ask.
+    /// Asks the SELinux policy what `subject` may do with `object`. `None` if the policy lacks the class or a label, or does not let this
+    /// process ask.
     pub(super) fn query(subject: &str, object: &str, class: &'static str) -> Option<Self> {
         let index = read_number(&format!("class/{class}/index"))?;
         let mut file = File::options().read(true).write(true).open(Path::new(SELINUXFS).join("access")).ok()?;
@@ -31,7 +32,7 @@ impl Decision {
         Some(Self { class, allowed: field(0)?, flags: field(5)? })
     }
 
-    /// A permission that the policy does not define counts as allowed.
+    /// Whether the policy allows these permissions. A permission that it does not define counts as allowed.
     pub(super) fn allows(&self, permissions: &[&str]) -> bool {
         let bit = |name| 1_u32.checked_shl(read_number(&format!("class/{}/perms/{name}", self.class))?.checked_sub(1)?);
         permissions.iter().filter_map(bit).all(|bit| self.allowed & bit != 0)
