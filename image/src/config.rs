@@ -58,21 +58,21 @@ pub struct ImageConfig {
     pub exposed_ports: Vec<String>,
     /// `ENV`: `NAME=value`, in order.
     pub env: Vec<String>,
-    /// `ENTRYPOINT`.
+    /// The image's `ENTRYPOINT`: the program and its leading arguments.
     pub entrypoint: Vec<String>,
-    /// `CMD`.
+    /// The image's `CMD`: the default command, or the default arguments of the entrypoint.
     pub cmd: Vec<String>,
     /// `VOLUME`: paths inside the container, unchecked; sorted.
     pub volumes: Vec<String>,
     /// `WORKDIR`, unchecked; empty means `/`.
     pub working_dir: String,
-    /// `LABEL`.
+    /// The image's labels, set with `LABEL`.
     pub labels: BTreeMap<String, String>,
     /// `STOPSIGNAL`: name or number.
     pub stop_signal: Option<String>,
-    /// `SHELL`.
+    /// The image's `SHELL`, which runs commands that are written in shell form.
     pub shell: Vec<String>,
-    /// `HEALTHCHECK`.
+    /// The image's `HEALTHCHECK`, if it has one.
     pub healthcheck: Option<HealthCheck>,
 }
 
@@ -202,7 +202,7 @@ impl WireConfig {
     }
 }
 
-/// Go writes an absent list or map as null.
+/// Deserializes `null` as the default value, because Go writes an absent list or map as null.
 fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }

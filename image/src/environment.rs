@@ -1,8 +1,8 @@
 //! The environment variables of a user that affect registry access: credential files, configuration and trusted
 //! certificates.
 //!
-//! The application creates it. No operation reads these variables, so that a server can pull for many users. Passed
-//! to [`PullOptions::for_environment`](crate::PullOptions::for_environment) and to
+//! The application reads the variables into an `Environment`. No operation reads them from the process, so that a server can pull for many
+//! users. The value is passed to [`PullOptions::for_environment`](crate::PullOptions::for_environment) and to
 //! [`LoginOptions::for_environment`](crate::LoginOptions::for_environment).
 
 use std::ffi::{OsStr, OsString};
@@ -13,15 +13,15 @@ use skep_common::id_map::IdMap;
 /// The relevant environment variables, as paths; an empty variable counts as unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Environment {
-    /// `HOME`.
+    /// `HOME`: the user's home directory.
     pub home: Option<PathBuf>,
     /// `DOCKER_CONFIG`: the directory of docker's `config.json`.
     pub docker_config: Option<PathBuf>,
     /// `REGISTRY_AUTH_FILE`: a credentials file that is searched before all others.
     pub registry_auth_file: Option<PathBuf>,
-    /// `XDG_RUNTIME_DIR`.
+    /// `XDG_RUNTIME_DIR`: the user's runtime directory.
     pub runtime_directory: Option<PathBuf>,
-    /// `XDG_CONFIG_HOME`.
+    /// `XDG_CONFIG_HOME`: the user's configuration directory.
     pub config_directory: Option<PathBuf>,
     /// `CONTAINERS_REGISTRIES_CONF`: the one file to use in place of the system's.
     pub registries_file: Option<PathBuf>,

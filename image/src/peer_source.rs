@@ -73,7 +73,7 @@ pub struct OwnImage {
     pub tag: Reference,
     /// The digest to which [`pin_tag_to_digest`] pins the tag.
     pub digest: Digest,
-    /// The platforms it supports.
+    /// The platforms that the image supports.
     pub platforms: Vec<Platform>,
 }
 

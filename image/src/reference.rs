@@ -29,7 +29,7 @@ pub enum ReferenceError {
     Format {
         /// The input text.
         text: String,
-        /// Which rule it breaks.
+        /// The grammar rule that the reference breaks.
         reason: &'static str,
     },
     /// The repository name has capitals.
@@ -288,7 +288,8 @@ fn validate_repository_path(path: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Runs of lower-case letters and digits, joined by one dot, one or two underscores, or any dashes.
+/// Checks one component of a repository path. It must consist of runs of lower-case letters and digits, joined by one dot, one or two
+/// underscores, or any number of dashes.
 fn check_path_component(component: &[u8]) -> Result<(), &'static str> {
     let is_lower_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     if !component.iter().all(|byte| is_lower_alphanumeric(byte) || b"._-".contains(byte)) {

@@ -64,7 +64,7 @@ pub enum RegistriesError {
     /// The registry is blocked.
     #[error("registry {prefix} is blocked in {path}: {reference} cannot be pulled")]
     Blocked {
-        /// The entry that blocks it.
+        /// The prefix of the `registries.conf` entry that blocks the registry.
         prefix: String,
         /// The file that contains the entry.
         path: PathBuf,
@@ -95,11 +95,11 @@ pub struct Endpoint {
     pub repository: String,
     /// How to connect to the endpoint.
     pub scheme: Scheme,
-    /// Whether it is a mirror of the upstream registry.
+    /// Whether this endpoint is a mirror of the upstream registry.
     pub is_mirror: bool,
 }
 
-/// All entries, by prefix.
+/// The registry configuration: all of its entries, by image name prefix.
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
     entries: BTreeMap<String, Entry>,
@@ -132,7 +132,7 @@ struct WireFile {
     registries: WireVersion1,
 }
 
-/// `[registries.insecure]` and `[registries.block]`.
+/// The tables `[registries.insecure]` and `[registries.block]` of the version 1 format of `registries.conf`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct WireVersion1 {
@@ -213,7 +213,7 @@ impl Registries {
     /// Reads one file and all `*.conf` of a directory, where they exist.
     ///
     /// # Errors
-    /// If one exists and cannot be read or understood.
+    /// If a file exists but cannot be read or parsed.
     pub fn load(file: &Path, directory: &Path) -> Result<Registries, RegistriesError> {
         let mut registries = Registries::default();
         ignore_missing_file(registries.load_conf_file(file))?;
@@ -245,7 +245,7 @@ impl Registries {
     /// Adds the entries of one file's text.
     ///
     /// # Errors
-    /// If it cannot be understood.
+    /// If the text is not a valid `registries.conf`.
     pub fn add_entries_from_text(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
         let malformed_error = |source| RegistriesError::Malformed { path: path.into(), source: Box::new(source) };
         let parsed_file: WireFile = toml::from_str(text).map_err(malformed_error)?;

@@ -175,7 +175,7 @@ pub(crate) fn stage(layer_stream: &mut LayerStream<impl Read>, directory: &Path)
     Ok(StagedLayer { blob: blob_digest, diff_id, size, directory: directory.to_owned(), copy })
 }
 
-/// The reader is dropped when unpacking ends, so that the sender notices.
+/// Unpacks the decompressed chunks into `root`. The reader is dropped when unpacking ends, so that the sending thread notices.
 fn unpack_chunks(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
     unpack(reader, root)
 }

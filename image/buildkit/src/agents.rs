@@ -20,7 +20,7 @@ const DEFAULT_AGENT_ID: &str = "default";
 const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
 /// The allowed requests of the agent protocol (draft-miller-ssh-agent): list keys, and sign.
 const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
-/// The failure response to all other requests.
+/// The SSH agent failure response, sent for every request that is not in `ALLOWED_REQUESTS`.
 const FAILURE_RESPONSE: [u8; 5] = [0, 0, 0, 1, 5];
 /// The maximum message size, the same as in OpenSSH's agent.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;

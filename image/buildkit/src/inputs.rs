@@ -35,7 +35,7 @@ pub(crate) struct BuildInputs {
 }
 
 impl BuildInputs {
-    /// `input` is read for the argument `-`.
+    /// Locates the inputs of a build request. `input` is read for the argument `-`.
     pub(crate) fn from_request(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
         let mut inputs = Self::default();
         let file = request.values("file").last();
@@ -102,7 +102,7 @@ impl BuildInputs {
         input.read_to_end(&mut text).map_err(Error::Pipe)?;
         let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
-        // Needed even when the context is remote.
+        // `dockerfilekey` is needed even when the build context is remote.
         self.add_frontend_attribute("dockerfilekey", DOCKERFILE);
         Ok(())
     }

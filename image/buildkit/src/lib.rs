@@ -149,7 +149,7 @@ impl BuildKit {
             export: export.clone(),
         };
         let solve_request = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..solve_request };
-        // In its own task: BuildKit drops a session that does not respond, and `on_progress` may be slow.
+        // Run the session in its own task, because BuildKit drops a session that does not respond, and `on_progress` may be slow.
         let mut session_tasks = JoinSet::new();
         session_tasks.spawn(session.serve_buildkit_calls(control.clone()));
         // Cancel safe: neither the build nor its session would finish without the other.

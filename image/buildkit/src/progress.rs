@@ -37,7 +37,7 @@ pub struct BuildStep {
     pub id: String,
     /// The step's name, as written in the Dockerfile.
     pub name: String,
-    /// The steps that it depends on.
+    /// The steps that this step depends on.
     pub inputs: Vec<String>,
     /// Whether the result came from the cache.
     pub is_cached: bool,
@@ -60,7 +60,7 @@ pub struct StepCount {
     pub current: u64,
     /// The expected total; 0 if unknown.
     pub total: u64,
-    /// When it was reported.
+    /// When the count was reported.
     pub at: Option<Timestamp>,
     /// When the counted operation started.
     pub started: Option<Timestamp>,
@@ -73,7 +73,7 @@ pub struct StepCount {
 pub struct StepOutput {
     /// The build step that wrote this output.
     pub step: String,
-    /// When it was written.
+    /// When the output was written.
     pub at: Option<Timestamp>,
     /// The file descriptor that the output was written to.
     pub stream: i64,

@@ -27,11 +27,11 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry {
-    /// The name, not validated.
+    /// The entry's path in the archive, not validated.
     pub path: Vec<u8>,
     /// The target of a link, not validated.
     pub link: Vec<u8>,
-    /// The type.
+    /// The entry's file type.
     pub kind: Kind,
     /// The permission bits.
     pub mode: u32,
@@ -39,7 +39,7 @@ pub struct Entry {
     pub uid: i128,
     /// The group ID, which [`Entry::owner`] validates.
     pub gid: i128,
-    /// Seconds and nanoseconds since 1970.
+    /// The modification time, in seconds and nanoseconds since 1970.
     pub mtime: (i64, u32),
     /// The size of the file once written, in bytes.
     pub size: u64,

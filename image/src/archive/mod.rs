@@ -23,7 +23,7 @@ pub(crate) use error::display_name;
 pub struct Options {
     dialect: Dialect,
     end_marker: EndMarker,
-    /// The limit for one long name or PAX header.
+    /// The maximum size of one long name or PAX header, in bytes.
     extension_bytes_max: u64,
     /// The limit for a file's size, including holes.
     file_bytes_max: u64,

@@ -72,7 +72,8 @@ pub(super) fn parse_ascii_number(digits: &[u8]) -> Option<u64> {
     is_all_digits.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
 }
 
-/// An ID may be negative, as that of `nobody` is on macOS. This is an error only for callers that keep the archive's owners.
+/// Parses a number that may be negative, as the ID of `nobody` is on macOS. A negative ID is an error only for callers that keep the
+/// archive's owners.
 fn parse_signed_number(text: &[u8]) -> Option<i128> {
     let (sign, digits) = text.strip_prefix(b"-").map_or((1, text), |digits| (-1, digits));
     Some(sign * i128::from(parse_ascii_number(digits)?))

@@ -149,7 +149,7 @@ impl Credentials {
     /// Reads docker's `X-Registry-Auth`: JSON in URL-safe base64. Empty means none.
     ///
     /// # Errors
-    /// If it is malformed.
+    /// If the header is malformed.
     pub fn from_registry_auth_header(header: &str) -> Result<Option<Credentials>, AuthError> {
         let malformed_error = |_| AuthError::MalformedHeader;
         let bytes = base64_any_padding(&base64::alphabet::URL_SAFE).decode(header.trim()).map_err(malformed_error)?;

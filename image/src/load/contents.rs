@@ -55,11 +55,11 @@ enum ArchiveEntry {
 pub(super) struct Layer {
     pub(super) diff_id: Digest,
     pub(super) blob: Digest,
-    /// `None` if the layer was already in the store.
+    /// The layer as unpacked in the staging directory, or `None` if it was already in the store.
     pub(super) staged: Option<Arc<StagedLayer>>,
 }
 
-/// The files by name.
+/// The files of an image archive, by name.
 #[derive(Default)]
 pub(super) struct ArchiveContents {
     files: BTreeMap<String, ArchiveEntry>,

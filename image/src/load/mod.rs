@@ -84,7 +84,7 @@ struct DockerEntry {
 /// names that are in `names`, or by default all. Blocks.
 ///
 /// # Errors
-/// See [`LoadError`].
+/// A [`LoadError`] if the archive is unreadable, invalid or only for other platforms, or if the store cannot be written.
 pub fn load(
     store: &ImageStore,
     archive: impl Read,

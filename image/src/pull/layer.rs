@@ -40,8 +40,8 @@ pub(super) struct LayerTask<'a> {
 
 impl LayerTask<'_> {
     pub(super) async fn pull_layer(self, download_slots: &Semaphore) -> Result<(), PullError> {
-        // Take the lock before the slot: a task that waits for another process's lock holds no slot, and one that holds
-        // a slot waits for no lock, so two pulls cannot deadlock.
+        // Take the layer's lock before a download slot, so that two pulls cannot deadlock. A task that waits for another process's lock
+        // then holds no slot, and a task that holds a slot waits for no lock.
         let Some(lock) = self.wait_for_layer_lock().await? else {
             self.report_progress(LayerEvent::AlreadyExists);
             return Ok(());

@@ -336,7 +336,7 @@ fn choose_platform_entry<'a>(
     if let Some(entry) = best_index.and_then(|position| entries.get(position)) {
         return Ok(entry);
     }
-    // For example, an index of signatures.
+    // An index in which no entry has a platform may be, for example, an index of signatures.
     if entries.iter().all(|entry| entry.platform.is_none()) {
         return Err(not_an_image_error(index, "none of its entries has a platform".to_owned()));
     }

@@ -60,7 +60,8 @@ struct BlobUpload {
 /// Pushes the image with the given tag. Dropping the future cancels the push.
 ///
 /// # Errors
-/// See [`PushError`].
+/// A [`PushError`] if the image is missing or cannot be read or compressed, the registry configuration or credentials are unusable, or a
+/// registry request fails.
 pub async fn push(
     store: &ImageStore,
     reference: &Reference,

@@ -17,7 +17,7 @@ use crate::reference::{DEFAULT_DOMAIN, Reference};
 pub(super) struct DockerSettings {
     /// Mirrors of Docker Hub.
     mirrors: Vec<Url>,
-    /// `HOST` or `HOST:PORT`.
+    /// Registries that may be used without verified TLS, as `HOST` or `HOST:PORT`.
     insecure_hosts: Vec<String>,
     insecure_subnets: Vec<IpNet>,
 }

@@ -60,7 +60,7 @@ pub enum RegistryError {
     Broken {
         /// Host name and port.
         host: String,
-        /// The cause.
+        /// Why the connection broke.
         reason: String,
     },
     /// The registry returned an error that has no dedicated variant.
@@ -68,7 +68,7 @@ pub enum RegistryError {
     Status {
         /// Host name and port.
         host: String,
-        /// The request.
+        /// A description of the request that failed.
         request: String,
         /// The HTTP status.
         status: u16,
@@ -196,7 +196,7 @@ pub enum RegistryError {
     Client {
         /// Host name and port.
         host: String,
-        /// The cause.
+        /// Why the HTTP client could not be created.
         reason: String,
     },
 }
@@ -310,7 +310,7 @@ impl RegistryError {
         self
     }
 
-    /// From an error of the HTTP client.
+    /// Converts an error of the HTTP client to a registry error.
     pub(super) fn from_http_client_error(host: &str, error: &reqwest::Error) -> RegistryError {
         let host = host.to_owned();
         let mut reason = String::new();

@@ -33,7 +33,8 @@ impl RequestBody {
         RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
-    /// `sent` starts at `start`, so it tracks how much of the whole file has been sent.
+    /// A body that sends `length` bytes of a file from offset `start`. The `sent` counter begins at `start`, so it tracks how much of the
+    /// whole file has been sent.
     pub(super) fn from_file_range(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> RequestBody {
         RequestBody { content: Content::File { path, start, length }, sent }
     }

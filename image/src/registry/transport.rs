@@ -54,7 +54,7 @@ pub(crate) struct Transport {
     session: Mutex<Session>,
 }
 
-/// One HTTP client for each address scope.
+/// One HTTP client for each restriction on the IP addresses that a host name may resolve to.
 #[derive(Clone)]
 struct Clients {
     unrestricted: reqwest::Client,

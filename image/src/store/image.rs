@@ -17,7 +17,7 @@ pub struct Image {
     pub references: Vec<Reference>,
     /// The image's digest references, sorted. Each has the digest of the manifest or index that was pulled.
     pub repo_digests: Vec<Reference>,
-    /// The digest of its manifest, if it came from a registry.
+    /// The digest of the image's manifest, if the image came from a registry.
     pub manifest: Option<Digest>,
     /// The image that this image was committed from, if that parent is still in the store.
     pub parent: Option<ImageId>,

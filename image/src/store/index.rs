@@ -34,13 +34,13 @@ pub(crate) struct ImageRecord {
     /// The unpacked layers by diff id, bottom first.
     #[serde(default)]
     pub(crate) layers: Vec<Digest>,
-    /// The platforms that its indexes list it for, where they differ from its config.
+    /// The platforms for which OCI image indexes list this image, where they differ from the platform in its config.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) listed_for: BTreeSet<Platform>,
     /// Digest references assigned locally, which no registry needs to know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) pinned: BTreeSet<Reference>,
-    /// The image that it was committed from.
+    /// The parent image, if this one was committed from a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parent: Option<ImageId>,
 }

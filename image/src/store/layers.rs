@@ -27,9 +27,9 @@ const LINK_DIGITS_MIN: usize = 12;
 pub(crate) struct LayerRecord {
     pub(crate) version: u32,
     pub(crate) diff_id: Digest,
-    /// The unpacked size of its files, in bytes.
+    /// The unpacked size of the layer's files, in bytes.
     pub(crate) size: u64,
-    /// The compressed blob it was unpacked from.
+    /// The compressed blob that the layer was unpacked from.
     pub(crate) blob: Digest,
     /// The name of the layer's short symlink in `l/`.
     #[serde(default)]

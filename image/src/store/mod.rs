@@ -88,7 +88,8 @@ impl ImageStore {
     /// Finds an image by name, ID or ID prefix.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::AmbiguousId`], or that the image is damaged.
+    /// [`StoreError::NotFound`] if no image matches, or [`StoreError::AmbiguousId`] if an ID prefix matches several. Also fails if the
+    /// image is damaged.
     pub fn resolve(&self, name_or_id: &str) -> Result<Image, StoreError> {
         let _lock = self.lock_shared()?;
         self.resolve_image_under_lock(name_or_id)
@@ -111,7 +112,7 @@ impl ImageStore {
     /// An image by its full id.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], or that the image is damaged.
+    /// [`StoreError::NotFound`] if no image has this ID. Also fails if the image is damaged.
     pub fn image(&self, id: &ImageId) -> Result<Image, StoreError> {
         let _lock = self.lock_shared()?;
         self.load_indexed_image(&self.read_index()?, id)
@@ -257,7 +258,7 @@ impl ImageStore {
     /// When a registry was last queried for this image by tag, or else when the image was stored. `None` if unknown.
     #[must_use]
     pub fn last_checked_at(&self, id: &ImageId) -> Option<Timestamp> {
-        // Blobs are immutable, so the file's mtime is free to record this.
+        // Blobs are immutable, so the config blob's mtime can be used to store the time of the last registry check.
         Timestamp::try_from(fs::metadata(self.blob_path(&id.0)).ok()?.modified().ok()?).ok()
     }
 

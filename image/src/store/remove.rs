@@ -37,7 +37,7 @@ struct Removal<'a> {
 }
 
 impl ImageStore {
-    /// Removes a name, and with its last name the image; or an image by id.
+    /// Removes an image name, and the image too if that was its last name. Given an ID, removes the image itself.
     ///
     /// `in_use` returns the containers that use an image. It is called while the store is locked, so it must not call the store.
     ///
@@ -124,7 +124,7 @@ impl ImageStore {
             }
             Ok(())
         })?;
-        // btrfs frees blocks only when it commits.
+        // Sync, because btrfs frees blocks only when it commits a transaction.
         if let Err(error) = self.sync_file_system() {
             tracing::warn!(%error, "cannot sync the image store after a removal");
         }
@@ -213,7 +213,8 @@ impl ImageStore {
             if needed.contains(&digest) {
                 continue;
             }
-            // Move it to an unowned work directory, so that a kill leaves garbage rather than half a layer.
+            // Move the layer to an unowned work directory first, so that killing this process leaves collectable garbage rather than half a
+            // layer.
             let trash_dir = tempfile::Builder::new().prefix("removed-").tempdir_in(self.work_directory());
             match trash_dir
                 .and_then(|trash_dir| fs::rename(&path, trash_dir.path().join("layer")).map(|()| trash_dir.keep()))

@@ -202,7 +202,8 @@ impl Writer {
         let parent = self.walk_to_parent_directory(entry, parents)?;
         match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {
             Ok(()) => Ok(()),
-            // This layer has a new entry of that name, which hides the old one anyway, unless both are directories.
+            // This layer already has an entry of that name, which hides the lower layer's without a whiteout. A directory must be marked
+            // opaque, because overlayfs would otherwise merge the two.
             Err(Errno::EXIST) => match open_directory(parent, hidden) {
                 Ok(directory) => mark_directory_opaque(directory.as_fd(), entry, opaque),
                 Err(_) => Ok(()),
