@@ -31,7 +31,7 @@ pub struct Description {
     pub cluster_id: String,
     /// The state's version; greater than that of every earlier state.
     pub version: u64,
-    /// When it was saved, nanoseconds since the epoch.
+    /// When the snapshot was saved, in nanoseconds since the epoch.
     pub saved_at_ns: i64,
     /// The skep version that saved the snapshot.
     pub release: String,

@@ -59,7 +59,8 @@ use crate::tunnel::{self, OpenError, Tunnel};
 /// Metadata with the id of the node to which a manager's agent forwards a call of the `Upgrade` service.
 pub(crate) const TARGET_NODE: &str = "skep-node";
 
-/// Only tasks are chunked: any other list is a single response, with up to two specifications per service.
+/// The maximum message size. It is large because only task lists are chunked; any other list is a single response, with up to two
+/// specifications per service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The largest request that the managers accept.
 pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -230,7 +231,7 @@ impl Client {
     }
 }
 
-/// The futures are boxed because an `async fn` is compiled again in each crate that awaits it.
+/// Defines client methods for gRPC calls. The futures are boxed because an `async fn` is compiled again in each crate that awaits it.
 macro_rules! calls {
     ($($(#[$doc:meta])* $service:ident $method:ident($request:ident) -> $response:ident;)*) => {
         impl Client {

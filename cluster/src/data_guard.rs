@@ -37,8 +37,8 @@ impl LocalData {
     }
 }
 
-/// The problem that remains after the expectation's rule is applied. Data that the rule accepts in place of the expected data may
-/// get `new_id`, so that its backups never displace those of the expected data.
+/// Compares a volume with the expected data, and returns the problem that remains after applying the expectation's rule. If the rule
+/// accepts other data instead, that data may get `new_id`, so that its backups never displace those of the expected data.
 pub fn inspect(expected: &DataExpectation, local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
     let Some(local) = local else { return DataProblem::Missing };
     let problem = find_problem(expected, local);
@@ -77,12 +77,12 @@ fn find_problem(expectation: &DataExpectation, local: &LocalData) -> DataProblem
     }
 }
 
-/// Whether an operator has put `new` in the place of `old`, and has not undone that.
+/// Whether an operator has replaced the volume data `old` with `new`, and has not undone that.
 pub(crate) fn replaces(new: &DataIdentity, old: &DataIdentity) -> bool {
     new.replaced_ids.contains(&old.id) && (!old.replaced_ids.contains(&new.id) || new.generation > old.generation)
 }
 
-/// Whether a task must wait because of this problem.
+/// Whether this problem with a volume's data keeps a task from starting under `rule`.
 pub fn blocks(rule: DataRule, problem: DataProblem) -> bool {
     match rule {
         DataRule::Require => problem != DataProblem::None,

@@ -176,7 +176,7 @@ impl Clock for SystemClock {
 
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // The monotonic clock stops during suspend and ignores changes to the wall clock.
+            // Recheck the wall clock periodically, because the monotonic clock stops during suspend and ignores changes to the wall clock.
             while let Ok(remaining) =
                 time.duration_since(SystemTime::now()).map(|remaining| remaining.min(WALL_CLOCK_POLL_INTERVAL))
             {

@@ -92,11 +92,11 @@ pub struct ContainerObservation {
     pub running: bool,
     /// The container was started at least once (so not running means that it has exited).
     pub started: bool,
-    /// With a health check: its last verdict, `None` while there is none yet or there is no check.
+    /// The last result of the container's health check. `None` if there is no result yet or no health check.
     pub healthy: Option<bool>,
     /// The container defines a health check.
     pub has_health_check: bool,
-    /// Id, pid and exit code.
+    /// The container's ID, PID and exit code.
     pub container: ContainerStatus,
     /// Host-mode ports as bound.
     pub ports: Vec<PortConfig>,
@@ -291,7 +291,7 @@ pub trait Executor: Send + Sync + 'static {
         Ok(b"[]".to_vec())
     }
 
-    /// The node takes part in a swarm from now on, maybe after [`Executor::leave`].
+    /// Called when the node becomes part of a swarm, possibly after an earlier [`Executor::leave`].
     fn enter(&self) {}
 
     /// The node left the swarm: remove all task containers and the whole data plane.

@@ -15,8 +15,8 @@ use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
-/// Runs the reconcilers until `cancel`, or until one of them ends; returns when all have stopped. `turn` is shared with the
-/// control API, `hints` with the services that receive the nodes' reports.
+/// Runs the reconcilers until `cancel` is cancelled or one of them ends, and returns when all have stopped. The allocation lock `turn` is
+/// shared with the control API. `hints` is shared with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
     turn: AllocationLock,

@@ -64,5 +64,5 @@ pub use error::Error;
 #[allow(deprecated)]
 pub use compat::{measures, surroundings, wire};
 
-/// The port of a manager.
+/// The default port on which a manager listens.
 pub(crate) const DEFAULT_PORT: u16 = 2377;

@@ -22,7 +22,7 @@ tokio::task_local! {
     static CURRENT: (Liveness, Arc<Loop>);
 }
 
-/// One agent's registry. Clones share it.
+/// The registry of one agent's long-running loops and failed optional features. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Liveness(Arc<Registry>);
 
@@ -96,7 +96,7 @@ impl Liveness {
         })
     }
 
-    /// Every wait of every loop.
+    /// Reports everything that the agent's loops are waiting for.
     pub fn loops(&self) -> Vec<LoopReport> {
         self.report(false)
     }

@@ -31,7 +31,8 @@ const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25
 pub(crate) struct ServiceUsage {
     /// Number of running containers.
     pub containers: u64,
-    /// Memory covers running containers only; the other values include containers that are gone.
+    /// The containers' total resource usage. Memory covers running containers only, while the other values include containers that are
+    /// gone.
     pub used: Usage,
 }
 
@@ -42,7 +43,7 @@ pub struct AgentMetrics {
     commits: Histogram,
     networks: Histogram,
     drift: Counter,
-    /// By service name; `None` if container metrics are disabled.
+    /// Container resource usage by service name, or `None` if container metrics are disabled.
     containers: Option<Arc<Mutex<BTreeMap<String, ServiceUsage>>>>,
     pub(crate) liveness: crate::liveness::Liveness,
 }

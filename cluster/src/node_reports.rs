@@ -9,11 +9,11 @@ use skep_common::duration::nanoseconds;
 use crate::api::NodeHealth;
 use crate::model::NodeId;
 
-/// The most bytes in one text of a report.
+/// The maximum length of a string in a node's health report, in bytes.
 const TEXT_MAX: usize = 512;
-/// The most disks, features or loops in a report.
+/// The maximum number of disks, features or loops in a node's health report.
 const ENTRIES_MAX: usize = 16;
-/// The most tunnels or routes in a report.
+/// The maximum number of failing tunnels or routes in a node's health report.
 const FAILURES_MAX: usize = 64;
 
 /// A node's last heartbeat.
@@ -23,7 +23,7 @@ pub(crate) struct NodeReport {
     pub health: Option<NodeHealth>,
     /// How far the node's clock is ahead of the leader's; negative if it is behind, and 0 without `health`.
     pub clock_offset_ns: i64,
-    /// The offset according to the last heartbeat alone.
+    /// The clock offset measured from the last heartbeat alone.
     pub last_clock_sample_ns: i64,
 }
 

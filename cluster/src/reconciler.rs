@@ -141,7 +141,7 @@ async fn reconcile_loop(
     let mut bypass = DebounceBypass::new(timing.at_once);
     loop {
         let allocation_lock = match reconciler.turn() {
-            // An unresolved proposal can keep the lock after leadership is lost.
+            // Stop waiting on cancellation, because an unresolved proposal can keep the allocation lock after leadership is lost.
             Some(allocation_lock) => {
                 match cancel
                     .run_until_cancelled(liveness::step("the allocation lock", allocation_lock.clone().lock_owned()))
@@ -168,7 +168,7 @@ async fn reconcile_loop(
         let elapsed = clock.instant().saturating_duration_since(started);
         metrics.record_reconcile_latency(reconciler.name(), elapsed);
         if elapsed >= timing.debounce {
-            // In a large swarm, a decision takes longer than the debounce.
+            // Stop skipping the debounce when deciding takes longer than the debounce itself, as it does in a large swarm.
             bypass.discard_remaining_bypasses();
         }
         let wake_at = decision.wake_at;

@@ -23,7 +23,7 @@ use crate::error::Error;
 
 /// The flow control window: maximum unacknowledged bytes per direction. Part of the protocol.
 const WINDOW: usize = 1 << 20;
-/// Bytes of one read.
+/// The maximum size of one read, in bytes.
 const READ_SIZE: usize = 32 << 10;
 /// Capacity of the outgoing message queue.
 pub(crate) const SEND_QUEUE_DEPTH: usize = 8;

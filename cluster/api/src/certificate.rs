@@ -10,7 +10,7 @@ impl RouteCertificate {
         Self { id: host.to_owned(), ..Self::default() }
     }
 
-    /// Forgets the order and its challenge. The current certificate stays.
+    /// Forgets the ACME order and its challenge. The current certificate stays.
     pub fn clear_order(&mut self) {
         self.order_url.clear();
         self.order_account_url.clear();

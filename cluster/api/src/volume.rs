@@ -54,7 +54,7 @@ impl VolumeCopy {
         })
     }
 
-    /// The [`VolumeOperation::series`] of its backups.
+    /// The [`VolumeOperation::series`] of this volume copy's backups.
     pub fn series(&self) -> String {
         match self.parsed_slots().map(|(_, number)| number).min() {
             None => format!("host-{}", self.hostname),
@@ -97,12 +97,12 @@ impl VolumeOperation {
         self.phase() >= VolumePhase::Complete
     }
 
-    /// The name of its backup target; empty for a move.
+    /// The name of the operation's backup target; empty for a move.
     pub fn target(&self) -> &str {
         self.backup.as_ref().map_or("", |policy| &policy.target)
     }
 
-    /// Whether it saves a volume or the swarm's state.
+    /// Whether the operation is a backup, either of a volume or of the swarm's state.
     pub fn is_backup(&self) -> bool {
         matches!(self.kind(), VolumeOperationKind::Backup | VolumeOperationKind::SwarmBackup)
     }
@@ -122,7 +122,7 @@ impl VolumeOperation {
         self.phase().as_str_name().trim_start_matches("VOLUME_PHASE_").to_ascii_lowercase()
     }
 
-    /// Whether it has started and not ended.
+    /// Whether the operation has started and not ended.
     pub fn is_running(&self) -> bool {
         self.phase() != VolumePhase::Scheduled && !self.has_ended()
     }
@@ -132,7 +132,7 @@ impl VolumeOperation {
         self.backup.as_ref().is_some_and(|policy| !policy.schedule.is_empty())
     }
 
-    /// Whether tasks that use its volumes must stay stopped.
+    /// Whether tasks that use the operation's volumes must stay stopped.
     pub fn holds_tasks(&self) -> bool {
         matches!(self.phase(), VolumePhase::Stopping | VolumePhase::Finalizing)
     }
@@ -142,7 +142,7 @@ impl VolumeOperation {
         self.kind() == VolumeOperationKind::Restore && self.phase() == VolumePhase::Finalizing
     }
 
-    /// The nodes whose tasks it affects.
+    /// The nodes whose tasks the operation affects.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         [self.source.as_str(), &self.destination].into_iter().filter(|node| !node.is_empty())
     }
@@ -152,12 +152,12 @@ impl VolumeOperation {
         self.nodes().filter(|node| self.kind() != VolumeOperationKind::Restore || *node == self.destination)
     }
 
-    /// Whether it affects one of these volumes.
+    /// Whether the operation affects one of these volumes.
     pub fn has_any_volume(&self, names: &[String]) -> bool {
         self.volumes.iter().any(|name| names.contains(name))
     }
 
-    /// Appends to its note, unless the text is there already.
+    /// Appends to the operation's note, unless the text is there already.
     pub fn add_note(&mut self, note: &str) {
         if !self.note.contains(note) {
             self.note = if self.note.is_empty() { note.to_owned() } else { format!("{}; {note}", self.note) };

@@ -28,12 +28,12 @@ pub(crate) struct Assigned {
     services: KeyedSet<NetworkService>,
     proxy: ProxyEntries,
     sequence: String,
-    /// A complete set has been received since the agent started.
+    /// A complete assignment set has been received since the agent started.
     pub complete: bool,
 }
 
 impl Assigned {
-    /// Restores the set that was stored on disk.
+    /// Restores the assignments that were stored on disk.
     pub(crate) fn from_stored(tasks: Vec<Task>, tables: NetworkTables) -> Self {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
         let assignments =
@@ -45,7 +45,7 @@ impl Assigned {
     /// Applies an assignment batch from the leader.
     ///
     /// # Errors
-    /// If it is an incremental update for a different set than the current one.
+    /// The batch is an incremental update for an assignment set other than the current one.
     pub(crate) fn apply_assignment_batch(&mut self, batch: Batch) -> Result<(), OutOfSequence> {
         if batch.complete {
             *self = Self { complete: true, ..Self::default() };

@@ -80,7 +80,7 @@ enum Content {
     Tables(Arc<NodeNetwork>),
     /// Remove the file.
     Nothing,
-    /// Write probe files and remove them at once, both here and at this other path.
+    /// Test that the disks accept writes by creating and removing files, both at the queued path and at this second path.
     Probe(PathBuf),
 }
 
@@ -152,7 +152,7 @@ impl Queue {
 }
 
 impl WorkerStateDir {
-    /// Opens or creates the directory. `run_dir` is only probed.
+    /// Opens or creates the worker's state directory. `run_dir` is used only for test writes.
     ///
     /// # Errors
     /// If the directory or the writing thread cannot be made.

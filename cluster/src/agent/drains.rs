@@ -25,17 +25,18 @@ pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionM
 
 /// Waits for tasks to be drained.
 pub(super) struct TaskDrainer {
-    /// `None`: the managers are not queried.
+    /// The session in which managers are asked to confirm a drain. If `None`, they are not asked.
     managers: Option<Session>,
     /// The fixed delay to use if no manager can confirm that the task is drained.
     usually: Duration,
-    /// The timeout for the managers' confirmation.
+    /// How long to wait for the managers to confirm that no node routes to the task.
     longest: Duration,
     clock: Arc<dyn Clock>,
 }
 
 impl TaskDrainer {
-    /// `managers` are queried in the current session.
+    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain within `longest`. If none can confirm it, the
+    /// drainer waits for the fixed delay `usually`.
     pub(super) fn new(managers: Option<Session>, usually: Duration, longest: Duration, clock: Arc<dyn Clock>) -> Self {
         Self { managers, usually, longest, clock }
     }

@@ -33,16 +33,16 @@ pub(crate) struct HealthState {
 struct State {
     disk_error: Option<String>,
     network: NetworkState,
-    /// The executor's last measurement.
+    /// The executor's last measurement of the host's health.
     host: Option<NodeHealth>,
     certificate_expires_ns: i64,
-    /// Why the last renewal failed, and when.
+    /// Why the last renewal of the node's certificate failed, and when.
     renewal_error: Option<(String, Instant)>,
 }
 
 #[derive(Debug, Default)]
 struct NetworkState {
-    /// When the change in progress started.
+    /// When the network change in progress started.
     started: Option<Instant>,
     has_succeeded: bool,
     /// Failures that prevent any change to the networks.
@@ -80,7 +80,7 @@ impl HealthState {
         }
     }
 
-    /// Records the outcome of a renewal.
+    /// Records the outcome of a renewal of the node's certificate.
     pub(crate) fn set_renewal_error(&self, error: Option<String>, now: Instant) {
         self.lock().renewal_error = error.map(|error| (error, now));
     }

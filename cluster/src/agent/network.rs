@@ -15,7 +15,8 @@ use crate::executor::{Executor, NetworkConfigResult, NodeNetwork};
 use crate::model::NetworkId;
 use crate::traces::{TRACED, traced};
 
-/// Debounce window after a change. A change that arrives later is applied at once.
+/// The minimum pause after applying a network change, so that further changes are batched. A change that arrives after this window is
+/// applied at once.
 const DEBOUNCE: Duration = Duration::from_millis(30);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -48,7 +49,7 @@ pub(super) struct AssignmentSetId {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct DesiredNetwork {
     pub network: Arc<NodeNetwork>,
-    /// The assignment set that it comes from; `None` for the worker's stored state.
+    /// The assignment set that this network state comes from; `None` if it was loaded from the worker's stored state.
     pub set: Option<AssignmentSetId>,
 }
 
@@ -134,7 +135,8 @@ pub(super) async fn reconcile_data_plane(
         let span = network_apply_span(is_change);
         let pause = match latest_state {
             None => Duration::MAX,
-            // Do not interrupt a change in progress, or the kernel and the plan would differ until the next change.
+            // Do not interrupt a change in progress, or the kernel's state would differ from the planned network configuration until the
+            // next change.
             Some(DesiredNetwork { network, set }) => match traced(span, configure(network.clone())).await {
                 Ok(NetworkConfigResult { missing, trouble: failure, changes }) => {
                     let elapsed = clock.instant().saturating_duration_since(started);

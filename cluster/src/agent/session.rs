@@ -41,7 +41,7 @@ const RESPONSE_TIMEOUT_MS: u64 = 5000;
 /// Timeout for a status report to be committed, in milliseconds before scaling. A busy leader responds late, and new
 /// sessions would add to its load; a dead leader is detected earlier by the heartbeats.
 const COMMIT_TIMEOUT_MS: u64 = 30_000;
-/// Response timeout of the last heartbeat, in milliseconds before scaling.
+/// Response timeout of the final heartbeat, which announces the agent's restart, in milliseconds before scaling.
 const LAST_HEARTBEAT_TIMEOUT_MS: u64 = 300;
 /// The minimum heartbeat interval, even if the managers request a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);

@@ -33,7 +33,7 @@ pub(super) async fn sample_service_usage_periodically(
 /// Accumulates container usage, so that a service's totals do not drop when a container is removed.
 #[derive(Debug, Default)]
 struct UsageTotals {
-    /// `None` before the first sample.
+    /// Each task's usage in the previous sample, or `None` before the first sample.
     last: Option<BTreeMap<TaskId, Usage>>,
     services: BTreeMap<String, ServiceUsage>,
 }

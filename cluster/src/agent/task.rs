@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// An unhealthy task is stopped after this timeout even if no manager acknowledges that it is draining.
 const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An unresponsive shim must not prevent its task from being stopped.
+/// The timeout for forwarding the lease to a container's shim, so that an unresponsive shim cannot prevent its task from being stopped.
 const LEASE_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prevents a busy loop if the executor signals a change that cannot be observed.
@@ -364,7 +364,7 @@ impl TaskManager {
         self.queue_report();
     }
 
-    /// A pull can be slow, so it is cancelled if the task should no longer run.
+    /// Pulls the image and creates the container. A pull can be slow, so it is cancelled if the task should no longer run.
     async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
         let credentials = self.secrets.borrow_and_update().registry_credentials_for(&self.task.spec.container);
         let registry_auth = match credentials {
@@ -405,7 +405,8 @@ impl TaskManager {
         self.handle_executor_result(outcome, observed).await
     }
 
-    /// A failed hook fails the task. Hooks are cancelled if the task should no longer run, or is no longer allowed to.
+    /// Runs the `post_start` hooks. A failed hook fails the task. Hooks are cancelled if the task should no longer run, or is no longer
+    /// allowed to.
     async fn run_post_start_hooks(&mut self, observed: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
@@ -628,8 +629,8 @@ impl TaskManager {
         true
     }
 
-    /// Only this node knows that the task must stop: reports it as draining, and lets it serve until the other nodes
-    /// know.
+    /// Reports the task as draining, and lets it keep serving until the other nodes have learned that. This is for a stop that only this
+    /// node knows about so far.
     async fn report_draining_and_wait(&mut self) {
         if self.task.status.draining {
             return;

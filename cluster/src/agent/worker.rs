@@ -204,7 +204,7 @@ impl Worker {
     /// Applies a batch of assignments from this session.
     ///
     /// # Errors
-    /// If it is an incremental update for a set other than the current one.
+    /// If the batch is an incremental update for an assignment set other than the current one.
     pub(super) fn apply_assignment_batch(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
         let is_complete = batch.complete;
         let set_id = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };

@@ -19,15 +19,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcome {
-    /// The version of the URL's secret.
+    /// The version of the secret that holds the alert target's URL.
     pub(crate) url_version: u64,
-    /// `None` if the target has accepted the message.
+    /// Why the delivery failed, or `None` if the alert target accepted the message.
     pub(crate) error: Option<String>,
     pub(crate) retry_after: Option<Duration>,
 }
 
 impl Outcome {
-    /// The change to the target's record, if this outcome differs from the last.
+    /// The store action that saves this delivery outcome in the alert target, or `None` if that would change nothing.
     pub(crate) fn to_action(&self, view: &View, target_id: &str) -> Option<StoreAction> {
         let stored = view.record::<AlertTarget>(target_id)?;
         let confirmed_version = if self.error.is_none() { self.url_version } else { stored.confirmed_version };

@@ -91,7 +91,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
     }
 }
 
-/// Without `wait`, Discord reports success for a message that it does not save.
+/// Adds `wait=true` to a Discord webhook URL. Without it, Discord reports success even for a message that it does not save.
 fn with_wait(url: &str) -> String {
     let (base, query) = url.split_once('?').unwrap_or((url, ""));
     let other_params = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait="));

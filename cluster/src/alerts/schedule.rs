@@ -13,7 +13,7 @@ pub(crate) struct Schedule {
     is_sending: bool,
     /// When the last request began.
     started_ns: Option<i64>,
-    /// Since when there has been something to send.
+    /// The time since which notices have been waiting to be sent to the alert target.
     pending_since_ns: Option<i64>,
     backoff: Option<Backoff>,
 }

@@ -16,7 +16,7 @@ pub(crate) const DAY_NS: i64 = 24 * HOUR_NS;
 pub(crate) struct Settings {
     pub(crate) group_interval_ns: i64,
     pub(crate) resolve_after_ns: i64,
-    /// 0 if there are no reminders.
+    /// The interval between reminders of an open alert, or 0 if there are no reminders.
     pub(crate) repeat_interval_ns: i64,
     pub(crate) swarm_name: String,
 }

@@ -53,7 +53,7 @@ pub(crate) struct Notice {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Time {
-    /// For timestamps that are stored or displayed.
+    /// The wall-clock time, for timestamps that are stored or displayed.
     pub(crate) wall_ns: i64,
     /// The monotonic time, used to measure delays.
     pub(crate) monotonic_ns: i64,
@@ -84,7 +84,7 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// Continues where the previous leader stopped.
+    /// Loads the alerts from the store, to continue where the previous leader stopped.
     pub(crate) fn load(view: &View, now: Time) -> Self {
         let alerts = view.records::<Alert>().map(|(key, alert)| (key.to_owned(), alert.clone())).collect();
         Self { alerts, listed: BTreeMap::new(), timers: BTreeMap::new(), started: now, observed_ns: now.monotonic_ns }
@@ -132,7 +132,8 @@ impl Tracker {
         reported.map(|(_, problem)| problem.object_id.clone()).collect()
     }
 
-    /// The part of the delay that passed under earlier leaders. Frequent elections must not postpone an alert for ever.
+    /// How much of the problem's alert delay passed under earlier leaders. It is counted so that frequent elections cannot postpone an
+    /// alert for ever.
     fn inherited_ns(&self, view: &View, problem: &Problem, now: Time) -> i64 {
         if now.monotonic_ns - self.started.monotonic_ns > TAKEOVER_NS {
             return 0;

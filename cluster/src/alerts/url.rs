@@ -40,7 +40,7 @@ fn parse(data: &[u8], format: AlertFormat) -> Result<&str, &'static str> {
     Ok(text)
 }
 
-/// The current version of the target's secret.
+/// The current version of the secret that holds the alert target's URL.
 pub(crate) fn version(view: &View, target: &AlertTarget) -> u64 {
     view.blobs().get(target.secret_id.as_str()).map_or(0, |secret| secret.version)
 }
@@ -49,7 +49,7 @@ fn users<'a>(view: &'a View, secret: &'a Blob) -> impl Iterator<Item = &'a Alert
     view.alert_targets().filter(|target| target.secret_id == secret.id.as_str())
 }
 
-/// Refuses a version of a secret that a target could not use.
+/// Refuses a version of a secret that an alert target could not use as its URL.
 pub(crate) fn check_fits_targets(view: &View, secret: &Blob) -> Result<(), Error> {
     users(view, secret).try_for_each(|target| {
         let target_error = |reason| Error::bad_argument(format!("alert target {}: {reason}", target.name));

@@ -29,11 +29,11 @@ pub(crate) struct AddressCache(BTreeMap<NetworkId, AddressSpace>);
 
 #[derive(Debug)]
 struct AddressSpace {
-    /// Addresses are allocated from the first subnet that has any free.
+    /// The address pools of the network's subnets. Addresses are allocated from the first subnet that has any free.
     parts: Vec<SubnetPool>,
-    /// The number of tasks that have an address and whose node may still need one.
+    /// The number of tasks that have an address and whose node may still need one for its load balancer.
     unplaced: usize,
-    /// Nodes that may get tasks and have no address.
+    /// The number of nodes that may get tasks and have no load balancer address on this network.
     bare_nodes: usize,
 }
 
@@ -53,8 +53,8 @@ struct SubnetPool {
     cursor_time: i64,
 }
 
-/// Whether the task may still make a node join its networks. A node's existing tasks are handled before any address is
-/// allocated.
+/// Whether the task is waiting to be scheduled, and so may still make a node join its networks. A node's existing tasks are handled before
+/// any address is allocated.
 fn is_task_awaiting_node(task: &Task) -> bool {
     task.state() == TaskState::Pending && task.node_id.is_empty()
 }
@@ -123,7 +123,7 @@ impl AddressSpaces {
         self.allocate_for_unscheduled_task(network, |_| usize::from(node_lacks_address))
     }
 
-    /// Whether some nodes have no address, and too few are free for `tasks` more tasks if they were placed on those
+    /// Whether some nodes have no load balancer address on the network, and too few addresses are free to place `tasks` more tasks on those
     /// nodes.
     pub(crate) fn is_low_on_addresses(&mut self, network: &str, tasks: usize) -> bool {
         let Some(space) = self.load_address_space(network) else { return false };

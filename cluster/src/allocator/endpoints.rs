@@ -75,7 +75,8 @@ impl EndpointAllocator {
         }
     }
 
-    /// A service's route ports also depend on other services' routes and on the swarm's settings.
+    /// Marks the services whose route ports may have changed for another allocation pass. Those ports also depend on other services' routes
+    /// and on the swarm's settings.
     fn reopen_changed_route_targets(&mut self, view: &View) {
         let previous_routes = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
         let settings = (view.enabled_proxy().is_some(), view.reads_traefik_labels());

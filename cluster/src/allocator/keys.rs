@@ -37,7 +37,7 @@ pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, d
     }
     while keys.len() < 2 || keys.last().is_some_and(|newest_key| newest_key.made_at_ns != now_ns) {
         let number = keys.last().map_or(0, |newest_key| newest_key.number).wrapping_add(1);
-        // Two IDs together have more than 256 bits.
+        // The secret is two generated IDs, which together have more than 256 bits.
         keys.push(NetworkKey { number, secret: format!("{}{}", ids(), ids()), made_at_ns: now_ns });
     }
     keys.drain(..keys.len().saturating_sub(RETAINED_KEYS));

@@ -14,7 +14,8 @@ use crate::store::{View, update};
 
 const POOL_DEFAULT: &str = "10.0.0.0/8";
 const SUBNET_SIZE_DEFAULT: u8 = 24;
-/// The ingress network cannot grow once it is used, and needs an address for every node and every published task.
+/// The prefix length of the ingress network's subnet. The subnet is large because it cannot grow once it is used, and needs an address for
+/// every node and every published task.
 const INGRESS_SIZE: u8 = 16;
 /// Addresses budgeted per node: one for its load balancer, the rest for its tasks on average.
 const ADDRESSES_PER_NODE: usize = 4;

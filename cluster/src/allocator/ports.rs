@@ -8,7 +8,7 @@ use crate::store::View;
 /// Ports allocated to services that request no specific port.
 pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 
-/// A protocol and a number.
+/// A protocol and a port number.
 type Port = (PortProtocol, u32);
 
 /// Tracks the ID and name of the service that owns each published port.

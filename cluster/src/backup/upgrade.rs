@@ -92,7 +92,7 @@ impl UpgradeSnapshots {
         Ok(())
     }
 
-    /// Keeps the latest snapshots, and the last one from another release than `release`: a downgrade needs that one,
+    /// Removes all snapshots except the latest ones and the last one from a skep release other than `release`. A downgrade needs that one,
     /// however often the upgrade was repeated.
     fn prune(&self, existing_times: BTreeSet<DateTime>, release: &str) -> Result<(), Error> {
         let (mut retained_count, mut has_other_release) = (1, false);

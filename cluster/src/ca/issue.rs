@@ -33,10 +33,10 @@ pub struct RootKey {
     pub key_pem: String,
 }
 
-/// A new root: EC P-256, valid for 20 years.
+/// Generates a root CA certificate with an EC P-256 key, valid for 20 years.
 ///
 /// # Errors
-/// If the library cannot generate it.
+/// If the key or the certificate cannot be generated.
 pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     let to_ca_error = |source| CaError::Make { what: "the root certificate", source };
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(to_ca_error)?;

@@ -22,7 +22,7 @@ use crate::transport::{bootstrap_client_config, channel_with_tls_config};
 pub struct NodeKey {
     /// The private key, as PKCS #8 PEM.
     pub key_pem: String,
-    /// PKCS #10; only its public key is used.
+    /// The certificate signing request, as PKCS #10 PEM. Only its public key is used.
     pub request_pem: String,
 }
 
@@ -46,7 +46,7 @@ impl NodeKey {
 pub(crate) struct IssuedCertificate {
     /// The id of this node.
     pub node_id: String,
-    /// The role of the token.
+    /// The node role that the join token grants.
     pub role: NodeRole,
     /// The certificate chain, PEM.
     pub chain_pem: Vec<u8>,

@@ -36,8 +36,8 @@ pub(crate) struct CaService {
 }
 
 impl CaService {
-    /// Issues with the root key in `store`. `root` (PEM) is what this manager trusts; it is served while the store is
-    /// still empty.
+    /// Creates a CA service that issues certificates with the root key in `store`. `root` (PEM) is the root certificate that this manager
+    /// trusts, and is served while the store is still empty.
     pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, root: Vec<u8>) -> Self {
         let log_throttle = LogThrottle::new(env.clock.clone());
         Self { store, env, root, outside: None, recent: Mutex::default(), log_throttle }

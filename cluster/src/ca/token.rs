@@ -19,7 +19,7 @@ const SECRET_LENGTH: usize = 25;
 pub(crate) struct JoinToken {
     /// Digest of the root certificate.
     pub digest: String,
-    /// Secret of the role.
+    /// The secret that admits a node in one role, as a worker or as a manager.
     pub secret: String,
 }
 

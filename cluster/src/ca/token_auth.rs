@@ -13,7 +13,7 @@ pub(super) struct Admission {
     pub spent: Option<Cluster>,
 }
 
-/// Always compares with all tokens, to avoid a timing side channel.
+/// Finds the swarm's join token that matches `token`. It always compares with all tokens, to avoid a timing side channel.
 ///
 /// # Errors
 /// If no token matches, or the matching one is expired or used up.

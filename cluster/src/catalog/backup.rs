@@ -8,7 +8,7 @@ use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginP
 /// One attempt to save a set of snapshots.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupRequest<'a> {
-    /// The writer of the backup.
+    /// The swarm, or the host without a swarm, that writes the backup.
     pub writer: &'a BackupWriter,
     /// The backup policy. Its schedule is empty for an on-demand backup.
     pub policy: &'a BackupPolicy,
@@ -41,7 +41,8 @@ pub struct SnapshotPlan {
 }
 
 impl BackupRequest<'_> {
-    /// The complete set that an earlier attempt of the operation has saved. `identity` is that of the first volume.
+    /// Finds a complete set of snapshots that an earlier attempt of this backup operation has saved. `identity` is the data identity of the
+    /// first volume.
     pub fn find_saved(&self, entries: &[CatalogEntry], identity: &DataIdentity) -> Option<Vec<CatalogEntry>> {
         let sets = Sets::new(entries);
         // A restored or cloned swarm has the same scheduled operations as the original.
@@ -56,8 +57,8 @@ impl BackupRequest<'_> {
         Some(sets.entries(&saved).into_iter().cloned().collect())
     }
 
-    /// Plans the snapshot of one volume. The caller stores `identity` before it saves the snapshot, so that the copy recognizes the
-    /// snapshot after a kill.
+    /// Plans the snapshot of one volume. The caller stores `identity` before it saves the snapshot, so that this copy of the volume
+    /// recognizes the snapshot as its own even if the process is killed.
     pub fn plan(&self, entries: &[CatalogEntry], volume: &str, identity: &mut DataIdentity) -> SnapshotPlan {
         let snapshots = snapshots_of(entries, volume);
         for snapshot in snapshots.iter().filter(|snapshot| !snapshot.is_legacy()) {
@@ -101,7 +102,8 @@ impl BackupRequest<'_> {
         !snapshot.is_legacy() && snapshot.writer() == self.writer.id && snapshot.data_id() == identity.id
     }
 
-    /// The retention of release 0.2.0 matches the bare tags `manual` and `scheduled`, so those must not appear.
+    /// The tags that say whose data a snapshot holds. They must not include the bare tags `manual` and `scheduled`, because the retention
+    /// of release 0.2.0 matches those.
     fn owner_tags(&self, volume: &str, identity: &DataIdentity) -> Vec<String> {
         let flags = [
             (SKEP_TAG, true),
@@ -158,7 +160,8 @@ impl BackupRequest<'_> {
         })
     }
 
-    /// Explains a new origin, if the user may expect the backup to continue another.
+    /// A note that tells the user that this backup starts a new origin (chain of snapshots), if they may expect it to continue an existing
+    /// one.
     fn branch_note(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Option<String> {
         if let Some(other) = snapshots.iter().rfind(|snapshot| self.has_written(snapshot, identity)) {
             return Some(format!(

@@ -5,7 +5,8 @@ use crate::api::{BackupWriter, CatalogEntry, DataIdentity, OriginPosition, Resto
 use crate::data_guard;
 use crate::error::Error;
 
-/// How far a new copy's generation is above the old one's, which may have risen on a lost node without the store's knowledge.
+/// How far the generation of a volume's new copy is above that of the old copy. The gap is needed because the old generation may have risen
+/// on a lost node without the store's knowledge.
 const GENERATION_STEP: u64 = 1024;
 const POSITIONS_MAX: usize = 16;
 const REPLACED_IDS_MAX: usize = 16;
@@ -69,7 +70,7 @@ pub fn restored_identity(
     identity
 }
 
-/// The identity of the swarm's state. It is not stored, because the writer determines it.
+/// The data identity of the swarm's state. It is not stored, because it can be derived from the snapshots of `writer` or its ancestors.
 pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataIdentity {
     let mut identity = DataIdentity { id: "swarm".to_owned(), ..DataIdentity::default() };
     let snapshots = snapshots_of(entries, "");
@@ -128,7 +129,8 @@ pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
     }
 }
 
-/// Records a position as the most recent one, unless the copy is further along in that origin.
+/// Records `position` as the identity's most recent position in a chain of snapshots (an origin). If the identity is already further along
+/// in that chain, it keeps that position.
 pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
     let positions = &mut identity.positions;
     let existing =

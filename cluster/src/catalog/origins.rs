@@ -69,7 +69,7 @@ impl RestoreQuery<'_> {
         head.is_legacy() && !is_chosen && !self.others.is_empty() && head.entry.hostname != self.current_host
     }
 
-    /// Whether the current data has been saved in, or restored from, the snapshot's origin.
+    /// Whether the volume's current data has been saved in, or restored from, the chain of snapshots (origin) that `snapshot` belongs to.
     pub(super) fn is_in_lineage(&self, snapshot: &Snapshot<'_>) -> bool {
         self.current.is_some_and(|current| current.positions.iter().any(|it| it.origin == snapshot.origin()))
             || self.is_current_data(snapshot) && (self.has_written(snapshot) || self.is_by_ancestor(snapshot))
@@ -97,7 +97,7 @@ impl RestoreQuery<'_> {
         self.writer.is_some_and(|writer| is_ancestor(writer, snapshot))
     }
 
-    /// Whether the origin of `later` takes over where that of `head` ends.
+    /// Whether the chain of snapshots (origin) of `later` takes over where the chain of `head` ends.
     fn continues(&self, later: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
         if later.sequence() <= head.sequence() {
             return false;

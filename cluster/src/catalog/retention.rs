@@ -47,7 +47,7 @@ impl BackupRequest<'_> {
     fn governed<'a>(&self, entries: &'a [CatalogEntry], newest: &Snapshot<'a>) -> Vec<Snapshot<'a>> {
         let snapshots = snapshots_of(entries, newest.volume());
         let takeover = snapshots.iter().find(|it| it.writer() == self.writer.id && it.origin() == newest.origin());
-        // A predecessor that has written since the takeover is still running, and keeps its snapshots.
+        // If a swarm that this one replaced has saved a snapshot since the takeover, it is still running and keeps its snapshots.
         let mut inherited_heads = heads(&snapshots);
         inherited_heads.retain(|_, head| {
             self.predecessors().iter().any(|id| id == head.writer())
@@ -122,7 +122,8 @@ fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Res
     Ok(retained)
 }
 
-/// The snapshots that are not dated after a later one, and those not dated before an earlier one; each newest first.
+/// Returns two lists of the snapshots whose dates agree with the order in which they were saved, each newest first. The first omits those
+/// dated after a snapshot that was saved later. The second omits those dated before a snapshot that was saved earlier.
 fn believed_dates<'s, 'a>(snapshots: &[&'s Snapshot<'a>]) -> [Vec<&'s Snapshot<'a>>; 2] {
     let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
     let not_ahead = Vec::from_iter(snapshots.iter().copied().rev().filter(|snapshot| {

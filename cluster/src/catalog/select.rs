@@ -18,7 +18,7 @@ pub struct RestoreQuery<'a> {
     /// Selects the snapshot: "latest" or empty for the newest, an ID prefix, or a time or date for the last snapshot up to then. A time
     /// without an offset is UTC.
     pub at: &'a str,
-    /// A prefix of the origin.
+    /// A prefix of the name of the origin (chain of snapshots) to restore from.
     pub origin: &'a str,
     /// The host that made the snapshot.
     pub host: &'a str,
@@ -34,13 +34,13 @@ pub struct RestoreQuery<'a> {
     pub series: &'a str,
     /// The IDs of the snapshots that are known to be damaged.
     pub damaged: &'a [String],
-    /// Leave out the other volumes of the set.
+    /// Restore only this volume, without the others that were saved in the same backup.
     pub is_single_volume: bool,
     /// The current time.
     pub now_ns: i64,
 }
 
-/// The snapshots of one set.
+/// The snapshots chosen for a restore, which one backup saved together.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Selection {
     /// The selected snapshots, with the named volume's snapshot first.
@@ -49,7 +49,7 @@ pub struct Selection {
     pub notes: Vec<String>,
 }
 
-/// Chooses the set to restore.
+/// Chooses the set of snapshots to restore.
 ///
 /// # Errors
 /// No snapshot matches, several origins could be meant, or the set is damaged or incomplete.
@@ -92,7 +92,7 @@ impl<'a> Selector<'a> {
             return Err(Error::bad_argument(format!("several snapshot IDs start with {id}: give more digits")));
         }
         self.check_complete(chosen)?;
-        // The damage may have been repaired since, and the download verifies everything.
+        // A snapshot marked as damaged only gets a warning, because it may have been repaired since, and the download verifies everything.
         if self.is_damaged(chosen) {
             self.notes.push(format!("the last check found the backup {:.8} damaged", chosen.entry.id));
         }

@@ -38,7 +38,7 @@ impl<'a> Snapshot<'a> {
         self.value("volume")
     }
 
-    /// The ID of the data.
+    /// The ID of the volume data that the snapshot holds.
     pub fn data_id(&self) -> &'a str {
         self.value("data")
     }
@@ -48,7 +48,7 @@ impl<'a> Snapshot<'a> {
         self.value("writer")
     }
 
-    /// The short name of its chain of snapshots. Those of release 0.2.0 are grouped by series and host.
+    /// The short name of the chain that this snapshot belongs to. Snapshots of release 0.2.0 are grouped by series and host.
     pub fn origin(&self) -> &str {
         &self.origin
     }
@@ -58,7 +58,7 @@ impl<'a> Snapshot<'a> {
         self.value("set")
     }
 
-    /// The replica, as release 0.2.0 names it.
+    /// The `series` tag, by which release 0.2.0 identifies the replica.
     pub fn series(&self) -> &'a str {
         self.value("series")
     }
@@ -68,7 +68,7 @@ impl<'a> Snapshot<'a> {
         self.values("slot").collect()
     }
 
-    /// The volumes of its set.
+    /// The names of all volumes in the backup that saved this snapshot.
     pub fn members(&self) -> Vec<&'a str> {
         self.values("member").collect()
     }
@@ -79,12 +79,12 @@ impl<'a> Snapshot<'a> {
         self.sequence
     }
 
-    /// Whether a recovery drill saved it.
+    /// Whether a recovery drill saved this snapshot.
     pub fn is_drill(&self) -> bool {
         self.has_tag("drill")
     }
 
-    /// Whether its owner is unknown, because release 0.2.0 saved it.
+    /// Whether release 0.2.0 saved this snapshot, so that its owner is unknown.
     pub fn is_legacy(&self) -> bool {
         self.sequence == 0
     }
@@ -109,7 +109,8 @@ impl<'a> Snapshot<'a> {
         self.value("behind").parse().ok()
     }
 
-    /// The other origins that its data descends from, each with the last sequence number that counts.
+    /// The other origins (chains of snapshots) that this snapshot's data descends from, each with the sequence number of its last snapshot
+    /// that counts as an ancestor.
     pub(super) fn ancestors(&self) -> impl Iterator<Item = (&'a str, u64)> {
         self.values("from").filter_map(|value| {
             let (origin, sequence) = value.split_once(':')?;
@@ -117,12 +118,12 @@ impl<'a> Snapshot<'a> {
         })
     }
 
-    /// Whether its data descends from `other`, a snapshot of another origin.
+    /// Whether this snapshot's data descends from `other`, a snapshot of another origin (chain of snapshots).
     pub(super) fn descends_from(&self, other: &Snapshot<'_>) -> bool {
         self.ancestors().any(|(origin, sequence)| origin == other.origin && sequence >= other.sequence)
     }
 
-    /// Whether its data descends from any snapshot of the origin of `other`.
+    /// Whether this snapshot's data descends from any snapshot in the chain (origin) of `other`.
     pub(super) fn branches_from(&self, other: &Snapshot<'_>) -> bool {
         self.ancestors().any(|(origin, _)| origin == other.origin)
     }
@@ -160,7 +161,7 @@ pub(super) fn heads<'s, 'a>(snapshots: &'s [Snapshot<'a>]) -> BTreeMap<&'s str, 
     heads
 }
 
-/// The snapshots of a repository by set.
+/// The snapshots of a repository, grouped into the sets that were saved together.
 pub(super) struct Sets<'a>(BTreeMap<&'a str, Vec<Snapshot<'a>>>);
 
 impl<'a> Sets<'a> {
@@ -178,7 +179,7 @@ impl<'a> Sets<'a> {
         std::iter::once(snapshot.entry).chain(other_volumes.filter_map(|volume| self.find(snapshot, volume))).collect()
     }
 
-    /// A volume of the snapshot's set that has no snapshot.
+    /// A volume that belongs to the same backup as `snapshot`, but whose own snapshot is missing.
     pub(super) fn missing_member(&self, snapshot: &Snapshot<'a>) -> Option<&'a str> {
         snapshot.values("member").find(|volume| self.find(snapshot, volume).is_none())
     }

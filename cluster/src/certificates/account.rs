@@ -57,7 +57,7 @@ impl Driver {
         self.request(call).await
     }
 
-    /// The failure for a request's error. If the account is lost, the next job registers a new one.
+    /// Converts the error of an ACME request to a `Failure`. If the server no longer accepts the account, the next job registers a new one.
     pub(super) async fn account_failure(
         &self,
         account: &AcmeAccount,
@@ -105,7 +105,7 @@ impl Driver {
                 failure.record(&mut stored.backoff, &settings.id, self.env.clock.now_ns());
             }
         }
-        // This conflicts if the account was just forgotten.
+        // This commit conflicts if the stored account has just been forgotten.
         self.commit(vec![update(stored)]).await
     }
 
@@ -115,7 +115,7 @@ impl Driver {
     }
 }
 
-/// The actions that make this the account of its directory.
+/// The store actions that make the given account the one used for its ACME directory.
 pub(super) fn store_account(
     view: &View,
     account: &AcmeAccount,

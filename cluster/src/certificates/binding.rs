@@ -9,7 +9,7 @@ use crate::store::View;
 
 const FORMAT: &str = "write the two lines kid=KEY_ID and hmac=HMAC_KEY";
 
-/// The error never quotes the secret.
+/// Parses an external account binding from a secret. The error never quotes the secret.
 pub(crate) fn parse_binding(secret: &[u8]) -> Result<AccountBinding, String> {
     let text = std::str::from_utf8(secret).map_err(|_| "it is not UTF-8: convert it")?;
     let (mut key_id, mut hmac) = (None, None);

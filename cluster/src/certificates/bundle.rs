@@ -23,21 +23,21 @@ const PEM_LINE_BYTES: usize = 48;
 /// When to renew a certificate that is obtained at `now_ns`.
 pub(super) fn renewal_time_ns(valid_from_ns: i64, expires_at_ns: i64, now_ns: i64) -> i64 {
     let third_from = |start_ns: i64| expires_at_ns.saturating_sub(start_ns) / 3;
-    // A certificate that is backdated by most of its lifetime must not be due at once.
+    // A certificate that is backdated by most of its lifetime must not be due for renewal at once.
     (expires_at_ns - third_from(valid_from_ns)).max(now_ns + third_from(now_ns))
 }
 
 /// A certificate that a proxy can serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Bundle {
-    /// In canonical PEM.
+    /// The certificate, in canonical PEM.
     pub certificate: Certificate,
     pub valid_from_ns: i64,
     pub expires_at_ns: i64,
 }
 
 impl Bundle {
-    /// Makes this the record's certificate, which ends its order and its back-off.
+    /// Installs this certificate in `record`, which ends the host's ACME order and its back-off.
     pub(super) fn install(self, record: &mut RouteCertificate, issuer: &str, now_ns: i64) {
         let renew_at_ns = renewal_time_ns(self.valid_from_ns, self.expires_at_ns, now_ns);
         *record = RouteCertificate {
@@ -160,7 +160,7 @@ fn encode_pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
 }
 
-/// Saturates: certificates may be valid until the year 9999.
+/// Converts seconds to nanoseconds. Saturates, because certificates may be valid until the year 9999.
 pub(super) fn seconds_to_ns(seconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000)
 }

@@ -8,7 +8,7 @@ use super::settings::AcmeSettings;
 use crate::api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
 use crate::store::{View, update};
 
-/// A smaller difference between two leaders' clocks is not worth a write.
+/// The clock difference between two leaders below which stored deadlines are not corrected, because that is not worth a write.
 const TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
 /// Returns a correcting update for each object whose last write has a timestamp in the future.
@@ -18,7 +18,7 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
     };
     let certificates = view.route_certificates().values().filter_map(move |record| {
         let error_ns = error_ns(record.meta)?;
-        // If only the wrong clock made a renewal due, no attempt follows that would clear its error.
+        // If a renewal was due only because of the wrong clock, drop its back-off here, because no further attempt would clear its error.
         let is_current = record.renew_at_ns > now_ns
             && AcmeSettings::from_view(view).is_some_and(|settings| settings.server.directory == record.issuer);
         Some(update(RouteCertificate {

@@ -1,7 +1,7 @@
 //! DNS-01: publishes an order's TXT value, and removes it when the order has ended.
 //!
-//! A value is stored before it is published, and forgotten after its removal, so any leader can clean up. `DOMAIN` and `*.DOMAIN`
-//! have two values under one name, which are added and removed separately.
+//! A TXT value is written to the swarm's store before it is published, and deleted from the store after its removal from DNS, so any leader
+//! can clean up. `DOMAIN` and `*.DOMAIN` have two values under one name, which are added and removed separately.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const REMOVAL_DELAY_MAX: Duration = Duration::from_hours(1);
 const REMOVAL_ATTEMPTS: u32 = 32;
 
 impl Driver {
-    /// Returns when all authoritative servers have the value.
+    /// Publishes a TXT value, and returns when all authoritative DNS servers have it.
     pub(super) async fn publish_txt(
         &self,
         record: &RouteCertificate,
@@ -60,12 +60,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Makes one attempt to remove the value that `view` has under this key.
+    /// Makes one attempt to remove from DNS the TXT value that `view` has under this key.
     pub(super) async fn remove_txt(&self, view: &View, key: &str) -> Result<(), Interrupted> {
         let Some(mut challenge) = view.record::<DnsChallenge>(key).cloned() else { return Ok(()) };
         let removal = async {
             let (dns, secret) = self.dns_provider(&challenge.secret).or_else(|reason| {
-                // The secret may have been replaced by one of another name.
+                // Fall back to the host's current DNS provider secret, which may have replaced the original one under another name.
                 self.dns_provider(&view.proxy_options().dns_solver_for(&challenge.host).ok_or(reason)?.secret)
             })?;
             dns.remove(&secret, &challenge.name, &challenge.value).await
@@ -90,7 +90,7 @@ impl Driver {
     }
 }
 
-/// When to try the removal. A time beyond the longest delay is from a clock that was ahead.
+/// When to try removing the challenge's TXT value. A stored time beyond the longest delay comes from a clock that was ahead.
 pub(super) fn removal_time_ns(challenge: &DnsChallenge, now_ns: i64) -> i64 {
     if challenge.remove_at_ns > after(now_ns, REMOVAL_DELAY_MAX) { 0 } else { challenge.remove_at_ns }
 }

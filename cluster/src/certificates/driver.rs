@@ -21,7 +21,7 @@ use crate::executor::{AcmeClient, AcmeError, DnsClient};
 use crate::routes::RouteResolver;
 use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
 
-/// Bounds the cost of planning while the store is busy.
+/// The minimum interval between scans for due certificate work. It bounds the cost of scanning while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest sleep before a deadline, because the clock may be set in either direction meanwhile.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
@@ -31,11 +31,11 @@ pub(super) const CONCURRENT_JOBS: usize = 32;
 /// The maximum number of concurrent ACME requests. Servers limit the rate of requests from one address.
 const CONCURRENT_REQUESTS: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one attempt waits for a server's replicas to catch up.
+/// How long one attempt waits for an ACME server's replicas to catch up.
 const LAG_TIMEOUT: Duration = Duration::from_mins(1);
 const LAG_PAUSE_MIN: Duration = Duration::from_millis(500);
 const LAG_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Hosts in one transaction. Each takes up to two actions.
+/// The maximum number of hosts in one store transaction. Each host takes up to two actions.
 const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
 
 /// Why a job ended early.
@@ -62,7 +62,7 @@ enum JobKey {
     Acme { settings_id: String, job: AcmeJob },
 }
 
-/// Removing a job cancels it.
+/// The running certificate jobs. Removing a job from the map cancels it.
 type Running<'a> = BTreeMap<JobKey, BoxFuture<'a, Result<(), Interrupted>>>;
 
 pub(super) struct Driver {
@@ -136,7 +136,7 @@ impl Driver {
     fn start_jobs<'a>(&'a self, running: &mut Running<'a>, plan: Plan, view: &Arc<View>) {
         let corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
         if !corrections.is_empty() {
-            // Any other write would refresh the object's timestamp, and so hide its wrong deadlines.
+            // Cancel the other jobs, because their writes would refresh an object's timestamp, and so hide its wrong deadlines.
             running.retain(|key, _| *key == JobKey::CorrectDates);
             running.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(corrections).boxed());
             return;
@@ -182,7 +182,7 @@ impl Driver {
         }
     }
 
-    /// `view` is the one that the job was decided on.
+    /// Runs one ACME job. `view` is the store view from which the job was planned.
     async fn run_acme_job(&self, job: AcmeJob, settings: AcmeSettings, view: Arc<View>) -> Result<(), Interrupted> {
         match job {
             AcmeJob::UpdateEmail => self.update_email(&settings).await,
@@ -208,7 +208,7 @@ impl Driver {
             .ok_or_else(|| AcmeError::Unreachable("the leader's executor has no ACME client".to_owned()))
     }
 
-    /// Runs a call of the client within the limits on concurrency and time.
+    /// Runs a call of the ACME client within the limits on concurrency and time.
     pub(super) async fn request<T>(&self, call: impl Future<Output = Result<T, AcmeError>>) -> Result<T, AcmeError> {
         let _permit = self.requests.acquire().await;
         let result = self.env.clock.timeout(REQUEST_TIMEOUT, call).await;
@@ -237,7 +237,7 @@ impl Driver {
         }
     }
 
-    /// Stores a record, and reads back its new version.
+    /// Stores a host's certificate record, and reads back its new version.
     pub(super) async fn save(&self, record: &mut RouteCertificate) -> Result<(), Interrupted> {
         self.commit(vec![put(record.clone())]).await?;
         let stored = record_of(&self.store.view(), &record.id);
@@ -258,12 +258,12 @@ impl Driver {
     }
 }
 
-/// The stored record, or a new one.
+/// The host's stored certificate record, or a new one.
 pub(super) fn record_of(view: &View, host: &str) -> RouteCertificate {
     view.route_certificates().get(host).map_or_else(|| RouteCertificate::for_host(host), |record| (**record).clone())
 }
 
-/// The action that stores a record, unless it has changed since it was read.
+/// The action that stores a certificate record, unless the stored one has changed since it was read.
 pub(super) fn put(record: RouteCertificate) -> StoreAction {
     if record.meta.is_some() { update(record) } else { create(record) }
 }

@@ -19,11 +19,11 @@ const TRANSIENT_DELAY_MIN: Duration = Duration::from_secs(1);
 const TRANSIENT_DELAY_MAX: Duration = Duration::from_mins(10);
 /// The retry delay for a rate limit without `Retry-After`.
 const RATE_LIMIT_DELAY: Duration = Duration::from_hours(1);
-/// The longest period of Let's Encrypt's limits.
+/// The cap on a `Retry-After` delay: the longest period of Let's Encrypt's rate limits.
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
 const QUOTED_CHARS_MAX: usize = 300;
 
-/// A failed attempt.
+/// A failed attempt to obtain a certificate.
 #[derive(Debug, Clone)]
 pub(super) struct Failure {
     /// What failed and what to do; safe to print.
@@ -201,7 +201,7 @@ pub(super) fn is_account_lost(error: &AcmeError) -> bool {
     matches!(error, AcmeError::Problem(problem) if matches!(problem.kind.as_str(), "accountDoesNotExist" | "unauthorized"))
 }
 
-/// Whether a replica that has not yet received a new object would respond like this.
+/// Whether `problem` could come from an ACME server replica that has not yet received a new object.
 pub(super) fn may_be_lag(problem: &AcmeProblem) -> bool {
     problem.status == 404 || problem.kind == "accountDoesNotExist"
 }

@@ -87,7 +87,8 @@ fn parse(request: &ImportCertificateRequest, now_ns: i64) -> Result<Bundle, Stri
     Ok(bundle)
 }
 
-/// Traefik retains its certificates when its directory changes, so only the issuer shows where one is from.
+/// Whether the certificate is from a staging CA. Only its issuer shows that, because Traefik retains its certificates when its ACME
+/// directory changes.
 fn is_staging(bundle: &Bundle) -> bool {
     let pem = parse_x509_pem(bundle.certificate.chain_pem.as_bytes()).ok();
     let issuer = pem.and_then(|(_, pem)| pem.parse_x509().ok().map(|leaf| leaf.issuer().to_string()));

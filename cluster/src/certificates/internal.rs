@@ -12,7 +12,7 @@ use crate::env::Clock;
 use crate::error::Error;
 use crate::store::{Store, View, create};
 
-/// Concurrent callers all get the CA that was stored first.
+/// Loads the internal CA, creating it if there is none. Concurrent callers all get the CA that was stored first.
 pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Arc<RouteAuthority>, Error> {
     let load = || store.view().route_authorities().get(RouteAuthority::INTERNAL).cloned();
     if let Some(ca) = load() {
@@ -30,7 +30,7 @@ pub(super) fn new_ca(clock: &dyn Clock) -> Result<RouteAuthority, Error> {
         .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot create the internal CA: {error}")))
 }
 
-/// The `issuer` of this CA's certificates. It differs for each root, so a rotation makes them all due in one write.
+/// The `issuer` of this CA's certificates. It differs for each root, so a rotation makes them all due for renewal in one write.
 fn issuer_id(ca: &RouteAuthority) -> String {
     [RouteAuthority::INTERNAL, &ca.account_url].concat()
 }
@@ -42,7 +42,7 @@ pub(super) fn current_issuer_id(view: &View) -> String {
 }
 
 impl Driver {
-    /// Gives each record a new certificate, in one transaction.
+    /// Issues a new certificate from the internal CA for each of `records`, in one transaction.
     pub(super) async fn issue_internal(&self, records: Vec<RouteCertificate>) -> Result<(), Interrupted> {
         let ca = load_or_create_ca(&*self.store, &*self.env.clock).await;
         let (view, now_ns) = (self.store.view(), self.env.clock.now_ns());

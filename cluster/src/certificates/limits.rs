@@ -12,7 +12,7 @@ use super::settings::AcmeSettings;
 use crate::api::{CertificateBackoff, RouteAuthority};
 use crate::store::{View, create, update};
 
-/// The `settings_id` of a pause, which no change of settings ends.
+/// The `settings_id` of the back-off that pauses all ACME work. It is constant, so that no change of settings ends the pause.
 pub(super) const PAUSE_ID: &str = "pause";
 pub(super) const SHARED_PAUSE_MAX: Duration = Duration::from_mins(1);
 /// For this long after a pause, one job runs at a time.
@@ -44,7 +44,7 @@ impl Driver {
     }
 }
 
-/// The last pause, which may have ended.
+/// The most recent pause of all ACME work, which may have ended.
 pub(super) fn last_pause<'a>(view: &'a View, settings: &AcmeSettings) -> Option<&'a CertificateBackoff> {
     current_backoff(view.route_authorities().get(&settings.server.directory)?.backoff.as_ref(), PAUSE_ID)
 }

@@ -98,8 +98,8 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
     Ok(internal::load_or_create_ca(store, clock).await?.cert_pem.clone())
 }
 
-/// Makes the next attempt for a host and its wildcard due now. The failures still count, so it adds no attempts after that one.
-/// The caller checks that a route has this normalised host.
+/// Makes the next certificate attempt for a host and its wildcard due now. The failure count is kept, so the back-off continues after that
+/// one attempt. The caller checks that a route has this normalised host.
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     decide_and_commit(store, |view| {
         let hosts = [host.to_owned()].into_iter().chain(reuse::wildcard_above(host));

@@ -30,7 +30,7 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_mins(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_hours(24);
 
 impl Driver {
-    /// Makes one attempt, and stores the certificate or the failure.
+    /// Makes one attempt at a host's ACME order, and stores the certificate or the failure.
     pub(super) async fn order(&self, mut record: RouteCertificate, settings: &AcmeSettings) -> Result<(), Interrupted> {
         let result = self.attempt_order(&mut record, settings).await;
         let now_ns = self.env.clock.now_ns();
@@ -57,7 +57,7 @@ impl Driver {
         }
     }
 
-    /// Returns the record with its new certificate.
+    /// Runs the ACME order, and returns the host's record with its new certificate.
     async fn attempt_order(
         &self,
         record: &mut RouteCertificate,

@@ -41,7 +41,7 @@ pub(super) struct Plan {
     pub remove_txt: Vec<String>,
     /// The settings for which the jobs in `acme` were planned.
     pub settings: Option<AcmeSettings>,
-    /// Hosts whose records are of no more use.
+    /// Hosts whose stored certificate records are no longer needed.
     pub remove: Vec<String>,
     /// When the next planned action becomes due.
     pub wake_at_ns: Option<i64>,
@@ -119,7 +119,8 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
         let record = records.get(host).map_or(&empty_record, AsRef::as_ref);
         match (tls, &settings) {
             (Tls::Internal, _) => {
-                // A leader whose clock was ahead has issued a certificate that clients refuse.
+                // Reissue at once if the certificate is from another issuer or is not valid yet. A leader whose clock was ahead issues
+                // certificates that are not valid yet, which clients refuse.
                 let at_ns = if record.valid_from_ns > now_ns || record.issuer != internal_issuer {
                     0
                 } else {
@@ -130,7 +131,7 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
                 }
             }
             (Tls::Acme, Some(settings)) => {
-                // The certificate's expiry can change the source.
+                // Plan again when the certificate expires, because that can change where the host's next certificate comes from.
                 plan.is_due(record.expires_at_ns, now_ns);
                 match find_source(view, hosts, record, settings, now_ns) {
                     Source::Stored(stored) => {

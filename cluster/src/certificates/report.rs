@@ -23,7 +23,7 @@ const SHORT_DELAY_SECONDS: i64 = 10;
 /// The state of a host's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CertificateStatus {
-    /// 0 without a certificate.
+    /// When the certificate expires; 0 if there is no certificate.
     pub expires_at_ns: i64,
     /// The problem and its remedy. Empty during a first attempt.
     pub error: String,
@@ -64,7 +64,8 @@ pub(super) fn renewal_obstacle(view: &View, hosts: &BTreeMap<String, Tls>, host:
     }
 }
 
-/// Only a back-off that lasts beyond `beyond_ns` counts. A failure of `wildcard` counts as the host's.
+/// Describes what prevents `host` from getting an ACME certificate, if anything. A back-off is reported only if it lasts beyond
+/// `beyond_ns`. A failure of `wildcard` counts as the host's.
 fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i64, now_ns: i64) -> Option<String> {
     if host == "*" {
         return Some("no ACME certificate covers all hosts: use tls=internal or tls=secret:NAME".to_owned());

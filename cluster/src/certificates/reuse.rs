@@ -53,7 +53,7 @@ pub(super) fn find_source<'a>(
         Some(candidate) if candidate.issuer == host_record.issuer && candidate.renew_at_ns > now_ns => {
             Source::Stored(candidate)
         }
-        // A failing wildcard must not let the host's own certificate expire.
+        // While the wildcard's orders fail, the host orders its own certificate, so that its current one does not expire.
         Some(candidate)
             if !host_record.chain_pem.is_empty()
                 && current_backoff(candidate.backoff.as_ref(), &settings.id).is_some() =>

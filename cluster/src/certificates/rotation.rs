@@ -1,6 +1,7 @@
 //! The `RouteKeys` service: replaces keys and revokes certificates on request.
 //!
-//! It only makes certificates due. The driver issues the new ones, so a renewal outlives the client and the leader.
+//! This service only marks certificates as due for renewal. The certificate driver issues the new ones, so a renewal survives a client
+//! disconnect or a leader change.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -98,7 +99,7 @@ impl KeyRotation {
         }
         decide_and_commit(&*self.driver.store, |view| {
             let mut actions = store_account(view, &new_account, &email, binding.as_ref());
-            // A server that has lost its data may assign the same URL again.
+            // Retire the old account only if its URL differs, because an ACME server that has lost its data may assign the same URL again.
             if let Some(stored) = view.route_authorities().get(directory)
                 && has_records
                 && !stored.account_url.is_empty()
@@ -172,7 +173,7 @@ impl RouteKeys for KeyRotation {
             let mut actions = withdrawn::add(view, host, self.driver.env.clock.now_ns());
             actions.extend(spares::discard(view, host));
             if find_record(view, &request).is_none() {
-                // The key may have become a spare since the client listed it.
+                // The certificate may have become one of the host's spare certificates since the client listed its key.
                 if !spares::of(view, host).iter().any(|spare| fingerprint(&spare.chain_pem) == request.fingerprint) {
                     return Vec::new();
                 }
@@ -307,7 +308,7 @@ fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSe
     hosts
 }
 
-/// The spares that clients would accept.
+/// The host's spare certificates that clients would still accept.
 fn revocable_spares<'a>(view: &'a View, host: &str, now_ns: i64) -> Vec<&'a RouteCertificate> {
     let host_spares = spares::of(view, host).iter();
     host_spares.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
@@ -329,7 +330,7 @@ fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> Ro
     }
 }
 
-/// Every proxy holds the key of `--proxy-fallback-cert`.
+/// The list entry for the key of `--proxy-fallback-cert`, if that is set. Every proxy holds this key.
 fn fallback_key(view: &View) -> Option<RouteKey> {
     let secret = view.proxy_options().fallback_cert_secret.clone();
     (!secret.is_empty()).then(|| RouteKey { host: FALLBACK_NAME.to_owned(), secret, ..RouteKey::default() })
@@ -343,7 +344,7 @@ fn fingerprint(pem: &str) -> String {
     if pem.is_empty() { String::new() } else { sha256_base64url(pem) }
 }
 
-/// `None` if the certificate has been replaced or removed.
+/// The certificate record with the request's host and fingerprint; `None` if the certificate has been replaced or removed.
 fn find_record(view: &View, request: &RouteKeyRequest) -> Option<RouteCertificate> {
     let record = view.route_certificates().get(&request.host)?;
     (fingerprint(&record.chain_pem) == request.fingerprint).then(|| RouteCertificate::clone(record))

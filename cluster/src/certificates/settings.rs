@@ -25,12 +25,12 @@ pub(super) struct AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// `None` if the proxy or ACME is off.
+    /// Reads the ACME settings from the store; `None` if the proxy or ACME is off.
     pub(super) fn from_view(view: &View) -> Option<Self> {
         let spec = view.enabled_proxy().filter(|spec| !spec.acme_email.is_empty())?;
         let options = view.proxy_options();
         let server = acme_server(spec);
-        // A changed port or set of proxies can also repair a failing validation.
+        // Include the proxies' ports and constraints in the digest, because changing them can also repair a failing validation.
         let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
         let digest_inputs = [
             server.directory.as_str(),

@@ -1,6 +1,6 @@
 //! Spare certificates: those that a host has from other ACME directories than that of its served one.
 //!
-//! They change only together with the host's `RouteCertificate`, whose version therefore guards both.
+//! Spare certificates change only together with the host's `RouteCertificate`, so its version guards both against concurrent writes.
 
 use std::cmp::Reverse;
 

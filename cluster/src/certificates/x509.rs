@@ -20,10 +20,10 @@ const EARLIEST_PLAUSIBLE_NS: i64 = 1_767_225_600 * skep_common::duration::SECOND
 const LEAF_VALIDITY: Duration = Duration::from_hours(90 * 24);
 /// How far a certificate's start date is moved back, for clients whose clocks are behind.
 const BACKDATE: Duration = Duration::from_hours(1);
-/// RFC 5280, appendix A.1.
+/// The maximum length of a common name (RFC 5280, appendix A.1).
 const COMMON_NAME_MAX: usize = 64;
 
-/// EC P-256. Every certificate has a key of its own, from which rcgen derives a unique serial number.
+/// Generates an EC P-256 key. Every certificate has a key of its own, from which rcgen derives a unique serial number.
 pub(super) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
@@ -37,7 +37,7 @@ pub(super) fn unbracketed(host: &str) -> &str {
 pub(super) fn new_root(now_ns: i64) -> Result<RouteAuthority, Error> {
     let key = new_key()?;
     let mut params = CertificateParams::default();
-    // A client may trust several swarms, and some look a root up by its name alone.
+    // Give the root a random name, because a client may trust several swarms, and some clients look a root up by its name alone.
     params.distinguished_name = common_name(&format!("skep routes CA {:08x}", rand::random::<u32>()));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

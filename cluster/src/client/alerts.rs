@@ -13,7 +13,7 @@ use crate::error::Error;
 
 calls! {
     AlertControlClient:
-    /// The targets, silences and settings.
+    /// Gets the alert targets, silences and settings.
     get_alert_config(GetAlertConfigRequest) -> AlertConfig;
     /// Adds a webhook.
     create_alert_target(CreateAlertTargetRequest) -> AlertResponse;

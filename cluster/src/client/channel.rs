@@ -27,11 +27,12 @@ const TICK: Duration = Duration::from_secs(1);
 const PROBE_TICKS: u32 = 2;
 const AGENT_NOTICE_TICKS: u32 = 3;
 const AGENT_LIMIT_TICKS: u32 = 30;
-/// Longer than a manager waits for an election, after which it answers with the cause.
+/// The number of ticks before a slow call is reported to the user. This is longer than a manager waits for an election, after which the
+/// manager answers with the cause.
 const RESPONSE_NOTICE_TICKS: u32 = 20;
 const RESPONSE_LIMIT_TICKS: u32 = 300;
 
-/// An agent of any release refuses this unknown method at once.
+/// The gRPC method used to probe whether the agent responds. It does not exist, so an agent of any release refuses it at once.
 const PROBE_PATH: &str = "/skep.v1.Liveness/Probe";
 /// Calls whose length depends on the amount of data, and which the agent or the caller limits.
 const LONG_CALLS: [&str; 11] = [

@@ -39,7 +39,7 @@ calls! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     /// Queues a move, backup or restore.
     start_operation(StartOperationRequest) -> StartOperationResponse;
-    /// The current state of an operation.
+    /// The current state of a volume operation.
     get_operation(OperationRequest) -> VolumeOperation;
     /// Cancels an operation, without waiting for it to end.
     cancel_operation(OperationRequest) -> CancelOperationResponse;

@@ -40,14 +40,14 @@ pub(crate) struct AlertDriver {
     problems: Monitor,
     /// The origin of the monotonic times.
     epoch: Instant,
-    /// Loaded by the first pass that has a quorum.
+    /// The alert tracker, loaded by the first evaluation pass that has a quorum.
     tracker: Option<Tracker>,
     /// The delivery schedule of each alert target, by target ID.
     schedules: BTreeMap<String, Schedule>,
     /// Delivery outcomes that are not stored yet, by target ID.
     unsaved_outcomes: BTreeMap<String, Outcome>,
     next_pass_ns: i64,
-    /// The last pass has confirmed the quorum and stored its changes.
+    /// Whether the last evaluation pass confirmed the quorum and stored its changes.
     is_working: bool,
 }
 
@@ -88,7 +88,8 @@ impl AlertDriver {
             }
             let mut finished = Vec::new();
             let started = {
-                // Requests continue while the pass waits for Raft, or they would time out. Cancel safe: it is pinned.
+                // Keep polling the webhook requests while the evaluation pass waits for Raft, or they would time out. Cancel safe: the pass
+                // is pinned.
                 let mut pass = std::pin::pin!(waiting("the managers to confirm its changes", self.pass()));
                 loop {
                     tokio::select! {
@@ -136,7 +137,7 @@ impl AlertDriver {
         let view = self.control.store.view();
         self.next_pass_ns = self.now().monotonic_ns + PASS_INTERVAL_NS.min(Settings::of(&view).group_interval_ns / 2);
         self.schedules.retain(|id, _| view.record::<AlertTarget>(id).is_some());
-        // A commit may have failed because another manager leads by now.
+        // After a failed pass, send alerts only if this manager still leads, because a commit may have failed due to a leader change.
         if !self.is_working && (confirmed_view.is_err() || self.control.store.linearizable_view().await.is_err()) {
             return Vec::new();
         }

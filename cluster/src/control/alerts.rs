@@ -61,7 +61,7 @@ impl ControlService {
         delivery::send(self.webhooks.clone(), self.env.clock.clone(), view, target, message)
     }
 
-    /// `decide` returns the change, and the ID for the response.
+    /// Commits a change to the alert configuration. `decide` returns the change, and the ID for the response.
     async fn commit_alert_change(
         &self,
         decide: impl Fn(&View) -> Result<(StoreAction, String), Error> + Send + Sync,

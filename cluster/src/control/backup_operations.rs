@@ -119,7 +119,7 @@ impl ControlService {
         let step = VolumeStep { writer, removal, ..VolumeStep::default() };
         let result =
             self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, step).await?;
-        // The check updates which backups count as good, and which snapshots as damaged.
+        // Start a repository check, to update which backups count as good and which snapshots as damaged.
         self.start_check(StartCheckRequest { target, ..StartCheckRequest::default() }).await?;
         Ok(RemoveSnapshotsResponse { removed: result.entries })
     }

@@ -104,7 +104,8 @@ impl ControlService {
         self.run_repository_step(find_target(&view, target)?, VolumeAction::ListSnapshots, VolumeStep::default()).await
     }
 
-    /// Runs a step on the leader's node. Clients cannot, because the control API never returns a secret's data.
+    /// Runs an action on a backup repository from the leader's node. Clients cannot run it themselves, because the control API never
+    /// returns a secret's data.
     pub(super) async fn run_repository_step(
         &self,
         target: &BackupTarget,

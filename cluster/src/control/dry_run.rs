@@ -61,7 +61,7 @@ impl ControlService {
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),
             Some(Change::CreateService(request)) => self.create_service(Request::new(request)).await.map(drop),
             Some(Change::UpdateService(request)) => {
-                // The client reads the service again before it makes the real change.
+                // Use the service's current version, because the client reads the service again before it makes the real change.
                 let version = refs::resolve_service(&self.store.view(), &request.r#ref)?.meta.version;
                 self.update_service(Request::new(UpdateServiceRequest { version, ..request })).await.map(drop)
             }

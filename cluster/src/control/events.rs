@@ -83,7 +83,7 @@ impl EventBatch {
         self.events.is_empty() && self.notice.is_empty()
     }
 
-    /// Returns false when the client has disconnected.
+    /// Sends the events in chunks. Returns false if the client has disconnected.
     async fn send_in_chunks(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
         while events.len() > EVENTS_PER_RESPONSE_MAX {

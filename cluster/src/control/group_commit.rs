@@ -91,7 +91,7 @@ struct BatchWaiters {
 /// The state and locks that a call needs for its decision.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteScope<'a> {
-    /// The secrets and configs of this name.
+    /// Only the secrets and configs with this name.
     BlobsCalled(&'a str),
     /// Any part of the state.
     State,
@@ -119,7 +119,7 @@ enum Decision<T> {
 }
 
 impl ControlService {
-    /// Decides on a fresh view and commits; decides again when an object was changed in between.
+    /// Computes a change from a fresh store view and commits it. Computes it again if an object was changed in between.
     pub(super) async fn decide_and_commit<T: Serialize + DeserializeOwned + Send>(
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
@@ -347,7 +347,8 @@ impl ControlService {
         }
     }
 
-    /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
+    /// Determines the outcome of an earlier transaction that may still be committed, because its objects must be visible before any check
+    /// that a name is free.
     async fn resolve_pending_proposal(&self, unresolved: &mut Option<StoreTransaction>) -> Result<(), Error> {
         let Some(pending_transaction) = unresolved.clone() else { return Ok(()) };
         match self.submit_transaction(unresolved, pending_transaction).await {

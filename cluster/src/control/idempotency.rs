@@ -16,7 +16,7 @@ tokio::task_local! {
     static CALL: IdempotencyKey;
 }
 
-/// A call's key, with the number of changes that it has made so far.
+/// A call's idempotency key, with the number of changes that the call has made so far.
 pub(super) struct IdempotencyKey {
     name: Option<String>,
     changes: AtomicU32,

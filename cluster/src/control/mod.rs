@@ -99,9 +99,9 @@ pub(crate) struct ControlService {
     outside: Option<ExternalCaClient>,
     /// The transport for the steps of volume operations; `None` in tests.
     volume_steps: Option<Arc<dyn StepTransport>>,
-    /// Absent if the executor cannot send alerts.
+    /// The HTTP client for alert webhooks; `None` if the executor cannot send alerts.
     webhooks: Option<Arc<dyn WebhookSender>>,
-    /// Absent if the executor does not support DNS-01.
+    /// The DNS client for ACME challenges; `None` if the executor does not support DNS-01.
     dns: Option<Arc<dyn DnsClient>>,
     logs: LogBroker,
     usage_hub: UsageHub,

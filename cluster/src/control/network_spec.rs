@@ -62,7 +62,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     check_ipv6_subnet(live_networks(), spec)
 }
 
-/// Whether an overlay can have several subnets.
+/// Checks whether this overlay may have several subnets.
 fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ingress {
         return Err(invalid_argument_error(

@@ -40,7 +40,8 @@ impl ControlService {
         self.update_cluster_and_options(request.cluster.unwrap_or_default(), request.change.as_ref()).await
     }
 
-    /// The action that applies `change`, if it changes anything. `proxy` is stored in the same transaction.
+    /// The store action that applies `change` to the proxy's options, or `None` if they stay the same. `proxy` is the proxy spec that is
+    /// stored in the same transaction.
     pub(super) fn decide_proxy_options(
         &self,
         view: &View,
@@ -93,7 +94,7 @@ impl ControlService {
         check_result.map_err(|reason| Error::bad_argument(format!("{}: {reason}", usage.flag())))
     }
 
-    /// Refuses a version of a secret that an option could not use.
+    /// Refuses a new version of a secret if a proxy option that names the secret could not use it.
     pub(super) fn check_secret_fits_options(&self, view: &View, blob: &Blob) -> Result<(), Error> {
         uses_of_blob(view, blob).dedup().try_for_each(|usage| self.check_option_secret(blob, usage))
     }

@@ -20,10 +20,10 @@ use crate::store::releases::is_active;
 /// The minimum interval between passes over the releases, which bounds their cost while the store is busy.
 const PASS_INTERVAL: Duration = Duration::from_millis(40);
 const RETRY_NS: i64 = SECOND_NS / 2;
-/// The history of a removed stack stays this long, since a client may still wait for its last release.
+/// The release history of a removed stack is kept this long, because a client may still be waiting for the stack's last release.
 const REMOVAL_DELAY_NS: i64 = 30 * SECOND_NS;
 
-/// A release's ID, a service's ID and spec version, and the result.
+/// The outcome of a route probe: the stack release's ID, the service's ID and spec version, and the probe's result.
 type ProbeOutcome = (String, (String, u64), ServiceCheck);
 
 pub(crate) struct ReleaseDriver {
@@ -77,7 +77,7 @@ impl ReleaseDriver {
                 .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(started).min(10 * PASS_INTERVAL)))
                 .await;
             let delay = wake_at_ns.map(|at_ns| Duration::from_nanos((at_ns - self.now_ns()).max(0).unsigned_abs()));
-            // Cancel safe: the probes stay in their set.
+            // Cancel safe: unfinished route probes stay in their set.
             let mut finished_probe = tokio::select! {
                 biased;
                 Some(outcome) = probes.next() => Some(outcome),
@@ -134,7 +134,7 @@ impl ReleaseDriver {
             return Ok(());
         }
         match control.commit_release_pass(stack, monitor).await {
-            // The store will never accept this commit.
+            // Abort the release, because the store will never accept this commit.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
                 let abort = |view: &View| match view.latest_release(stack) == Some(release) {
                     true => history::abort_release(view, release, error.message(), control.env.clock.now_ns()),

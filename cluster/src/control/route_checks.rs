@@ -24,8 +24,8 @@ impl ControlService {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks the routes of a service that is created, updated or rolled back. Returns its route ports. It may conflict
-    /// with `peers`, the services of a release, whose final routes are checked together.
+    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with `peers`, the
+    /// services of the same stack release, are allowed because their final routes are validated together.
     pub(super) fn check_routes(
         &self,
         view: &View,
@@ -65,7 +65,7 @@ impl ControlService {
     /// Checks that a change of one service breaks no route. A release is checked as a whole instead, because its services may pass
     /// middlewares to each other.
     pub(super) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
-        // A dry run tries the services of a release one by one.
+        // Skip this check in a dry run, which tries a stack release's services one by one instead of together.
         if self.trial_addresses.is_some() {
             return Ok(());
         }
@@ -83,7 +83,8 @@ impl ControlService {
         for (service, route) in resolved.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route))) {
             for (_, mut usage) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
                 if matches!(usage, SecretUse::Certificate(_)) && except.contains(&service.service_id) {
-                    // The route's host may change together with the certificate.
+                    // Accept a certificate for any host, because this service's update may change the route's host together with the
+                    // certificate.
                     usage = SecretUse::Certificate("*".to_owned());
                 }
                 if checked.insert(usage.clone()) {

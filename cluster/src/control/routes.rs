@@ -103,7 +103,7 @@ fn service_name<'a>(view: &'a View, id: &'a str) -> &'a str {
     view.services().get(id).map_or(id, |service| service.name())
 }
 
-/// The differences from Traefik that no route shows as its error.
+/// Warnings about where skep behaves differently from Traefik, except for differences that already appear as a route's error.
 fn difference_warnings(view: &View, resolved: &Resolved) -> Vec<String> {
     let mut differences = resolved.differences.iter().filter_map(|difference| {
         let origin = match (difference.severity, difference.service_id.as_str()) {

@@ -33,7 +33,7 @@ impl ControlService {
     pub(super) async fn create_blob(&self, request: Request<CreateBlobRequest>) -> Result<CreateBlobResponse, Error> {
         let blob = self.new_blob(request.into_inner())?;
         let decide = |view: &View| Ok((create_unique_blob(view, &blob)?, blob.id.to_string()));
-        // The ID differs from the blob's if the request is a retry.
+        // If the request is a retry, the returned ID is that of the first attempt, not `blob.id`.
         Ok(CreateBlobResponse { id: self.commit_named_secret_change(blob.name(), decide).await? })
     }
 
@@ -97,7 +97,7 @@ pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::St
     }
 }
 
-/// The API form: without data, or with the data of the current version only.
+/// Converts a secret or config to its API form, either without data or with only the current version's data.
 fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
     let mut blob = blob.clone();
     for version in blob.versions.iter_mut().filter(|version| !with_data || version.number != blob.version) {

@@ -304,8 +304,8 @@ fn with_allocated_endpoint(
 
 /// Refuses a change that was planned against an earlier spec.
 pub(super) fn check_spec_is_current(stored: &Service, version: u64) -> Result<(), Error> {
-    // Writes by reconcilers are no conflict, because the spec is still the one that the client read. A service that an earlier release
-    // carried into a new Raft log has a `spec_version` of the old log, above all current versions.
+    // Writes by reconcilers are not a conflict, because the spec is still the one that the client read. If an earlier skep version carried
+    // the service into a new Raft log, its `spec_version` comes from the old log and is above all current versions.
     let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
     if !read_since.contains(&version) {
         return Err(out_of_sequence_error(&format!("service {}", stored.name())));
@@ -324,7 +324,7 @@ fn check_name_unused(view: &View, new_spec: &ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Enforces `--overlap forbid`: a forced run would end the one in progress.
+/// Enforces `--overlap forbid` by refusing a forced job run that would end the run in progress.
 fn check_job_overlap_policy(view: &View, service: &Service) -> Result<(), Error> {
     let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
     if is_forbidden && view.has_job_run_in_progress(service) {
@@ -442,7 +442,7 @@ fn blocked_ingress_ports(view: &View, service: &Service) -> impl Iterator<Item =
     })
 }
 
-/// Lists omit credentials; only a client that updates the service needs them.
+/// The service without its registry credentials, for lists. Only a client that updates the service needs them.
 fn without_credentials(service: &Service) -> Service {
     let mut service = service.clone();
     for spec in std::iter::once(&mut service.spec).chain(&mut service.previous_spec) {

@@ -82,7 +82,7 @@ fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> 
 /// too.
 ///
 /// # Errors
-/// If it is too large.
+/// If the encoded message exceeds the size limit.
 pub(super) fn check_encoded_size(subject: &str, message: &impl Message) -> Result<(), Error> {
     let bytes = message.encoded_len() as u64;
     if bytes <= SPEC_BYTES_MAX {

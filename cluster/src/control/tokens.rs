@@ -51,7 +51,7 @@ impl ControlService {
             cluster.limited_tokens.push(new_token.clone());
             Ok((vec![update(cluster)], new_token.id.clone()))
         });
-        // Differs from the ID generated here if the request is a retry.
+        // If the request is a retry, the committed token ID differs from the one generated here.
         let id = committed.await?;
         let committed =
             clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);

@@ -29,7 +29,8 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec
             if !redeploys {
                 carry_into_rollback_spec(&mut rollback_spec, current_spec, new_spec);
                 let with_settings = carry_service_settings_into_rollback(rollback_spec.clone(), current_spec, new_spec);
-                // The carried settings may depend on a limit or volume that only the update has, so validate them.
+                // Validate the settings that were copied into the rollback spec, because they may depend on a limit or volume that only the
+                // updated spec has.
                 if with_settings != rollback_spec
                     && spec::check_service(view, &mut with_settings.clone(), Some(&stored.id)).is_ok()
                 {
@@ -46,7 +47,8 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec
         }
         _ => {}
     }
-    // The recorded volume nodes were kept for a rollback. From now on, only the nodes where tasks have written since count.
+    // Volume affinity is being turned on, so clear the volume locations that were kept for a rollback. Only the nodes where tasks have
+    // written since then count.
     if service.has_volume_affinity() && !stored.has_volume_affinity() {
         service.volume_nodes.clear();
     }
@@ -219,7 +221,7 @@ fn continued_update_status(
         view.tasks_of_service(&stored.id).any(|task| task.is_desired_to_run() && view.is_task_outdated(changed, task))
     };
     match status.state {
-        // Existing canary tasks count towards the new number.
+        // Existing canary tasks count towards the new canary count.
         UpdateState::Canary if canary_count(current_spec) != canary_count(new_spec) => {
             Some(UpdateStatus { state, message, ..status })
         }

@@ -83,7 +83,7 @@ impl ControlService {
         self.decide_and_commit(|view| self.decide_blob_rollback(view, &request, &[])).await.map(VersionResult::into)
     }
 
-    /// The services in `except` keep their versions.
+    /// Computes the rollback of a secret or config to the requested version. The services in `except` keep the versions that they use.
     pub(super) fn decide_blob_rollback(
         &self,
         view: &View,
@@ -105,7 +105,7 @@ impl ControlService {
     }
 }
 
-/// Refuses a version that a service could not start with, because it has the secret as an environment variable.
+/// Refuses a secret version whose content would keep a service from starting because the service uses it as an environment variable.
 fn check_env_references(view: &View, object: &Blob, except: &[String]) -> Result<(), Error> {
     let Err(reason) = object.check_env_value(object.version) else { return Ok(()) };
     let user = view.services().values().find(|service| {
@@ -139,7 +139,7 @@ fn resolve_rollback_version(object: &Blob, requested: u64) -> Result<u64, Error>
     }
 }
 
-/// The response, as stored for retried requests.
+/// The response to a secret or config version change, stored so that a retried request gets the same answer.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct VersionResult {
     version: u64,
@@ -158,7 +158,7 @@ fn empty_version_change(object: &Blob) -> VersionChange {
     (Vec::new(), VersionResult { version: object.version, service_ids: Vec::new() })
 }
 
-/// Reapplies the current version to services that were rolled back to another one.
+/// Reapplies a secret's or config's current version to services that were rolled back to another version.
 fn reapply_version(view: &View, object: Blob, except: &[String], now_ns: i64) -> VersionChange {
     let no_change = empty_version_change(&object);
     // One action always updates the secret or config itself.
@@ -167,7 +167,8 @@ fn reapply_version(view: &View, object: Blob, except: &[String], now_ns: i64) ->
         .unwrap_or(no_change)
 }
 
-/// Moves every service on another version to the current one, as a normal update that can be paused and rolled back.
+/// Moves every service that uses another version of this secret or config to the current one, as a normal update that can be paused and
+/// rolled back.
 fn activate_version(view: &View, mut object: Blob, is_new: bool, except: &[String], now_ns: i64) -> VersionChange {
     let mut response = VersionResult { version: object.version, service_ids: Vec::new() };
     let mut actions = Vec::new();

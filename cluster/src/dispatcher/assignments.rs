@@ -38,7 +38,7 @@ impl From<AssignmentUpdate> for SplicedAssignments {
 pub(crate) struct SentAssignments {
     /// The assignments specific to this node.
     node_assignments: Assignments,
-    /// The version at which they were computed; 0 forces a recomputation.
+    /// The store version at which `node_assignments` was computed. 0 forces a recomputation.
     computed_at: u64,
     /// The tables of the node's networks, as last sent to it.
     tables: BTreeMap<NetworkId, Table>,
@@ -58,8 +58,8 @@ impl SentAssignments {
         self.sequence == 0
     }
 
-    /// Forces the node's own assignments to be recomputed next time. Its own status reports trigger no update, so old
-    /// versions of its tasks would stay in memory, as would the changes cached for other nodes.
+    /// Forces the node's own assignments to be recomputed next time. Otherwise old versions of its tasks would stay in memory, because the
+    /// node's own status reports trigger no update. The changes cached for other nodes would stay too.
     pub(crate) fn invalidate_cached_assignments(&mut self) {
         self.computed_at = 0;
         self.shared.clear();

@@ -17,7 +17,7 @@ use super::Shared;
 use super::tables::Table;
 use crate::model::{NodeId, Task};
 
-/// Unacknowledged sets tracked per node; further ones are merged into the last.
+/// The maximum number of unacknowledged assignment sets tracked per node. Further sets are merged into the last one.
 const PENDING_SETS_MAX: usize = 256;
 /// Milliseconds between checks whether a proxy's agent has a session again.
 const SESSION_POLL_MS: u64 = 100;
@@ -25,12 +25,12 @@ const SESSION_POLL_MS: u64 = 100;
 /// How much of the network state sent to a node it has applied.
 #[derive(Debug, Default)]
 pub(super) struct ApplyProgress {
-    /// The node sends acknowledgements.
+    /// Whether the node acknowledges the assignment sets that it has applied.
     acknowledges: bool,
-    /// The tables version up to which everything has been sent.
+    /// The version of the network tables up to which all changes have been sent to the node.
     sent_version: u64,
-    /// The sets that the node has yet to apply, in order: the tables version sent before each set, and the set's
-    /// number.
+    /// The assignment sets that the node has yet to apply, in order. Each entry holds the network tables version sent before the set, and
+    /// the set's number.
     pending: VecDeque<(u64, u64)>,
     /// A wait for the node timed out, and it has applied nothing since.
     hangs: bool,
@@ -55,7 +55,7 @@ impl ApplyProgress {
         self.sent_version = version;
     }
 
-    /// Records that the node has applied this set and all earlier ones.
+    /// Records that the node has applied this assignment set and all earlier ones.
     pub(super) fn record_applied(&mut self, set_number: u64) {
         self.hangs = false;
         while self.pending.front().is_some_and(|(_, oldest_set)| *oldest_set <= set_number) {
@@ -70,8 +70,8 @@ impl ApplyProgress {
     }
 }
 
-/// Whether a node reaches `version` in time. A busy node takes seconds; a hung one delays only the first task that
-/// stops.
+/// Waits for a node to apply `version` of the network tables, and returns whether it did so in time. A busy node takes seconds. A hung node
+/// delays only the first task that stops.
 async fn wait_for_applied_version(
     progress: &watch::Sender<ApplyProgress>,
     version: u64,

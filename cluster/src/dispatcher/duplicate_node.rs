@@ -8,10 +8,11 @@ use tonic::Status;
 use super::Shared;
 use crate::transport::Caller;
 
-/// Session poll interval in milliseconds before scaling: a small part of the time a node has to reconnect.
+/// How often to check whether the node's other session has ended, in milliseconds before `scaled_millis` is applied. This is a small part
+/// of the time that a node has to reconnect.
 const POLL_INTERVAL_MS: u64 = 100;
-/// A margin, in milliseconds before scaling, beyond the time to detect a dead connection but within the agent's
-/// response timeout.
+/// Extra time to wait beyond the time needed to detect a dead connection, in milliseconds before `scaled_millis` is applied. The total
+/// stays within the agent's response timeout.
 const MARGIN_MS: u64 = 500;
 
 impl Shared {

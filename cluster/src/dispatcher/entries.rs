@@ -14,7 +14,7 @@ use crate::model::{
 use crate::routes::serving_port;
 use crate::store::{ChangedObjects, View};
 
-/// A longer template yields no names for its tasks, because it is parsed again for each task.
+/// The size limit for a hostname template, because it is parsed again for each task. Tasks with a longer template get no DNS name from it.
 const TEMPLATE_BYTES_MAX: usize = 4096;
 /// The longest DNS name (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;

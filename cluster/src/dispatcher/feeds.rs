@@ -17,7 +17,8 @@ use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
 /// How often a node's sent assignments are compared with the current state, even if no change affects it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum concurrent full syncs: a complete set may be as large as a network, and other work must continue.
+/// The maximum number of complete assignment sets that are computed at once. One may be as large as a whole network's table, and other work
+/// must continue meanwhile.
 pub(super) const FULL_SYNCS_MAX: usize = 2;
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
@@ -106,7 +107,7 @@ impl SessionSnapshot {
         Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_usage_watched }
     }
 
-    /// Whether nothing in the snapshot has been written since.
+    /// Whether the node object, the cluster settings and the usage flag are unchanged since this snapshot was taken.
     fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_usage_watched: bool) -> bool {
         Arc::ptr_eq(&self.object, object)
             && Arc::ptr_eq(&self.common, tables.cluster_settings())

@@ -222,8 +222,8 @@ impl Shared {
         restarting
     }
 
-    /// Separate from [`Shared::watch_heartbeats`], which waits for its commits: a slow disk must not be mistaken for a
-    /// stalled process.
+    /// Detects stalls of this process. It runs separately from [`Shared::watch_heartbeats`], which waits for its commits, so that a slow
+    /// disk is not mistaken for a stalled process.
     async fn run_stall_detector(&self) {
         loop {
             self.sessions.compensate_for_process_stall();
@@ -418,8 +418,8 @@ fn fits_size_limit(message: &impl Message) -> bool {
     message.encoded_len() as u64 <= SPEC_BYTES_MAX
 }
 
-/// An oversized report is stripped, but its state counts: if rejected, it would be resent and block the node's other
-/// reports.
+/// Strips an oversized task status report but keeps its task state. If the report were rejected, the node would resend it, which would
+/// block its other reports.
 fn truncate_oversized_task_status(report: api::TaskStatus) -> TaskStatus {
     if fits_size_limit(&report) {
         return report.into();
@@ -433,14 +433,15 @@ fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))
 }
 
-/// The node's own connection; an unknown one if a manager relays the call.
+/// The liveness of the calling node's connection. It is unknown if another manager relays the call.
 fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> ConnectionLiveness {
     let peer = request.extensions().get::<Peer>();
     let direct_peer = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
     direct_peer.map(|peer| peer.line.clone()).unwrap_or_default()
 }
 
-/// The kernel allows any bytes in a host name, and Docker's clients print it as it is. Refusing the node would stop its tasks.
+/// Replaces unprintable characters in a node's host name. The kernel allows any bytes there, and Docker's clients print them unescaped. The
+/// node is not refused, because that would stop its tasks.
 fn printable_hostname(reported: &str) -> String {
     const DNS_NAME_MAX: usize = 253;
     let to_printable = |c: char| if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() { c } else { '?' };
@@ -560,7 +561,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, is_restarting, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !is_restarting {
-            // The fields that the older schema dropped from the node's registration can be stored now.
+            // Make the node register again, because the store can now hold fields that the older schema dropped from its registration.
             return Err(Status::failed_precondition(
                 "all managers have been upgraded since this node registered: register again",
             ));

@@ -20,7 +20,7 @@ use crate::store::{ChangedObjects, View};
 /// Milliseconds between checks whether any proxy is connected.
 const PROXY_POLL_MS: u64 = 500;
 
-/// Builds the configuration. A certificate or secret is parsed and copied once for each version.
+/// Builds the HTTP proxies' configuration. A certificate or secret is parsed and copied once for each version.
 #[derive(Debug, Default)]
 pub(super) struct ProxyConfig {
     resolver: RouteResolver,
@@ -159,7 +159,8 @@ impl<Source, Value: Clone> Cache<Source, Value> {
 
 #[async_trait]
 impl Proxies for Dispatcher {
-    /// A hung node is skipped after the drain timeout, so that it cannot block all renewals.
+    /// Waits until the proxies have applied their configuration as of store `version`. A hung node is skipped after the drain timeout, so
+    /// that it cannot block all certificate renewals.
     async fn wait_applied(&self, version: u64) {
         let shared = &self.shared;
         let mut tables_receiver = shared.tables.subscribe();

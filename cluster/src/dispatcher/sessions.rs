@@ -23,7 +23,8 @@ const MISSED_BY_NEW_LEADER: u32 = 6;
 /// Up to half of all nodes, and always at least one, may be marked down at once. If more are silent, this manager's own network may be at
 /// fault. Nodes are then marked down only after a new leader's grace period, and at most `1 / MASS_FAILURE_STEPS` of them at a time.
 const MASS_FAILURE_STEPS: usize = 10;
-/// In small swarms this many nodes may fail together, given evidence that this manager's own network works.
+/// Up to this many silent nodes count as failed even if they are most of a small swarm, given evidence that this manager's own network
+/// works.
 const SMALL_FAILURE_MAX: usize = 4;
 /// A gap this long between one-second ticks means that this process or its host was suspended.
 const STALL_THRESHOLD: Duration = Duration::from_secs(4);
@@ -85,14 +86,14 @@ impl LastHeartbeat {
 #[derive(Debug, Default)]
 struct Entry {
     session: Option<Session>,
-    /// `None` if no heartbeat is expected.
+    /// The node's last heartbeat. `None` if no heartbeat is expected.
     sign: Option<LastHeartbeat>,
     /// After the node's connection broke, the time until which it is presumed alive.
     lost: Option<Instant>,
     /// The connection on which the node registered. If it was closed, the agent has exited, and the host was reachable
     /// until then.
     line: ConnectionLiveness,
-    /// The source address of its registration. The store gets it later, if at all.
+    /// The source address of the node's registration. It is written to the store later, if at all.
     from: Option<IpAddr>,
     /// Since when the node has been timed out without being marked down, because too many other nodes are silent.
     doubted: Option<Instant>,
@@ -106,7 +107,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether the node has a session, is expected, or was just declared down.
+    /// Whether the node has a session, is expected to register, or was just declared down.
     fn is_tracked(&self) -> bool {
         self.session.is_some() || self.sign.is_some() || self.declared_down_at.is_some()
     }
@@ -116,7 +117,8 @@ impl Entry {
         [self.sign.map(LastHeartbeat::expiry_time), self.lost].into_iter().flatten().min()
     }
 
-    /// `idle_timeout` is the longest that a working connection stays idle.
+    /// Whether the node is silent: disconnected, declared down, late with a heartbeat, or idle for more than `idle_timeout`, which is the
+    /// longest that a working connection stays idle.
     fn has_missed_heartbeats(&self, now: Instant, idle_timeout: Duration) -> bool {
         let last_seen = || self.line.last_activity().filter(|_| self.session.is_some());
         let is_idle = || last_seen().is_some_and(|last| now.saturating_duration_since(last) > idle_timeout);
@@ -170,7 +172,8 @@ impl SilentNodeCounts {
 pub(super) struct ExpiredNodes {
     /// Nodes declared down, whose sessions are ended.
     pub declared_down: Vec<NodeId>,
-    /// Not marked down, since so many are silent that this manager may be the one cut off. Each is listed once.
+    /// Nodes that timed out but are not marked down, because so many are silent that this manager may be the one that is cut off. Each is
+    /// listed once.
     pub doubted: Vec<NodeId>,
     /// The next heartbeat deadline.
     pub next: Option<Instant>,
@@ -382,7 +385,8 @@ impl Sessions {
                 _ => 0,
             };
             if is_node_failure {
-                // Each step declares down a fraction of the nodes that were tracked when the silence began.
+                // Keep the entries during a mass failure, because each of its steps declares down a fraction of the nodes that were tracked
+                // when the silence began.
                 nodes.retain(|_, entry| entry.is_tracked());
             }
             let latest_registration = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();

@@ -31,7 +31,7 @@ struct Waiting {
 
 /// The task with its node's report applied, or `None` if that changes nothing.
 pub(crate) fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Option<Task> {
-    // A leader that ran 0.2.0 has stored the error without its cause.
+    // A leader running skep 0.2.0 may have stored this error without its cause.
     let is_same_error = !task.status.err.is_empty() && task.status.err == report.status.err;
     let has_new_cause = is_same_error && report.cause.is_some() && report.cause != task.error_cause();
     let status = task.status.with_node_report(&report.status, now_ns);
@@ -101,7 +101,8 @@ async fn commit_task_statuses(
             // Reports that do not fit are picked up by the next iteration.
             let Some(transaction) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
             match store.propose(transaction.actions).await {
-                // Mark them done: a field that is dropped for an older manager would otherwise look changed forever.
+                // Mark these reports as processed. Otherwise a field that is dropped for compatibility with an older manager would look
+                // changed forever.
                 Ok(_) => processed_ids.extend(ids.into_iter().take(transaction.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if transaction.units == 1 => {

@@ -44,8 +44,8 @@ pub(crate) struct Table {
     steps: Arc<DeltaCache>,
 }
 
-/// Encoded deltas to this version of a table, by base version, if any. The nodes on a network are updated together, so
-/// there are few bases. The first session encodes a delta for all, and it lives as long as one of them holds it.
+/// Encoded deltas to this version of a table, keyed by the version that they start from, if any. There are few keys, because the nodes on a
+/// network are updated together. The first session that needs a delta encodes it for all, and it stays cached while any session holds it.
 #[derive(Debug, Default)]
 struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
@@ -67,7 +67,7 @@ impl DeltaCache {
 }
 
 impl Table {
-    /// The version of the store in which it changed last.
+    /// The store version in which this table last changed.
     pub(super) fn version(&self) -> u64 {
         self.version
     }
@@ -140,11 +140,11 @@ impl Table {
 pub(crate) struct ClusterSettings {
     /// The managers' addresses.
     pub(crate) managers: Vec<ManagerPeer>,
-    /// The roots to trust.
+    /// The root CA certificates to trust, in PEM.
     pub(crate) root_ca_pem: Vec<u8>,
     /// The VXLAN UDP port; 0 means the default.
     pub(crate) data_path_port: u32,
-    /// Digest of the root that signs now.
+    /// The digest of the root CA certificate that currently signs node certificates.
     pub(crate) signer: String,
     /// Every node's tasks can route replies to routing mesh clients, so source addresses are preserved.
     pub(crate) keeps_source: bool,
@@ -442,7 +442,7 @@ fn update_reverse_index<K: Ord, V: Ord + Clone>(
     }
 }
 
-/// When a node's address, liveness, name or release changes, marks its tasks and attachments as changed too.
+/// When a node's address, liveness, name or skep version changes, marks its tasks and attachments as changed too.
 fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut ChangedObjects) {
     let moved = |id: &&NodeId| {
         node_reachability(before, id) != node_reachability(view, id)

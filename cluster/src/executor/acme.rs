@@ -182,6 +182,6 @@ pub struct AcmeProblem {
     pub detail: String,
     /// The HTTP status; 0 if unknown.
     pub status: u16,
-    /// From the `Retry-After` header.
+    /// How long to wait before retrying, from the `Retry-After` header.
     pub retry_after: Option<Duration>,
 }

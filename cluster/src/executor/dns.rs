@@ -9,7 +9,7 @@ use async_trait::async_trait;
 /// Each call limits its own time, and dropping its future cancels it. Errors are printable, and hold no credentials.
 #[async_trait]
 pub trait DnsClient: Send + Sync + 'static {
-    /// Checks a secret without using the network, and returns how long to wait for its records.
+    /// Validates a DNS provider's secret without using the network, and returns how long to wait for that provider's TXT records.
     fn validate(&self, secret: &[u8]) -> Result<DnsTiming, String>;
 
     /// The name of the record that validates `host` or `*.host`, after following CNAMEs. It changes nothing.
@@ -21,11 +21,11 @@ pub trait DnsClient: Send + Sync + 'static {
     /// Queries all authoritative servers once. The error says which of them does not serve the value yet.
     async fn check(&self, secret: &[u8], name: &str, value: &str) -> Result<(), String>;
 
-    /// Removes this value only. It succeeds if the value is not there.
+    /// Removes this value from the TXT record `name`, and leaves its other values. It succeeds if the value is not there.
     async fn remove(&self, secret: &[u8], name: &str, value: &str) -> Result<(), String>;
 }
 
-/// How long the leader waits for a record.
+/// How long the leader waits for a TXT record to be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DnsTiming {

@@ -29,7 +29,7 @@ pub enum Rollback {
 }
 
 impl Rollback {
-    /// The metadata of `RestartAgent` with the milliseconds that the new agent has to connect.
+    /// The gRPC metadata key of a `RestartAgent` request whose value is the time, in milliseconds, within which the new agent must connect.
     pub(crate) const LIMIT_KEY: &str = "skep-rollback-after";
 
     pub(crate) fn write_to(&self, metadata: &mut MetadataMap) {

@@ -11,7 +11,8 @@ use crate::api::{VolumeStep, VolumeStepResult};
 /// A node's volumes.
 #[async_trait]
 pub trait VolumeHost: Send + Sync + 'static {
-    /// Runs one idempotent step, and counts the bytes that it has processed in `progress`. Dropping the future cancels the step.
+    /// Runs one idempotent step of a volume move, backup or restore, and counts the processed bytes in `progress`. Dropping the future
+    /// cancels the step.
     ///
     /// # Errors
     /// [`ExecutorError::Temporary`] makes the leader repeat the steps of the phase. Any other error fails the operation.
@@ -34,7 +35,7 @@ pub trait VolumeHost: Send + Sync + 'static {
     ) -> Result<Box<dyn Duplex>, ExecutorError>;
 }
 
-/// The source node of a move.
+/// The source node of a volume move.
 #[async_trait]
 pub trait VolumeSource: Send + Sync + 'static {
     /// The other end of [`VolumeHost::open_transfer`] on that node. A broken connection reads as end of file.

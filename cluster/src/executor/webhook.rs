@@ -36,7 +36,7 @@ impl fmt::Debug for WebhookRequest {
 pub struct WebhookResponse {
     /// The HTTP status.
     pub status: u16,
-    /// From the `Retry-After` header.
+    /// How long to wait before retrying, from the `Retry-After` header.
     pub retry_after: Option<Duration>,
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct Broker {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     locations: Arc<Mutex<ImageLocations>>,
-    /// `None` if the store is not replicated.
+    /// This manager's Raft node, or `None` if the store is not replicated.
     raft: Option<Arc<RaftNode>>,
 }
 

@@ -34,7 +34,7 @@ use crate::transport::{ConnectionKind, Managers, Tls};
 const UPLOADS_MAX: usize = 64;
 /// How often the local images are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// In a single-node swarm no peer needs the images: they are only listed.
+/// How often the local images are polled in a single-node swarm, where they are only listed and no peer needs them.
 const SINGLE_NODE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// After a connection to a node has timed out, pulls ask the registry first for this long: a firewall may drop the packets.
 const AVOID_PERIOD: Duration = Duration::from_secs(300);
@@ -119,7 +119,7 @@ impl ImageExchange {
             let session_id = session.wait_for(Option::is_some).await.map(|current| current.as_ref().map(session_id_of));
             let Ok(Some(session_id)) = session_id else { return };
             let current = (session_id, self.shared.store.images().await);
-            // Recorded first, so that anything the leader forgets meanwhile is reported again.
+            // Record the report before sending it, so that any image that the leader forgets meanwhile is reported again.
             let previous_report = self.shared.lock_last_image_report().replace(current.clone());
             if previous_report.as_ref() != Some(&current) && !self.report_images(current.1).await {
                 *self.shared.lock_last_image_report() = None;

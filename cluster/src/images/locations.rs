@@ -37,7 +37,7 @@ pub(super) struct ImageLocations {
 struct Download {
     node: NodeId,
     since: Instant,
-    /// The sources, best first; empty for the registry.
+    /// The nodes that the image is downloaded from, best first. Empty if it comes from the registry.
     from: Vec<NodeId>,
 }
 

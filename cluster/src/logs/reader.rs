@@ -73,7 +73,7 @@ struct Subscription {
     waiting: VecDeque<TaskLine>,
     /// The subscription has ended.
     has_ended: bool,
-    /// Polls for which the reader has waited for this node.
+    /// The number of polls for which the reader has waited for this node.
     silent_polls: u32,
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Reader {
     unasked_nodes: BTreeSet<NodeId>,
     /// Nodes whose absence is only a warning: a plain read of a service does not depend on nodes without its tasks.
     optional_nodes: BTreeSet<NodeId>,
-    /// The store or a node knows the target.
+    /// Whether the store or a node knows the service, task or stack whose logs are requested.
     is_found: bool,
     options: LogOptions,
     /// All existing lines have been sent: new ones are passed on at once.
@@ -293,7 +293,7 @@ impl Reader {
                 ..pattern.clone()
             };
             let options = LogOptions { follow: false, tail: None, ..self.options.clone() };
-            // Without task IDs, a node that cannot search sends nothing.
+            // Pass no task IDs, so that a node that does not support log searches sends nothing.
             if let Some(subscription) = self.open_subscription(view, &node, &listener, &[], options, Some(search)) {
                 subscription.removed = removed;
             }
@@ -311,8 +311,8 @@ impl Reader {
         let mut groups: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view) {
             if is_assigned(task) && !self.subscribed.contains(&task.id) {
-                // A task that is not running yet is resubscribed when its subscription ends. Another task would keep a shared subscription
-                // open.
+                // A task that is not running yet gets its own subscription, because it is resubscribed only when that subscription ends.
+                // Another task would keep a shared subscription open.
                 let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
                 let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then(|| task.id.clone()));
                 groups.entry(key).or_default().push(task.id.clone());
@@ -364,7 +364,7 @@ impl Reader {
         self.open_subscription(view, node, listener, task_ids, options, search).is_some()
     }
 
-    /// Returns `None` if the node is not listening.
+    /// Opens a log subscription on a node. Returns `None` if the node is not listening.
     fn open_subscription(
         &mut self,
         view: &View,
@@ -476,7 +476,8 @@ impl Reader {
         }
     }
 
-    /// A line without data only says how far a task's log has been searched.
+    /// Buffers the lines of a subscription, and records each task's latest timestamp. A line without data is not buffered, because it only
+    /// says how far a task's log has been searched.
     fn queue_lines(&mut self, id: &str, lines: Vec<TaskLine>) {
         for TaskLine { task_id, line, .. } in lines.iter().filter(|it| it.line.timestamp_ns != 0) {
             let last_line_ns = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
@@ -536,7 +537,8 @@ impl Reader {
         }
     }
 
-    /// Lines already received are still passed on. When following, the tasks are subscribed to again.
+    /// Ends a subscription whose node is no longer sending. Lines already received are still passed on. When following, the tasks are
+    /// subscribed to again.
     fn end_lost_subscription(&mut self, subscription: &str, reason: &str) {
         self.shared.lock_subscription_readers().remove(subscription);
         let Some(open) = self.open.get_mut(subscription) else { return };
@@ -564,8 +566,8 @@ impl Reader {
         if !nodes.get(node).is_none_or(try_send_close)
             && let Some(listener) = nodes.remove(node)
         {
-            // A silent task would be followed forever: reset the node's stream, so that only active subscriptions
-            // are renewed.
+            // The close request could not be sent, so the node would follow a silent task forever. Reset the node's stream, so that only
+            // active subscriptions are renewed.
             listener.cut.cancel();
         }
     }

@@ -51,9 +51,9 @@ pub struct NetworkEndpoint {
     pub node_id: NodeId,
     /// The VXLAN (data path) address of the endpoint's node.
     pub node_addr: String,
-    /// Empty for load balancers and standalone containers.
+    /// The service of the task that has this address. Empty for load balancers and standalone containers.
     pub service_id: ServiceId,
-    /// Empty for load balancers and standalone containers.
+    /// The task that has this address. Empty for load balancers and standalone containers.
     pub task_id: TaskId,
     /// Whether the endpoint is included in load balancing and the service's DNS records.
     pub serving: bool,
@@ -152,7 +152,7 @@ pub(crate) enum AssignmentKey {
     Task(TaskId),
     /// A secret or config, by ID and version.
     Blob(BlobId, u64),
-    /// By [`Entry::key`].
+    /// A part of the proxy's configuration, by [`Entry::key`].
     Proxy(String),
 }
 

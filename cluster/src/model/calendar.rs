@@ -47,7 +47,7 @@ impl Calendar {
     /// Parses a schedule and loads its time zone from the host.
     ///
     /// # Errors
-    /// [`CalendarError`].
+    /// [`CalendarError`] if the cron expression is invalid or never due, or if this host does not know the time zone.
     pub(crate) fn new(schedule: &Schedule) -> Result<Self, CalendarError> {
         // A list of hours also counts as fixed times, so a twice-daily schedule behaves like a daily one.
         let parser = CronParser::builder()

@@ -165,12 +165,13 @@ impl Task {
 pub struct StallTimer {
     best_progress: u64,
     stalled_ns: i64,
-    /// The time of the last check, if that found a stall.
+    /// The time of the last convergence check, if it found the service stalled.
     stalled_at_ns: Option<i64>,
 }
 
 impl StallTimer {
-    /// Records a check at a monotonic time, and returns the nanoseconds without progress; 0 unless it is stalled now.
+    /// Records a convergence check at the monotonic time `now_ns`. Returns the nanoseconds for which the service has made no progress, or 0
+    /// if it is not stalled now.
     pub fn observe(&mut self, check: &ServiceCheck, now_ns: i64) -> i64 {
         let elapsed = self.stalled_at_ns.take().map_or(0, |since| now_ns.saturating_sub(since).max(0));
         self.stalled_ns = self.stalled_ns.saturating_add(elapsed);

@@ -15,9 +15,9 @@ pub enum LogStream {
 /// A container log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
-    /// When it was printed, nanoseconds since the epoch (the node's clock).
+    /// When the line was printed, in nanoseconds since the epoch by the node's clock.
     pub timestamp_ns: i64,
-    /// The stream that it was written to.
+    /// The stream that the line was written to.
     pub stream: LogStream,
     /// The content, including the newline; without one it is a partial line.
     pub data: Vec<u8>,
@@ -28,7 +28,7 @@ pub struct LogLine {
 pub(crate) struct TaskLine {
     /// The task's service.
     pub service_id: ServiceId,
-    /// The task whose container wrote it.
+    /// The task whose container wrote the line.
     pub task_id: TaskId,
     /// The task's node.
     pub node_id: NodeId,

@@ -82,7 +82,7 @@ pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -
 }
 
 impl Network {
-    /// Whether its packets are encrypted between the nodes.
+    /// Whether the network's traffic between nodes is encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         is_encrypted(&self.spec.driver_options) == Ok(true)
     }

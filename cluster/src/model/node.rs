@@ -53,7 +53,7 @@ pub struct Node {
     pub description: Option<NodeDescription>,
     /// The node's liveness status.
     pub status: NodeStatus,
-    /// The role that its certificate grants now.
+    /// The role that the node's certificate currently grants.
     pub role: NodeRole,
     /// Set if the node is a Raft member.
     pub manager_status: Option<ManagerStatus>,
@@ -61,7 +61,7 @@ pub struct Node {
     pub attachments: Vec<NodeAttachment>,
     /// Address (no port) to which the other nodes send VXLAN.
     pub data_path_addr: String,
-    /// The signer of its certificate and its trusted roots; `None` until it reports them.
+    /// Which root CA signed the node's certificate, and which roots the node trusts. `None` until the node reports them.
     pub authority: Option<NodeAuthority>,
     /// Problems that affect swarm networks on this node; `None` if there never were any.
     pub network_report: Option<NetworkReport>,
@@ -120,7 +120,7 @@ impl Node {
         self.description.as_ref().map_or("", |description| &description.hostname)
     }
 
-    /// Whether it has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
+    /// Whether the node has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
     pub(crate) fn has_registered(&self) -> bool {
         self.description.is_some() || self.status.since_ns != 0
     }
@@ -142,7 +142,7 @@ impl Node {
         self.status.state == NodeState::Down
     }
 
-    /// Whether it has announced leaving the swarm. It never returns with the same ID.
+    /// Whether the node has announced that it is leaving the swarm. Such a node never returns with the same ID.
     pub(crate) fn has_left(&self) -> bool {
         self.is_down() && self.status.message == Self::LEFT_MESSAGE
     }

@@ -11,7 +11,7 @@ pub(crate) enum OptionSecret {
 }
 
 impl OptionSecret {
-    /// The names of the options' secrets, with their uses.
+    /// The name of each secret that the proxy's options refer to, with what it is used for.
     pub(crate) fn all(options: &ProxyOptions) -> impl Iterator<Item = (&str, Self)> {
         let fixed_secrets =
             [(&*options.fallback_cert_secret, Self::FallbackCertificate), (&*options.eab_secret, Self::AccountBinding)];
@@ -19,7 +19,7 @@ impl OptionSecret {
         solvers.chain(fixed_secrets).filter(|(name, _)| !name.is_empty())
     }
 
-    /// The uses of one secret.
+    /// What the proxy's options use the secret `name` for.
     pub(crate) fn uses_of(options: &ProxyOptions, name: &str) -> impl Iterator<Item = Self> {
         Self::all(options).filter(move |(secret_name, _)| *secret_name == name).map(|(_, usage)| usage)
     }

@@ -25,8 +25,9 @@ pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + u
     move |node| rules.as_ref().is_some_and(|rules| rules.iter().all(|rule| rule.matches(node)))
 }
 
-/// The port that proxies dial to reach a container port of a task, whose rules translate it back. It depends on the task, so
-/// that a proxy with outdated backends does not reach the next holder of the address. All releases must agree on it.
+/// The port that proxies dial to reach a container port of a task. The task's NAT rules translate it back to the container port. It depends
+/// on the task ID, so that a proxy with outdated backends does not reach another task that has reused the address. All releases must
+/// compute the same port.
 ///
 /// The mapping is a rotation of the ports 1 to 65535, so a task's ports stay distinct. No port maps to itself, because that would not count
 /// as DNAT.
@@ -47,7 +48,7 @@ impl NetworkEndpoint {
 }
 
 impl Node {
-    /// Whether its agent can run a proxy, and open its tasks' ports to the proxies.
+    /// Whether this node's agent can run a proxy, and open its tasks' ports to the proxies.
     pub(crate) fn supports_routes(&self) -> bool {
         self.description.as_ref().is_some_and(|description| description.level >= ROUTES_SINCE)
     }
@@ -60,7 +61,7 @@ impl ServiceSpec {
         prefixes.any(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
     }
 
-    /// Why proxies cannot send requests to its tasks, and the remedy.
+    /// Why proxies cannot send requests to this service's tasks, and the remedy; `None` if they can.
     pub(crate) fn unroutable_reason(&self) -> Option<&'static str> {
         if self.mode.is_job() {
             return Some("a job cannot be the target of a route: use a replicated or global service");

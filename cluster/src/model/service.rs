@@ -164,7 +164,7 @@ pub struct ServiceSpec {
     pub rebalance: bool,
     /// How many tasks are rebalanced at a time; 0 means one.
     pub rebalance_parallelism: u64,
-    /// Dependencies that must be met before its tasks start.
+    /// Dependencies that must be met before the service's tasks start.
     pub after: Vec<Dependency>,
     /// A slot's tasks stay on the node where its named volumes are.
     pub volume_affinity: bool,
@@ -172,9 +172,9 @@ pub struct ServiceSpec {
     pub request_form: String,
     /// Volume affinity was turned off explicitly, so no other setting enables it implicitly.
     pub no_volume_affinity: bool,
-    /// Draining a node moves the volumes of its slots to another node.
+    /// Whether draining a node moves the volumes of this service's slots to another node.
     pub move_volumes_on_drain: bool,
-    /// Scheduled backups of its volumes.
+    /// Scheduled backups of the service's volumes.
     pub backups: Vec<crate::api::BackupPolicy>,
     /// HTTP routes, each in the syntax of `--route`.
     pub routes: Vec<String>,
@@ -192,11 +192,11 @@ impl ServiceSpec {
 pub struct UpdateStatus {
     /// The update's state.
     pub state: UpdateState,
-    /// Nanoseconds since the epoch (leader's clock).
+    /// When the update started, in nanoseconds since the epoch (leader's clock).
     pub started_at_ns: i64,
-    /// Nanoseconds since the epoch (leader's clock); 0 while the update is in progress.
+    /// When the update completed, in nanoseconds since the epoch (leader's clock); 0 while it is in progress.
     pub completed_at_ns: i64,
-    /// The reason for the state.
+    /// Why the update is in its current state.
     pub message: String,
     /// Tasks created for this or a later spec version belong to the update; 0 if an older release started it.
     pub since_version: u64,
@@ -223,7 +223,7 @@ pub struct Service {
     pub endpoint: Option<Endpoint>,
     /// The status of the last update; `None` if there was none.
     pub update_status: Option<UpdateStatus>,
-    /// `service rm` was requested: its tasks stop, then it is deleted.
+    /// `service rm` was requested. The service is deleted once its tasks have stopped.
     pub pending_delete: bool,
     /// Why allocation failed; "" if it succeeded.
     pub allocation_error: String,
@@ -249,7 +249,7 @@ impl Service {
         &self.spec.annotations.name
     }
 
-    /// Whether its tasks join the network.
+    /// Whether the service's tasks join the network.
     pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
@@ -268,7 +268,7 @@ impl Service {
             .chain([&self.spec])
     }
 
-    /// Whether its tasks attach to the network, or may again before its update completes.
+    /// Whether the service's tasks attach to the network, or may again before its update completes.
     pub(crate) fn needs_network(&self, network_id: &str) -> bool {
         self.specs_in_use().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
@@ -279,14 +279,14 @@ impl Service {
             || self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
-    /// Whether its tasks need the secret or config, or will if its update is rolled back.
+    /// Whether the service's tasks need the secret or config, or will if its update is rolled back.
     pub(crate) fn uses_secret_or_config(&self, id: &str) -> bool {
         let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
         let mut containers = previous.chain([&self.spec]).map(|spec| &spec.task.container);
         containers.any(|container| blob_references(container).any(|(_, reference)| reference.blob_id == id))
     }
 
-    /// Whether its tasks pull with these registry credentials, or will if its update is rolled back.
+    /// Whether the service's tasks pull with these registry credentials, or will if its update is rolled back.
     pub(crate) fn uses_registry_login(&self, id: &str) -> bool {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
     }
@@ -361,7 +361,7 @@ impl Service {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.virtual_ips)
     }
 
-    /// The state of its last update.
+    /// The state of the service's last update.
     pub(crate) fn update_state(&self) -> UpdateState {
         self.update_status.as_ref().map_or(UpdateState::Unknown, |status| status.state)
     }

@@ -163,11 +163,11 @@ pub struct PortStatus {
 pub struct TaskStatus {
     /// The task's state, which only moves forward.
     pub state: TaskState,
-    /// When that state was reached, in nanoseconds since the epoch (the reporter's clock).
+    /// When the task reached `state`, in nanoseconds since the epoch (the reporter's clock).
     pub timestamp_ns: i64,
     /// A status message, such as "started" or "preparing".
     pub message: String,
-    /// Error, "" when there is none.
+    /// The task's error message; "" if there is none.
     pub err: String,
     /// The status of the task's container; `None` until it exists.
     pub container: Option<ContainerStatus>,
@@ -204,7 +204,7 @@ pub struct Task {
     /// A copy of the service's task spec. Later service updates modify only the settings that can change on a running
     /// container.
     pub spec: TaskSpec,
-    /// `spec_version` of the service from which the copy was taken.
+    /// The service's `spec_version` when `spec` was copied from it.
     pub spec_version: u64,
     /// The task's service.
     pub service_id: ServiceId,
@@ -216,9 +216,9 @@ pub struct Task {
     pub annotations: Annotations,
     /// A copy of the service's annotations.
     pub service_annotations: Annotations,
-    /// The observed status.
+    /// The task's observed status, as opposed to its desired state.
     pub status: TaskStatus,
-    /// The desired state.
+    /// The state that the managers want the task to reach.
     pub desired_state: TaskState,
     /// The task's networks and addresses.
     pub networks: Vec<NetworkAttachment>,
@@ -228,13 +228,13 @@ pub struct Task {
     pub restarts_ns: Vec<i64>,
     /// The earliest time at which the task may become RUNNING (nanoseconds since the epoch); 0 for no delay.
     pub not_before_ns: i64,
-    /// The generic resources assigned on its node; `None` if it reserves none or is not scheduled yet.
+    /// The generic resources assigned to the task on its node; `None` if it reserves none or is not scheduled yet.
     pub assigned_resources: Option<Resources>,
     /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch. 0 means since its creation.
     pub waiting_since_ns: i64,
     /// The Raft index of the state for which the task was created; 0 if an older release created the task.
     pub made_at_version: u64,
-    /// Consecutive failures in its slot before this task.
+    /// The number of consecutive failures of earlier tasks in the same slot.
     pub failures: u32,
     /// The job iteration that the task belongs to, if any.
     pub job_iteration: Option<u64>,
@@ -260,7 +260,7 @@ impl Task {
         self.spec.log_driver.as_ref().or(self.default_log_driver.as_ref())
     }
 
-    /// The slot that it fills.
+    /// The slot that this task fills in its service.
     pub fn task_slot(&self) -> TaskSlot {
         if self.slot == 0 { TaskSlot::Node(self.node_id.clone()) } else { TaskSlot::Slot(self.slot) }
     }
@@ -270,7 +270,7 @@ impl Task {
         (self.made_at_version, self.meta.created_at_ns, &self.id)
     }
 
-    /// When it started waiting to be set to RUNNING, in nanoseconds since the epoch.
+    /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch.
     pub(crate) fn waits_since_ns(&self) -> i64 {
         if self.waiting_since_ns == 0 { self.meta.created_at_ns } else { self.waiting_since_ns }
     }
@@ -295,7 +295,7 @@ impl Task {
         Some(task)
     }
 
-    /// Consecutive failures in its slot, this task included.
+    /// The number of consecutive failures in this task's slot, including its own.
     pub(crate) fn consecutive_failure_count(&self) -> u32 {
         match self.state() {
             TaskState::Complete => 0,
@@ -310,20 +310,20 @@ impl Task {
         }
     }
 
-    /// If its slot is in a crash loop, when the backoff ends, in nanoseconds since the epoch. The task starts then, or
-    /// is replaced if it has already failed.
+    /// When the restart backoff ends, in nanoseconds since the epoch, if the task's slot is in a crash loop. The task starts then, or is
+    /// replaced if it has already failed.
     pub fn crash_loop_until_ns(&self) -> Option<i64> {
         let is_backing_off = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
         (is_backing_off && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
     }
 
-    /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
+    /// When the task last made progress towards running, in nanoseconds since the epoch; `None` if it is running or is not meant to run.
     pub(crate) fn last_progress_ns(&self) -> Option<i64> {
         let is_starting = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
         is_starting.then(|| self.applied_at_ns().max(self.waits_since_ns()))
     }
 
-    /// The state that was observed.
+    /// The task's observed state.
     pub fn state(&self) -> TaskState {
         self.status.state
     }
@@ -362,7 +362,7 @@ impl Task {
         self.state() == TaskState::Running && self.is_desired_to_run()
     }
 
-    /// Whether its container ever ran, as far as is known.
+    /// Whether the task's container ever ran, as far as is known.
     pub(crate) fn has_started(&self) -> bool {
         let implies_started =
             |state| matches!(state, TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Failed);
@@ -375,12 +375,12 @@ impl Task {
             || matches!(self.error_reason(), Some(TaskReason::MachineDown | TaskReason::LeaseExpired))
     }
 
-    /// Whether its reservation on its node is kept for the next task in its slot.
+    /// Whether the resources that this task reserved on its node stay reserved for the next task in its slot.
     pub(crate) fn keeps_reservation_for_successor(&self) -> bool {
         self.has_started() && self.job_iteration.is_none()
     }
 
-    /// Whether its container is running but has no health check result yet.
+    /// Whether the task's container is running but has no health check result yet.
     pub(crate) fn awaits_first_health_check(&self) -> bool {
         self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)
     }
@@ -395,7 +395,7 @@ impl Task {
         self.spec.single && (self.single_since == 0 || self.single_since == self.status.single_since)
     }
 
-    /// Whether it has an address on the network, or had one.
+    /// Whether the task has an address on the network, or had one.
     pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.networks.iter().any(|network| network.network_id == *network_id)
     }
@@ -407,7 +407,7 @@ impl Task {
             && allocated.all(|attachment| node.attachments.iter().any(|it| it.network_id == attachment.network_id))
     }
 
-    /// When its present state was committed, in nanoseconds since the epoch (leader's clock).
+    /// When the task's current state was committed, in nanoseconds since the epoch (leader's clock).
     pub(crate) fn applied_at_ns(&self) -> i64 {
         if self.status.applied_at_ns == 0 { self.status.timestamp_ns } else { self.status.applied_at_ns }
     }
@@ -417,13 +417,13 @@ impl Task {
         &self.annotations.name
     }
 
-    /// The fixed host ports that it occupies: (protocol, port).
+    /// The fixed host ports that the task occupies, as (protocol, port).
     pub(crate) fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
         host_ports(&self.endpoint.ports)
     }
 
-    /// The fields that matter to its node. Changes to the node's own status reports, the object version and the waiting
-    /// reasons need not be sent. No text is copied, since this runs for every task report.
+    /// The task's fields whose changes must be sent to its node. They exclude the node's own status reports, the object version and the
+    /// waiting reasons. No text is copied, because this runs for every task report.
     pub(crate) fn assignment_fields(&self) -> impl PartialEq + '_ {
         let Self {
             status: _,

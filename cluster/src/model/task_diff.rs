@@ -124,7 +124,7 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
         let matches_existing = |requested: &PortConfig| {
             (requested.protocol, requested.target_port) == (existing.protocol, existing.target_port)
         };
-        // The previous spec does not describe a task from an even older spec.
+        // The service's previous spec does not apply to a task that was created from an even older spec.
         let previous_spec = service.previous_spec.as_ref();
         previous_spec.is_none_or(|previous_spec| {
             previous_spec.endpoint.ports.iter().any(matches_existing) || !spec_matches(&previous_spec.task, task, node)

@@ -80,7 +80,7 @@ task_reasons! {
     LeaseExpired "lease-expired",
     /// A scheduled run did not start.
     RunMissed "run-missed",
-    /// Another release has reported something that this one cannot classify.
+    /// Another skep release has reported a reason that this release cannot classify.
     Unknown "unknown",
 }
 
@@ -94,9 +94,9 @@ impl TaskReason {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TaskCause {
-    /// The reason.
+    /// Why the task waits or has failed.
     pub reason: TaskReason,
-    /// The volume on which the task's node refuses to start it; otherwise empty.
+    /// The name of the volume because of which the node refuses to start the task; empty for other causes.
     pub volume: String,
 }
 
@@ -138,7 +138,7 @@ enum Field {
 impl Field {
     const ALL: [Self; 3] = [Self::Error, Self::WaitsFor, Self::WaitsOut];
 
-    /// The label's value is `CHECKSUM:REASON:VOLUME`.
+    /// The key of the task label that stores this field's reason. The label's value is `CHECKSUM:REASON:VOLUME`.
     fn label(self) -> &'static str {
         match self {
             Self::Error => "skep.reason/err",

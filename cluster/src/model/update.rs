@@ -47,7 +47,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// The configuration in force.
+    /// The update or rollback configuration that applies in this phase, if any.
     pub(crate) fn config(&self) -> Option<&UpdateConfig> {
         match self {
             Self::Active { config, .. } => Some(config),
@@ -65,7 +65,7 @@ impl Phase {
 pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
 
 impl Service {
-    /// The phase of its update, as committed.
+    /// The phase of the service's update, as committed.
     pub fn phase(&self) -> Phase {
         let active_phase = |rollback| {
             let sequential_config = || UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
@@ -107,8 +107,8 @@ impl Service {
         self.phase() == Phase::Paused || self.unpromoted_canary_count().is_some()
     }
 
-    /// The service as it was before its canary, or before an update that `has_failed`. Other slots are still filled
-    /// from it.
+    /// The service as it was before its canary update, or before an update that `has_failed`. Slots that the update has not reached still
+    /// get their tasks from this earlier spec.
     pub(crate) fn with_pre_update_spec(&self, has_failed: bool) -> Option<Self> {
         let is_canary_or_failed = self.unpromoted_canary_count().is_some() || has_failed;
         let spec = self.previous_spec.as_ref().filter(|_| is_canary_or_failed)?.clone();

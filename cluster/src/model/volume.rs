@@ -39,7 +39,7 @@ impl Task {
         template::compile_verbatim(source).and_then(|template| template.render(&template_values)).ok().map(Cow::Owned)
     }
 
-    /// The names of its data volumes on `node`.
+    /// The names of the task's data volumes on `node`.
     pub(crate) fn volume_names(&self, node: Option<&Node>) -> Vec<String> {
         self.spec.data_mounts().filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
     }
@@ -50,7 +50,7 @@ impl Task {
         mounts.filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
     }
 
-    /// Whether it writes to a volume that `other` also writes to if both are on `node`.
+    /// Whether this task and `other` would write to the same volume if both ran on `node`.
     pub(crate) fn shares_writable_volume(&self, other: &Self, node: Option<&Node>) -> bool {
         let names = self.writable_volume_names(node);
         !names.is_empty() && other.writable_volume_names(node).iter().any(|name| names.contains(name))
@@ -89,7 +89,7 @@ impl Service {
         spec.data_mounts().any(|mount| mount.source == name || expands_to_name(&mount.source))
     }
 
-    /// An unstored task of a slot with the current spec, for expanding templates and checking placement.
+    /// Builds a hypothetical task for a slot from the current spec, for expanding templates and checking placement. It is not stored.
     pub(crate) fn sample_task(&self, slot: u64) -> Task {
         Task {
             service_id: self.id.clone(),
@@ -110,7 +110,7 @@ impl Schedule {
 }
 
 impl Node {
-    /// An unstored record of a volume's copy on this node.
+    /// Builds the record of a volume's copy on this node, without storing it.
     pub(crate) fn new_volume_copy(&self, name: &str) -> VolumeCopy {
         VolumeCopy {
             id: VolumeCopy::id_of(name, &self.id),

@@ -77,7 +77,7 @@ pub(super) struct ActiveNode {
     has_unsaved_state: AtomicBool,
     /// Whether the certificate files are newer than the credentials loaded in `tls`.
     has_stale_credentials: AtomicBool,
-    /// Held while the manager is being replaced by hand.
+    /// Held while this node's manager is being replaced outside the supervisor loop, as by `--force-new-cluster`.
     replacing: tokio::sync::Mutex<()>,
     /// Cancels the current worker, which is then restarted.
     worker: Mutex<CancellationToken>,
@@ -153,7 +153,7 @@ impl ActiveNode {
         Ok(active)
     }
 
-    /// Waits until one of the node's tasks has failed, and returns the reason. Cancel safe.
+    /// Waits until one of the node's background async tasks has failed, and returns the reason. Cancel safe.
     pub(super) async fn wait_for_failure(&self) -> String {
         self.tasks.wait_for_failure().await
     }
@@ -220,7 +220,7 @@ impl ActiveNode {
             (true, true) => LocalState::Active,
             (false, true) => LocalState::Pending,
         });
-        // The cause comes before its consequences.
+        // Only the first error is reported, so check root causes before the errors that they lead to.
         if info.error.is_empty() {
             info.error = get_locked_string(&self.address_error);
         }
@@ -379,7 +379,7 @@ impl ActiveNode {
         Ok(Some(warnings.join("; ")).filter(|warning| !warning.is_empty()))
     }
 
-    /// Whether it has been stopped.
+    /// Whether the node's components have been stopped.
     pub(super) fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }

@@ -30,7 +30,7 @@ pub(super) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 10_000;
 /// Validates swarm settings.
 ///
 /// # Errors
-/// The invalid setting.
+/// A swarm setting is invalid. The error says which.
 pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeError> {
     let Some(spec) = &request.spec else { return Ok(()) };
     check_heartbeat_period(spec.dispatcher_heartbeat_ns)
@@ -43,7 +43,7 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
 /// Builds the transaction that creates the cluster, the first node and the ingress network.
 ///
 /// # Errors
-/// The invalid part of the request.
+/// Part of the request is invalid. The error says which.
 pub(super) fn build_bootstrap_transaction(
     node: &Caller,
     authority: RootCa,

@@ -12,7 +12,7 @@ use super::local::SwarmStatus;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberAddresses {
-    /// The host's address for the tunnels. Behind NAT, it is not the advertised one.
+    /// The host's local address for the overlay tunnels. Behind NAT, it differs from the advertised address.
     pub data_path: IpAddr,
     /// The host's address for the manager port, if the node is a manager.
     pub manager: Option<SocketAddr>,

@@ -28,7 +28,7 @@ const PLAIN_BYTES: usize = 32;
 struct KeyFile {
     /// The file format version.
     version: u32,
-    /// [`Autolock::version`].
+    /// The [`Autolock::version`] that this file reflects.
     lock: u64,
     /// Whether `keys` is encrypted with the unlock key.
     sealed: bool,
@@ -41,7 +41,7 @@ struct KeyFile {
 pub(super) struct Autolock {
     /// The unlock key, if autolock is on.
     pub key: Option<UnlockKey>,
-    /// Increases with every change.
+    /// A counter that increases with every change of the autolock setting.
     pub version: u64,
 }
 
@@ -54,7 +54,7 @@ impl Autolock {
     }
 }
 
-/// The keys of this node, in the file and in use.
+/// This node's encryption-at-rest keys, both in the key file and in memory.
 #[derive(Debug)]
 pub(super) struct Keys {
     path: PathBuf,
@@ -156,7 +156,7 @@ impl Keys {
         encrypt_result.map_err(NodeError::from_cluster_error)
     }
 
-    /// Applies the current setting to the keys of `snapshots`.
+    /// Applies the current autolock setting to the keys of `snapshots`.
     ///
     /// # Errors
     /// If a file cannot be read or written.

@@ -40,7 +40,7 @@ use crate::transport::{ConnectionKind, EvictingLimiter, LogThrottle, Peer, Peers
 const PREFIX_BYTES: usize = 5;
 /// Maximum size of a unary request, including the gRPC frame header.
 const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + PREFIX_BYTES;
-/// The largest request of a node without a certificate.
+/// The maximum request size for a node without a certificate.
 const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent requests without a certificate.
 const ANONYMOUS_MAX: usize = 256;
@@ -273,7 +273,7 @@ impl Inner {
                             may_have_executed,
                         ));
                     }
-                    // The last known leader cannot tell why this manager still sends it requests.
+                    // Report a blocked port from here, because the last known leader cannot tell why this manager still sends it requests.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
                         && let Some(explanation) = self.raft.blocked_port_message(None)
                     {
@@ -368,7 +368,8 @@ impl Inner {
     async fn wait_until_unresponsive(&self, channel: Channel, deadline: Instant) {
         let limit = self.timing.keepalive_timeout();
         self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
-        // Only a timeout counts: any other failure also hits the request, which knows better whether it was sent.
+        // Only a probe timeout counts as unresponsive. Any other failure also hits the request itself, whose error shows better whether it
+        // was sent.
         while self.clock.timeout(limit, manager_responds(channel.clone())).await.is_ok() {
             self.clock.sleep(self.timing.keepalive_interval()).await;
         }
@@ -433,7 +434,8 @@ enum ForwardFailure {
 }
 
 impl ForwardFailure {
-    /// Control API calls are idempotent: their outcomes are stored by request ID.
+    /// Whether the call may be sent again after this failure. Control API calls are idempotent, because their outcomes are stored by
+    /// request ID.
     fn is_safe_to_retry(&self, call: &IncomingCall) -> bool {
         matches!(self, Self::Never)
             || call.path.starts_with("/skep.v1.Control/")

@@ -54,9 +54,9 @@ use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Peers, Tls};
 use crate::volumes::driver::Driver;
 
-/// How long `info` and `/health` report a failed term, in milliseconds before scaling.
+/// How long `info` and `/health` report a failed leadership term, in milliseconds before scaling.
 const TERM_FAILURE_REPORT_MS: u64 = 30_000;
-/// The pause between a failed term and the next one, in milliseconds before scaling.
+/// The pause between a failed leadership term and the next one, in milliseconds before scaling.
 const TERM_RESTART_DELAY_MS: u64 = 1000;
 
 /// Why and when this manager's leader tasks failed while it was still the Raft leader.
@@ -129,7 +129,7 @@ impl Manager {
             snapshot_interval: parts.snapshot_interval,
         })
         .await?;
-        // Skip this while an old log exists, whose snapshot may predate autolock.
+        // Do not reset the autolock version while an old Raft log exists, because its snapshot may predate autolock.
         if bootstrap_transaction.is_none()
             && raft.started_with_empty_log()
             && parts.files.keys().autolock_version() != 0
@@ -249,7 +249,7 @@ impl Manager {
             .then(|| format!("this manager ended its term as leader because {reason}; see the agent's log"))
     }
 
-    /// Stops everything and waits for it.
+    /// Stops all of the manager's tasks and waits for them to end.
     pub(super) async fn stop(&self) {
         self.tasks.stop().await;
         self.raft.shutdown().await;
@@ -337,7 +337,7 @@ async fn report_storage_errors(raft: &RaftNode, deps: &ManagerDeps, stop: &Cance
         let current_error = raft.storage_error().unwrap_or_default();
         let recorded_status =
             raft.view().nodes().get(deps.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
-        // A leader reports its own error when queried: it may be unable to store it.
+        // A leader does not record its own storage error, because it may be unable to write. It reports the error when queried.
         let should_report = recorded_status.is_some_and(|recorded_status| recorded_status.trouble != current_error)
             && !raft.leadership().borrow().leading;
         if should_report && let Err(status) = request_raft_join(raft, deps).await {

@@ -313,7 +313,8 @@ impl Node {
         failure.map_or(Ok(()), |reason| Err(NodeError::refused(ErrorKind::Internal, reason)))
     }
 
-    /// Outside a swarm the snapshots are kept: they may be the only copy of a swarm that is about to be restored.
+    /// Warns about leftover upgrade snapshots. They are kept while the node is outside a swarm, because they may be the only copy of a
+    /// swarm that is about to be restored.
     fn warn_of_upgrade_snapshots(&self) {
         let snapshots = UpgradeSnapshots::new(&self.config.root);
         if std::fs::read_dir(snapshots.directory()).is_ok_and(|mut entries| entries.next().is_some()) {

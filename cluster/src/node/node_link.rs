@@ -35,7 +35,7 @@ impl NodeDialer {
         self.connect(id, node.data_path().unwrap_or_default()).await
     }
 
-    /// Accepts only the certificate of the node with this ID.
+    /// Connects to the node at `ip`, accepting only the certificate of the node with this ID.
     pub(super) async fn connect(&self, id: &str, ip: &str) -> Result<Channel, Status> {
         let ip: IpAddr =
             ip.parse().map_err(|_| Status::unavailable(format!("node {id} has not reported an address")))?;

@@ -66,7 +66,7 @@ pub(crate) fn bootstrap_managers(
             let mut transaction =
                 bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, env)?;
             let other_managers = managers.iter().skip(1);
-            // With a description, as after their first session: the first manager could not be demoted otherwise.
+            // Give the nodes a description, as they would have after their first session. Otherwise the first manager could not be demoted.
             let description = Some(NodeDescription::default());
             let node =
                 |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };

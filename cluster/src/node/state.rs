@@ -21,7 +21,7 @@ use crate::transport::{Credentials, parse_certificate_identity};
 
 const VERSION: u32 = 1;
 
-/// `state.json`.
+/// The contents of `state.json`, a swarm member's persistent state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct State {
     /// The file format version.
@@ -330,7 +330,7 @@ impl NodeFiles {
         write_private_file(&self.certificate_path("root-ca.crt"), root_pem)
     }
 
-    /// The chain with its key, PEM.
+    /// Reads the node's certificate chain and private key, in PEM.
     ///
     /// # Errors
     /// If the file cannot be read.

@@ -100,7 +100,8 @@ fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, o
     let has_new_run = tasks().any(|task| has_run(task) && !view.is_task_outdated(service, task));
     let awaits_update = |task: &Task| {
         let is_skipped = view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-        // The update of a service whose tasks run once is paused as soon as the first one ends.
+        // A paused update never replaces the other ended tasks, so do not wait for that. For a service whose tasks run once, the update is
+        // paused as soon as the first new task ends.
         let is_reached = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
         task.job_iteration.is_none() && is_reached && !is_skipped && view.is_task_outdated(service, task)
     };

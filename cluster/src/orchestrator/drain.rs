@@ -52,7 +52,7 @@ pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> 
 
 fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
     let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
-    // Down nodes count too, since they may return soon.
+    // Nodes that are down count as possible destinations too, since they may return soon.
     context.view.nodes().values().any(|node| !is_node_drained(node) && rules.iter().all(|rule| rule.matches(node)))
 }
 
@@ -127,7 +127,7 @@ pub(super) fn move_off_drained_node(
             create_task_action(new_replacement_task(context, service, slot, task, ids)),
         ];
     }
-    // The last attempt to replace it may have failed.
+    // The last attempt to replace this task may have failed.
     let last_attempt = slot
         .tasks
         .iter()

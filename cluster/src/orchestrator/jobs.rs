@@ -34,7 +34,8 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
         if slot.tasks.iter().any(|task| task.job_iteration != Some(iteration)) {
             plan_earlier_iteration(context, service, slot, &mut plan);
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
-            // A node that was considered down may have completed it after all, so the retry is unnecessary.
+            // Stop any retry in this slot. A node that was considered down may have completed the task after all, which makes the retry
+            // unnecessary.
             plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
             started_slots.insert(slot.id);
         } else if !is_placeable {

@@ -52,7 +52,8 @@ pub(crate) struct Orchestrator {
 }
 
 impl Orchestrator {
-    /// For a manager that has been leader since `leader_since_ns`, in nanoseconds since the epoch by its own clock.
+    /// Creates the orchestrator for a manager that has been leader since `leader_since_ns`, in nanoseconds since the epoch by its own
+    /// clock.
     pub(crate) fn new(timing: Timing, leader_since_ns: i64) -> Self {
         Self { timing, leader_since_ns, ..Self::default() }
     }
@@ -183,7 +184,7 @@ fn reconcile_service(
     }
     let occupied = single::occupied_slots(context, service);
     let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.retained, plan.create.len());
-    // Scaling up must not enlarge the canary.
+    // During a canary update, new slots get the pre-update spec, so that scaling up does not enlarge the canary.
     let pre_update_service = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
     let pre_update_service = pre_update_service.filter(|_| order.hold_reason.is_none());
     let still_running =

@@ -22,9 +22,9 @@ const CONTINUES_LATER: &str = ". It continues when that service recovers, and `s
 pub(super) struct StartOrder {
     /// The substitute service, with the previous spec, from which tasks are created while the current spec is withheld.
     pub stand_in: Option<Service>,
-    /// Why new tasks are held.
+    /// Why the service's new tasks must wait before they start.
     pub hold_reason: Option<(TaskReason, String)>,
-    /// The action that records the spec's admission.
+    /// The store action that records that the spec's `--after` conditions were met, so that it may run.
     pub admission: Option<StoreAction>,
     /// The service with a new update status.
     pub changed: Option<Service>,
@@ -114,8 +114,9 @@ fn is_scaled_to_zero(view: &View, service: &Service) -> bool {
         || view.admitted_tasks(service).all(|task| task.desired_state == TaskState::Remove)
 }
 
-/// A scheduled run and a scale-up from zero replace no task, so they keep the start order even with an admitted spec.
-/// They do not wait for one-time jobs, whose current run may belong to a later version.
+/// Why the tasks of a scheduled run or a scale-up from zero must wait for a dependency, if they must. They replace no task, so they check
+/// the `--after` conditions even if the spec has met them before. They do not wait for one-time jobs, whose current run may belong to a
+/// later version.
 fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason, String)> {
     let is_scaled_up = || {
         service.phase() == Phase::Idle

@@ -96,7 +96,7 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
         } else if is_gone && task.desired_state != TaskState::Remove {
             decision.push_action(super::set_desired_state_action(task, TaskState::Remove));
         } else if let Some(changed) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
-            // The successor's wait is measured from this timestamp.
+            // Clamp a task timestamp that is in the future, because the next task's wait is measured from it.
             decision.push_action(update(changed));
         } else {
             continue;
@@ -167,7 +167,7 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64,
     let limit = if service.phase().is_active() { limit.max(2) } else { limit };
     for slot in slots {
         let current_id = slot.current_task().map(|t| t.id.as_str());
-        // The newest task decides when the next is created, even if an older one still runs.
+        // Keep the newest task, because it determines when the next is created, even if an older one still runs.
         let newest_id =
             slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
         // Keep the last task that had addresses: it shows the allocator that the slot has a claim to an address.

@@ -170,7 +170,7 @@ pub(super) fn reconcile_slot(
         && !older.is_empty()
         && inputs.order.hold_reason.is_none()
     {
-        // Both tasks already existed when the service was made `--single`.
+        // The slot's old and new task both existed before the service was made `--single`, so stop the old one now.
         return shutdown_all(older);
     }
     if newest.desired_state == TaskState::Ready {
@@ -206,7 +206,7 @@ fn restart_lost_tasks(
     actions
 }
 
-/// Shuts down held tasks of another spec, whose conditions were never met. Refills the slot if that empties it.
+/// Shuts down tasks of an outdated spec that are still waiting for `--after` conditions. Refills the slot if that empties it.
 fn discard_outdated_held_tasks(
     context: &Context<'_>,
     service: &Service,
@@ -352,7 +352,7 @@ pub(super) fn new_replacement_task(
     } else if !slot.tasks.iter().any(|t| task_may_still_run(context.view, t)) {
         task.desired_state = TaskState::Running;
     }
-    // The replacement of a task that was never released waits too.
+    // If the old task was still waiting to start, its replacement waits for the same reason.
     if let Some(reason) = old.waits_for_reason() {
         task = task.with_waits_for(reason, &old.waits_for);
     }

@@ -77,7 +77,7 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
         .collect()
 }
 
-/// Whether its container may be running, as far as the managers know: it is on a reachable node and has not ended.
+/// Whether the task's container may be running, as far as the managers know: the task is on a reachable node and has not ended.
 pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
     task.is_on_its_node() && view.nodes().get(&task.node_id).is_some_and(|node| !node.is_down())
 }

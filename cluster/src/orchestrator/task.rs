@@ -60,7 +60,8 @@ fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
     Endpoint { mode, ports, virtual_ips: Vec::new(), route_ports: task_route_ports(context, service) }
 }
 
-/// While an update is held back, `service` has its previous spec, whose tasks may listen at other ports.
+/// The container ports that proxies connect to on a new task. While an update is held back, `service` has its previous spec, whose tasks
+/// may listen on other ports.
 fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<RoutePort> {
     let view = context.view;
     let updated = view
@@ -68,7 +69,7 @@ fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<RoutePort> 
         .get(&service.id)
         .filter(|stored| stored.spec_version != service.spec_version && !stored.route_ports().is_empty());
     let Some(updated) = updated else { return service.route_ports().to_vec() };
-    // Copying is cheaper than resolving all routes.
+    // Copying the ports from another task of the service is cheaper than resolving all routes.
     let sibling = view.tasks_of_service(&service.id).find(|task| {
         task.is_desired_to_run() && task.spec == service.spec.task && view.is_task_outdated(updated, task)
     });

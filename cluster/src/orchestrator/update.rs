@@ -116,11 +116,11 @@ struct SlotProgress<'a> {
     slot: &'a Slot<'a>,
     dirty: bool,
     attempted: bool,
-    /// Its task is up to date and newer than the rollback specification, even if created before the update was resumed.
+    /// The slot's task is up to date and newer than the rollback specification, even if it was created before the update was resumed.
     is_canary: bool,
     /// A task that the update created before it was resumed keeps failing.
     is_doubted: bool,
-    /// First attempt that ended too soon.
+    /// The first task that this update created in the slot and that failed within the monitoring period or missed its progress deadline.
     failure: Option<&'a Task>,
     /// Set if the slot counts against the update's parallelism, with the end time if known.
     busy: Option<Option<i64>>,
@@ -198,11 +198,11 @@ impl<'a> SlotProgress<'a> {
     }
 }
 
-/// Whether the slot's current task has failed, or replaces a failed one and has not yet run for `monitor`. Includes the
-/// deadline if known.
+/// Returns `Some` if the slot's current task has failed, or replaces a failed one and has not yet run for `monitor`. The inner value is
+/// when that period ends, known only while the task is running.
 fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
-    // A change of resource limits resets the failure count.
+    // Look at the slot's other tasks too, because a change of resource limits resets the failure count.
     let has_same_container =
         |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
     let has_failed = task.failures > 0
@@ -254,7 +254,8 @@ fn apply_failure_action(
         "" => reason,
         error => format!("{reason}: {}", error.replace("; ", ", ")),
     };
-    // A paused node catches up after later changes, and rolling those back would not help.
+    // Roll back only if the last spec change replaces tasks. A node that was paused may be catching up with an earlier change, and undoing
+    // a later one would not help.
     let can_roll_back =
         service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
     match config.failure_action {
@@ -391,7 +392,7 @@ fn choose_slots_to_update(
             decision.schedule_wakeup(until);
         }
     }
-    // Update slots that are not running first, and slots that failed before last.
+    // Slots that are not running are updated first. Slots whose update has already failed are updated last.
     let mut waiting: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
     if waiting.is_empty() {
         return finish_update(context, service, progress, rollback, decision);

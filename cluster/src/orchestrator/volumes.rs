@@ -11,7 +11,8 @@ use crate::data_guard::waits_for_data;
 use crate::model::{Phase, Service, Task, TaskSlot};
 use crate::store::View;
 
-/// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
+/// The service with a corrected record of which node holds each slot's volumes, if that record is out of date. A removed node holds no
+/// volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
     let recorded = &service.volume_nodes;
     let default_volume_affinity = service.spec.task.data_mounts().next().is_some()
@@ -54,7 +55,7 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
     Some(Service { volume_nodes, ..service.clone() })
 }
 
-/// The slots that have volumes, most recently used first, since the others hold stale data.
+/// The slots that have volumes, most recently used first, because the less recently used ones hold stale data.
 pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item = u64> {
     let recorded = &service.volume_nodes;
     service

@@ -21,7 +21,7 @@ pub(super) const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
 /// A service that exits with 0 and has a longer restart delay than this is treated as a periodic job, not as failing.
 const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
 
-/// The failed tasks that this leader has seen, which the task history limit may have removed from the store.
+/// The failed tasks that this leader has seen. They are kept here because the task history limit may remove them from the store.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FailureLog {
     tasks: BTreeMap<ServiceId, BTreeMap<TaskSlot, Vec<Arc<Task>>>>,

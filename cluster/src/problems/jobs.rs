@@ -118,7 +118,7 @@ fn check_runs(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Option<(Str
         evaluation.mark_unknown(Kind::JobFailed, object.id);
         return None;
     };
-    // The run has no error if its task was rejected.
+    // Fall back to the tasks' errors, because a run whose task was rejected has no error of its own.
     let tasks = subject.tasks.iter().filter(|task| task.job_iteration == last_finished_run.iteration);
     let mut errors = std::iter::once(&last_finished_run.err).chain(tasks.map(|task| &task.status.err));
     let error = errors.find(|error| !error.is_empty()).map_or("its task gave no reason", String::as_str);

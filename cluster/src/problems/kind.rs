@@ -6,7 +6,7 @@ use std::str::FromStr;
 use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-/// What a kind's threshold counts.
+/// The unit of a problem kind's alert threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unit {

@@ -44,13 +44,13 @@ pub(crate) struct Reports {
     pub managers: BTreeMap<NodeId, managers::ManagerReport>,
     /// The leader cannot write its log, so the view may be out of date.
     pub is_store_frozen: bool,
-    /// The routes of the view.
+    /// The HTTP routes resolved from the current swarm state.
     pub routes: Arc<Resolved>,
     pub probes: BTreeMap<ServiceId, Arc<probes::Probe>>,
     pub failures: failures::FailureLog,
 }
 
-/// The inputs of one evaluation.
+/// The inputs from which the swarm's problems are evaluated.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     view: &'a View,

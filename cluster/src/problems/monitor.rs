@@ -21,7 +21,7 @@ use crate::routes::RouteResolver;
 use crate::store::{Store, View};
 use crate::timing::Timing;
 
-/// The precision of a problem's start time when no client requests the list.
+/// How often problems are evaluated in the background. This is the precision of a problem's start time when no client requests the list.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How many services are probed at once.
@@ -114,7 +114,7 @@ impl Monitor {
         reports.collect()
     }
 
-    /// Gathers failures and probes until the term ends.
+    /// Records task failures and probes the ports of routes until this leader's term ends.
     pub(crate) async fn run(self, broker: LogBroker, stop: CancellationToken) {
         // Cancel safe: all state is in memory, and ends with the term.
         tokio::select! {

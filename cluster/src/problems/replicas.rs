@@ -139,11 +139,11 @@ fn count_global_replicas<'a>(
     tally
 }
 
-/// Judges the tasks of a slot that has needed one since `needed_ns`, or since the service's last change.
+/// Determines a replica's state from its slot's tasks. The slot has needed a task since `needed_ns`, or since the service's last change.
 fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
     let (context, view) = (subject.context, subject.context.view);
     let is_on_down_node = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
-    // A task that keeps failing is running for a moment each time.
+    // The RUNNING state alone is not enough, because a task in a crash loop runs briefly on each attempt.
     let is_stable = |task: &Task| {
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
             || task.failures < 2 && subject.failures.crash_loop(context, task).is_none()

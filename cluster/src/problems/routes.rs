@@ -11,7 +11,7 @@ use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, 
 use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
-/// The state of a route: the greatest value among its targets.
+/// The result of checking a route's target, ordered from best to worst. A route gets the worst result among its targets.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Finding {
     Works,

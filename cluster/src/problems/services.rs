@@ -66,7 +66,7 @@ impl From<Summary> for ServiceSummary {
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     for service in context.view.services().values().filter(|service| !service.pending_delete) {
         let summary = match crate::one_off::is_one_off(&service.spec.annotations) {
-            // The client of a one-off job reports its outcome.
+            // Discard the problems of a one-off job, because the client that started it reports its outcome.
             true => Subject::new(context, service).check(&mut Evaluation::default()),
             false => Subject::new(context, service).check(evaluation),
         };
@@ -74,7 +74,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     }
 }
 
-/// A service that is being judged.
+/// A service that is being checked for problems.
 pub(super) struct Subject<'a> {
     pub context: Context<'a>,
     pub service: &'a Service,
@@ -102,7 +102,7 @@ impl<'a> Subject<'a> {
         replicas::check(self, found)
     }
 
-    /// How a waiting deploy would judge the service, and why.
+    /// The outcome that a deploy waiting for this service would report, and the reason.
     pub(super) fn verdict(&self) -> (ServiceOutcome, &str) {
         let Context { view, now_ns, .. } = self.context;
         let check = self.verdict.get_or_init(|| check_with_dependencies(view, self.service, u64::MAX, now_ns).check);

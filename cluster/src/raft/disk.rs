@@ -135,7 +135,7 @@ pub(super) struct LogFile {
     needed_bytes: Option<u64>,
     /// Non-zero data may follow the records, in memory or on disk.
     soiled: bool,
-    /// The rename is not durable yet: a power failure could restore the previous file.
+    /// The rename that installed the compacted file is not durable yet, so a power failure could restore the previous file.
     unnamed: bool,
     /// No further writes are allowed.
     closed: bool,
@@ -145,7 +145,7 @@ impl LogFile {
     /// Opens or creates the file at `path`.
     ///
     /// # Errors
-    /// If it cannot be read or written, or is damaged.
+    /// If the file cannot be read or written, or is damaged.
     pub(super) fn open(
         files: Arc<dyn FileSystem>,
         path: &Path,

@@ -59,7 +59,7 @@ impl DiskSpace {
     /// Runs `work` on the file at `path`, retrying while the disk is full.
     ///
     /// # Errors
-    /// If it fails for another reason, or the member is stopped meanwhile.
+    /// If `work` fails for a reason other than a full disk, or the member is stopped meanwhile.
     pub(super) async fn retry_write_while_disk_full<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,

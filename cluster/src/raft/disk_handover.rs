@@ -10,7 +10,8 @@ const RETRY_INTERVAL_MS: u64 = 30_000;
 impl RaftNode {
     /// Transfers the leadership if the disk is full. Runs during one term, for as long as it is polled.
     ///
-    /// `has_handed_over` outlives the term, so that the leadership does not go round in circles if all disks fill at once.
+    /// Transfers leadership when this leader's disk is full. `has_handed_over` outlives the term, so that leadership does not pass around
+    /// in circles if all disks fill at once.
     pub(super) async fn hand_over_when_disk_is_full(&self, has_handed_over: &mut bool) {
         let sleep = |ms| self.settings.env.clock.sleep(self.settings.timing.scaled_millis(ms));
         loop {
@@ -22,7 +23,7 @@ impl RaftNode {
             }
             let Some(successor) = self.successor_with_disk_space() else { continue };
             tracing::warn!(successor = successor.addr, "this leader's disk is full: transferring the leadership");
-            // Set first, because success ends the term and drops this future.
+            // Set the flag before the transfer, because success ends the term and drops this future.
             *has_handed_over = true;
             if let Err(error) = self.transfer_leadership_to(&successor).await {
                 tracing::warn!(%error, "cannot transfer raft leadership to another manager");

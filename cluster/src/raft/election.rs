@@ -69,7 +69,7 @@ impl LeaderContact {
 /// The pre-vote request that a member sends before it starts an election.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct PreVote {
-    /// The newest entry in its log.
+    /// The newest entry in the candidate's log.
     pub last_log_id: Option<LogId<RaftId>>,
 }
 

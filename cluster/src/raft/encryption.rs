@@ -113,7 +113,7 @@ impl DiskKey {
     /// Decrypts the output of [`DiskKey::encrypt`].
     ///
     /// # Errors
-    /// If it was not encrypted with these keys and this `context`, or has been modified.
+    /// If `ciphertext` was not encrypted with these keys and this `context`, or has been modified.
     pub(crate) fn decrypt(&self, context: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let (nonce, body) = ciphertext.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
         self.read_key_ring()

@@ -33,19 +33,19 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// Lists a directory.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the directory cannot be read.
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
 
     /// Makes the renames, links and removals in a directory durable.
     ///
     /// # Errors
-    /// If it cannot be synced.
+    /// If the directory cannot be synced.
     fn sync_directory(&self, path: &Path) -> Result<(), FileError>;
 
     /// Reads a whole file.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the file cannot be read.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
     /// Replaces a file that only its owner may read, so that a crash leaves either the old or the new one; it is on the disk
@@ -64,19 +64,19 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// Renames a file, replacing any file at `to`.
     ///
     /// # Errors
-    /// If it cannot be renamed.
+    /// If the file cannot be renamed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Creates a hard link at `other`, which must not exist.
     ///
     /// # Errors
-    /// If it cannot be linked.
+    /// If the link cannot be created.
     fn link(&self, path: &Path, other: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// If it cannot be removed.
+    /// If the file cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
 }
 
@@ -103,7 +103,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     /// Writes the whole buffer to the file.
     ///
     /// # Errors
-    /// If it cannot be written. A part of it may have been.
+    /// If the write fails. Part of the buffer may have been written.
     fn write(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
     /// Returns when everything is on the disk.

@@ -40,7 +40,7 @@ const READ_BYTES_MAX: usize = 256 << 10;
 type Failure = StorageError<RaftId>;
 type WriteAttempt = oneshot::Receiver<Result<(), std::io::Error>>;
 
-/// The log. Clones share it.
+/// The Raft log and vote, in memory and on disk. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct Log {
     path: Arc<Path>,
@@ -310,7 +310,7 @@ impl Log {
         memory.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
     }
 
-    /// The newest index after which the remaining entries total at most `limit` bytes; `None` if the whole log does.
+    /// The lowest index to purge up to so that the remaining entries total at most `limit` bytes; `None` if the whole log already fits.
     pub(super) fn purge_index_for_size(&self, limit: usize) -> Option<u64> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         if memory.bytes <= limit {

@@ -239,7 +239,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), Failure> {
         let stored = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
-        // openraft does not see a failure here while the log waits for this snapshot.
+        // On failure, cancel the log's wait for this snapshot, because openraft does not see the error while the log is waiting.
         let view = self
             .decode_and_save_snapshot(stored)
             .await

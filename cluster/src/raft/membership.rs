@@ -90,7 +90,7 @@ impl RaftNode {
     /// its address.
     ///
     /// # Errors
-    /// Why adding the member failed, possibly partway.
+    /// If the member cannot be added. The change may have been partly applied.
     pub(crate) async fn add_member(&self, raft_id: RaftId, node: Node) -> Result<(), MembershipError> {
         self.add_member_with_schema_version(raft_id, node, LEVEL).await
     }
@@ -123,7 +123,7 @@ impl RaftNode {
             // The member has a new address. Raft messages name their intended member, so one member is never mistaken for another.
             self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
-        // Skip this for a learner that retries: on every membership change, openraft restarts the snapshot transfer.
+        // Do not add a learner again when it retries, because openraft restarts the snapshot transfer on every membership change.
         if existing.is_none() {
             self.commit_membership_change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
@@ -141,7 +141,7 @@ impl RaftNode {
     /// Removes all members of a node. Does nothing if it has none.
     ///
     /// # Errors
-    /// Why the removal failed, possibly partway.
+    /// If a member cannot be removed. The change may have been partly applied.
     pub(crate) async fn remove_node(&self, node_id: &str) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         for member in self.members().into_iter().filter(|member| member.node_id == node_id) {
@@ -424,7 +424,7 @@ impl RaftNode {
     }
 }
 
-/// The service `RaftMembership`.
+/// The `RaftMembership` gRPC service.
 pub(crate) struct MembershipService {
     raft: Arc<RaftNode>,
 }

@@ -111,7 +111,7 @@ impl PeerLiveness {
         }
     }
 
-    /// Why `member` has refused this one during the last wait for a leader.
+    /// Why `member` last refused a call from this member, if that happened within the leader wait timeout.
     pub(super) fn recent_refusal(&self, member: RaftId) -> Option<String> {
         let (time, reason) = self.with_peer(member, |member| member.refusal.clone())?;
         (self.clock.instant().saturating_duration_since(time) < self.timing.leader_wait_timeout()).then_some(reason)

@@ -25,7 +25,7 @@ const CHECK_INTERVAL_MS: u64 = 3000;
 const RECHECK_DELAY_MS: u64 = 500;
 /// For this long after the port was found blocked, missed node heartbeats are attributed to that.
 const HEARTBEAT_GRACE_MS: u64 = 5000;
-/// Pause after a handover attempt, or after finding no successor.
+/// The pause after an attempt to transfer leadership, or after finding no successor.
 const HANDOVER_COOLDOWN_MS: u64 = 30_000;
 
 /// For each voter that responded, the members it can connect to.
@@ -34,7 +34,7 @@ type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 /// Monitors whether other managers can reach this manager's port while it is leader.
 pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
-    /// Held during a check.
+    /// The monitor's deadlines. The lock is held for the duration of a reachability check.
     until: Mutex<Deadlines>,
     has_handed_over_for_space: Mutex<bool>,
 }

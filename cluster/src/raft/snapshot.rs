@@ -37,7 +37,7 @@ pub(super) struct SnapshotFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
-    /// Never locked during disk I/O, because async threads read it.
+    /// The newest snapshot. This lock is never held during disk I/O, because async threads take it.
     current: Mutex<Option<StoredSnapshot>>,
     /// Serializes writes to the files.
     writing: Mutex<()>,

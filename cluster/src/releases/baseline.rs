@@ -14,17 +14,18 @@ use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
 use crate::store::{AdmissionState, View};
 
-/// Bounds what a long series of failed releases adds to a service's record.
+/// The maximum number of spec fingerprints in a service's rollback baseline, so that a long series of failed releases cannot grow it
+/// without bound.
 const FINGERPRINTS_MAX: usize = 24;
 /// The fingerprint of a service that does not exist.
 const ABSENT: Vec<u8> = Vec::new();
-/// Starts a fingerprint that has one hash for each route, backup policy and enabled flag.
+/// The prefix of a fingerprint that holds one hash for each of a service's routes, backup policies and enabled flags.
 const PROTECTIONS: &[u8] = b"protections:";
 const SINGLE: &[u8] = b"single";
 const VOLUME_AFFINITY: &[u8] = b"volume affinity";
 
-/// The baseline of a release that starts in `view`. It is inherited from a failed or unfinished predecessor, except for
-/// what was changed by hand since.
+/// Captures the state that a release starting in `view` would roll back to. This baseline is inherited from a failed or unfinished
+/// predecessor, except for what was changed by hand since.
 pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns: i64) -> ReleaseBaseline {
     let stored = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
     // A stack whose first release did not succeed may still be in use, so it must not be rolled back to an empty stack.
@@ -81,7 +82,7 @@ fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i
     ReleaseBaselineService { name, service: Some(saved.into()), fingerprints: Vec::new(), was_never_good }
 }
 
-/// Copies what `source` knows about the nodes of its volumes.
+/// Returns `service` with the volume placement state of `source`, such as which nodes hold its volumes.
 pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
     Service {
         volume_nodes: source.volume_nodes.clone(),
@@ -101,7 +102,8 @@ fn add_fingerprints(saved: &mut ReleaseBaselineService, spec: Option<&ServiceSpe
     saved.fingerprints.truncate(FINGERPRINTS_MAX);
 }
 
-/// Baselines use names, because one release can remove a service and the next create it again.
+/// Finds a service by name, unless it is being removed. Rollback baselines use names because one release can remove a service and the next
+/// can create it again.
 pub(super) fn service_named<'a>(view: &'a View, name: &str) -> Option<&'a Service> {
     view.services_named(name).map(AsRef::as_ref).find(|service| !service.pending_delete)
 }
@@ -136,7 +138,8 @@ fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     fingerprint
 }
 
-/// Copies the protections that no release has found or planned from `current` to `goal`.
+/// Copies the routes, backup policies and protective flags that were added outside any release from `current` to `goal`, so that a rollback
+/// keeps them.
 fn keep_added_protections(saved: &ReleaseBaselineService, current: &ServiceSpec, goal: &mut ServiceSpec) {
     let is_added = |item: &[u8]| {
         let hash = specs::hash(item);

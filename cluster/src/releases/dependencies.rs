@@ -11,7 +11,8 @@ use crate::store::View;
 
 type Step = (ReleaseService, ReleaseStep);
 
-/// Adds the implied conditions, and puts dependencies first. `outcome` is the state after all steps.
+/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `outcome` is the
+/// state after all steps.
 pub(super) fn order_steps(mut steps: Vec<Step>, outcome: &View) -> Vec<Step> {
     add_cron_conditions(&mut steps, outcome);
     let positions: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();
@@ -52,7 +53,7 @@ fn add_cron_conditions(steps: &mut [Step], outcome: &View) {
 }
 
 impl Pass<'_> {
-    /// A failed condition takes precedence over one that waits.
+    /// Evaluates the dependency conditions of one step of the release. A failed condition takes precedence over one that is not met yet.
     pub(super) fn check_conditions(&self, index: usize) -> Condition {
         let mut result = Condition::Met;
         for dependency in self.plan.steps[index].conditions.iter().filter(|_| !self.skips_jobs()) {
@@ -116,7 +117,8 @@ impl Pass<'_> {
     }
 }
 
-/// After these failures the service has the release's spec, and it may have started or even be healthy.
+/// Whether a service that failed in this way may still meet its dependents' conditions. After these failures it has the release's spec, and
+/// may have started or even be healthy.
 fn may_still_meet_conditions(kind: ReleaseFailureKind) -> bool {
     use ReleaseFailureKind::{JobFailed, Paused, RouteRefused, TasksFailed};
     matches!(kind, RouteRefused | JobFailed | TasksFailed | Paused)

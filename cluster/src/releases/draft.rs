@@ -90,7 +90,7 @@ fn merge(mut earlier: StoreAction, mut later: StoreAction) -> StoreAction {
     earlier
 }
 
-/// Covers the kinds of objects that releases write.
+/// An object's metadata. Only the kinds of objects that releases write are supported.
 fn meta_of(object: &mut Object) -> Option<&mut Option<Meta>> {
     match &mut object.object {
         Some(object::Object::Service(service)) => Some(&mut service.meta),

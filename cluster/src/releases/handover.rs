@@ -85,7 +85,7 @@ fn node_resources(spec: &ServiceSpec) -> BTreeSet<NodeResource<'_>> {
     mounts.map(|mount| NodeResource::WritableMount(&mount.source)).chain(ports).chain(network).collect()
 }
 
-/// Includes skep's additions to Traefik's routers and services.
+/// Whether a label is one of Traefik's, or one of skep's additions to Traefik's routers and services.
 fn is_traefik_label(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     ["traefik.", "skep.routers.", "skep.services."].iter().any(|prefix| key.starts_with(prefix))
@@ -114,7 +114,8 @@ impl Pass<'_> {
     fn can_take_routes(&self, id: &str) -> bool {
         self.release.services.iter().find(|entry| entry.service_id == id).is_none_or(|entry| match entry.stage() {
             ReleaseStage::Done | ReleaseStage::Canary => true,
-            // Services that swap routes cannot both lose the conflict.
+            // A service that also gives up a route need not converge first, because two services that swap routes must not both lose the
+            // route conflict.
             ReleaseStage::Applied => self.plan.route_moves.iter().any(|it| it.from_service_id == id),
             _ => false,
         })
@@ -129,7 +130,7 @@ impl Pass<'_> {
         for name in self.retained_routes(index) {
             match current.routes.iter().find(|route| route_name(route).is_ok_and(|it| it == *name)) {
                 Some(route) => spec.routes.push(route.clone()),
-                // Labels cannot be separated by route.
+                // Keep all of the Traefik labels, because they cannot be separated by route.
                 None if current.has_traefik_labels() => copy_traefik_labels(current, &mut spec),
                 None => {}
             }

@@ -68,7 +68,7 @@ impl Monitor {
         (self.now_ns, self.wake_at_ns) = (now_ns, None);
     }
 
-    /// When the release needs another pass even if the store does not change.
+    /// When the release must be evaluated again even if the store does not change.
     pub(crate) fn wake_at_ns(&self) -> Option<i64> {
         self.wake_at_ns
     }
@@ -111,7 +111,7 @@ impl Monitor {
         Ok(self.plan.insert(plan).clone())
     }
 
-    /// Refines the check of a converged service by its last probe, and requests a probe if one is due.
+    /// Refines a converged service's status with the result of its last route probe, and requests a new probe if one is due.
     pub(super) fn with_probe(&mut self, service: &Service, check: ServiceCheck) -> ServiceCheck {
         let Some(probes) = &mut self.probes else { return check };
         let probe = probes.entry((service.id.to_string(), service.spec_version)).or_default();

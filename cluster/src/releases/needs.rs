@@ -17,7 +17,7 @@ pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&Service
             "{object} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
         )));
     }
-    // `docker stack rm` removes the services first, and does not end the release.
+    // Ignore a release whose services are all gone, because `docker stack rm` removes the services first and does not end the release.
     let has_services = |release: &Release| {
         release.services.iter().any(|it| !it.is_external && live_service(view, &it.service_id).is_some())
     };

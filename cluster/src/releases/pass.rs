@@ -28,14 +28,14 @@ pub(super) struct Pass<'a> {
     pub plan: &'a ReleasePlan,
     pub release: Release,
     pub options: ReleaseOptions,
-    /// Indexes by service name.
+    /// Each service's index in the release's service list, by name.
     pub positions: BTreeMap<String, usize>,
     pub service_ids: BTreeSet<String>,
     /// Whether services were waiting to be pruned when the pass began.
     pub has_pending_removals: bool,
     /// Whether a service that is waiting to be pruned may hold a lock that keeps a changed service from converging.
     pub suspects_lock: bool,
-    /// The last checks of the services that are still converging.
+    /// The latest convergence status of each service that is still converging, by its index in the release.
     unfinished: BTreeMap<usize, ServiceCheck>,
 }
 

@@ -25,7 +25,7 @@ const PROXY_ADDRESS_SINCE: u32 = 3;
 const CONNECTION_REFUSED: &str = "(os error 111)";
 /// The time for one probe of all tasks at one port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
-/// A refusal is final only after this many more probes: a server may close its port while it reloads.
+/// A refused connection is final only after this many more probes, because a server may close its port while it reloads.
 const CONFIRMATIONS: usize = 2;
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 /// How many tasks of a service, and how many services, are probed at once.

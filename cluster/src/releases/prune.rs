@@ -59,7 +59,7 @@ impl Pass<'_> {
         self.suspects_lock |= if service.spec.mode.is_job() {
             let since_ns =
                 tasks.filter(|task| task.is_running_as_desired()).map(|task| task.status.running_at_ns).min();
-            // The monotonic time guards against a step of the wall clock.
+            // Cap the duration by the monotonic elapsed time, in case the wall clock has jumped.
             let running_ns =
                 since_ns.map(|it| self.draft.now_ns().saturating_sub(it).min(self.monitor.elapsed_ns).max(0));
             self.options.timeout_ns == 0 && running_ns.is_some_and(|it| self.monitor.has_reached(it, WAIT_MAX_NS))

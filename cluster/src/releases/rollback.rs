@@ -29,7 +29,7 @@ impl Pass<'_> {
         history::read_message(self.view(), &history::baseline_key(&self.release.stack))
     }
 
-    /// Marks the services that differ from the baseline. The next pass changes them.
+    /// Marks the services that differ from the rollback baseline. They are reverted when the release is next evaluated.
     pub(super) fn begin_rollback(&mut self) -> Result<(), Error> {
         let baseline = self.baseline()?;
         self.release.set_state(ReleaseState::RollingBack);
@@ -84,7 +84,7 @@ impl Pass<'_> {
         baseline.blobs.iter().filter(needs_restore).cloned().collect()
     }
 
-    /// The saved service, with the versions that are current once `blobs` are restored.
+    /// The service as the rollback should restore it, with the secret and config versions that are current once `blobs` are restored.
     fn goal(
         &self,
         saved: &ReleaseBaselineService,

@@ -52,7 +52,7 @@ pub(super) fn current_version(blob: &Blob) -> ReleaseBlob {
     ReleaseBlob { id: blob.id.to_string(), name: blob.name().to_owned(), is_secret, version: blob.version }
 }
 
-/// The registry login of a stored spec, and the versions that it still pins.
+/// The registry login of a stored spec, and the secret and config versions that it still pins.
 pub(super) fn needed_blobs(mut spec: ServiceSpec) -> Vec<ReleaseBlob> {
     let login = Some((spec.task.container.registry_login.clone(), 0)).filter(|(id, _)| !id.is_empty());
     let pinned = pinned_references(&mut spec).filter(|it| it.version != 0).map(|it| (it.blob_id.clone(), it.version));

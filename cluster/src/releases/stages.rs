@@ -139,7 +139,7 @@ impl Pass<'_> {
         }
         match self.check_service(index, service).outcome() {
             ServiceOutcome::Failed => true,
-            // A worker that exits with 0 after each batch has no failures.
+            // Require a failure, so that a task that exits with 0 after each batch does not count as crashing.
             ServiceOutcome::Stalled => {
                 self.view().tasks_of_service(&service.id).any(|task| task.is_desired_to_run() && task.failures > 0)
             }
@@ -225,7 +225,7 @@ impl Pass<'_> {
         if step.keeps_replicas {
             spec.mode = current.spec.mode;
         }
-        // A spec that cannot have the old routes loses them at once.
+        // If the new spec is invalid with the old routes added, the service loses those routes at once.
         let interim_spec = self.with_retained_routes(index, &current.spec, spec.clone());
         let mut service = self.validate(index, interim_spec).or_else(|_| self.validate(index, spec))?;
         if self.options.rollback_to != 0 && service.spec.update.is_some_and(|config| config.canary > 0) {
@@ -247,7 +247,7 @@ impl Pass<'_> {
         pending_updates.find(|other| self.service(*other).is_some_and(|holder| holds_endpoint(&holder, spec)))
     }
 
-    /// The pending removals that cannot wait until after this step.
+    /// The indexes of the services awaiting removal that must be removed before `spec` is applied.
     fn obstacles(&self, current: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
         let running_spec =
             current.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);

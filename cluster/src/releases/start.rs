@@ -90,7 +90,8 @@ impl Start<'_> {
         Ok(trial)
     }
 
-    /// Keeps the release from holding an existing service that has had no task, such as a cron service before its first run.
+    /// Marks the spec of each existing service that has never had a task as allowed to run, so that the release does not hold it back. An
+    /// example is a cron service before its first run.
     fn admit_idle_services(&self, draft: &mut Draft) {
         for service in self.changes.iter().filter_map(|change| live_service(self.before, &change.id)) {
             if self.before.admission(&service) == AdmissionState::Never && !super::is_held(self.before, &service) {

@@ -85,7 +85,7 @@ pub(crate) fn check_with_dependencies(view: &View, service: &Service, applied_ve
     verdict
 }
 
-/// The state of a slot, or of a whole service.
+/// The convergence state of a slot, or of a whole service.
 struct Finding<'a> {
     outcome: ServiceOutcome,
     kind: ReleaseFailureKind,

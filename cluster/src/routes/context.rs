@@ -7,7 +7,8 @@ use skep_routes::{Context, TraefikConfig};
 use crate::api::{self, Record, RouteAuthority, RouteCertificate};
 use crate::store::{Table, View};
 
-/// The context of successive views. It parses Traefik's configuration and lists the certificates only when they change.
+/// Caches the route resolution context across store views. It parses Traefik's configuration and lists the certificates only when they
+/// change.
 #[derive(Default)]
 pub(super) struct ContextCache {
     pub(super) context: Context,
@@ -17,7 +18,7 @@ pub(super) struct ContextCache {
 }
 
 impl ContextCache {
-    /// Returns whether labels have to be parsed again.
+    /// Refreshes the cached Traefik configuration, and returns whether service labels have to be parsed again.
     pub(super) fn update_traefik(&mut self, view: &View) -> bool {
         let (record, reads_labels) = (view.traefik_record(), view.reads_traefik_labels());
         if reads_labels == self.context.traefik.is_some()
@@ -50,7 +51,7 @@ fn replace<T: PartialEq>(field: &mut T, value: T) -> bool {
     std::mem::replace(field, value) != *field
 }
 
-/// The context without Traefik's labels.
+/// The route resolution context with Traefik's labels ignored.
 pub(crate) fn base_context(view: &View) -> Context {
     Context {
         traefik: None,

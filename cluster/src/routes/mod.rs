@@ -24,7 +24,7 @@ use crate::store::{Table, View};
 pub(crate) struct RouteResolver {
     services: Table<ServiceId, Service>,
     cache: ContextCache,
-    /// The IDs of the services that count as the newest, because they are taking over a route.
+    /// The IDs of the services that are taking over a route, and therefore count as the newest in a route conflict.
     standby: BTreeSet<String>,
     /// Each service's declaration, including services without routes, which a forward-auth URL may name.
     declarations: BTreeMap<ServiceId, (Arc<Service>, Declaration)>,
@@ -88,7 +88,7 @@ impl RouteResolver {
     }
 }
 
-/// Oldest first. A service that is not stored yet is the newest.
+/// A sort key that puts the oldest service first. A service that is not stored yet is the newest.
 fn age_order(service: &Service) -> (bool, i64) {
     (service.meta.created_at_ns == 0, service.meta.created_at_ns)
 }

@@ -49,7 +49,7 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
     nodes
 }
 
-/// The copies that a new slot may take over, the best first. Writable volumes go before read-only ones.
+/// The volume copies that a new slot may take over, best first. Writable volumes come before read-only ones.
 fn inheritable_copies<'a>(view: &'a View, service: &Service, task: &Task) -> Vec<&'a VolumeCopy> {
     let (mut names, writable) = (task.volume_names(None), task.writable_volume_names(None));
     names.sort_by_key(|name| !writable.contains(name));
@@ -63,12 +63,13 @@ fn inheritable_copies<'a>(view: &'a View, service: &Service, task: &Task) -> Vec
     if free_copies.is_empty() { shared_copies } else { free_copies }
 }
 
-/// Whether no other service uses a copy. Its slots may be those of an earlier service of the same name.
+/// Whether no other service uses a volume copy. The slots recorded for the copy may belong to an earlier service of the same name.
 fn is_free_for(view: &View, copy: &VolumeCopy, service: &Service) -> bool {
     view.recorded_users(copy).iter().all(|(user, _)| user.id == service.id)
 }
 
-/// The copies on nodes that the task's constraints allow, except those that slots have left. The most recently taken is first.
+/// The copies of a volume on nodes that the task's constraints allow, except those that slots have moved away from. The copy that a slot
+/// took most recently is first.
 fn current_copies<'a>(view: &'a View, task: &Task, name: &str) -> Vec<&'a VolumeCopy> {
     let satisfies_constraints = task.spec.constraint_filter();
     let mut copies = Vec::from_iter(view.copies_of_volume(name).filter(|copy| !view.is_superseded(copy)));
@@ -80,7 +81,7 @@ fn current_copies<'a>(view: &'a View, task: &Task, name: &str) -> Vec<&'a Volume
     copies
 }
 
-/// Another copy that a slot could have taken over instead of `chosen`, if there are more such copies than replicas.
+/// Another volume copy that a slot could have taken over instead of `chosen`, if there are more such copies than replicas.
 pub(super) fn rival_copy<'a>(
     view: &'a View,
     service: &Service,

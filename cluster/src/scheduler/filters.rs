@@ -9,7 +9,7 @@ use crate::store::unsupported_field_per_level;
 /// The reasons to reject a node, in the order in which they are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RejectReason {
-    /// Down, paused or drained.
+    /// The node is down, paused or drained.
     NotReady,
     /// The reservations exceed the node's free resources.
     Resources,

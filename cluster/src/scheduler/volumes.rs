@@ -61,7 +61,7 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
 fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
     let precedes = |other: &Task| match view.services().get(&other.service_id).filter(|it| !it.pending_delete) {
         None => true,
-        // The orchestrator holds a task back while it is desired to be ready.
+        // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
         Some(service) => {
             (&service.id, other.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
                 && !other.is_desired_to_run()
@@ -177,7 +177,7 @@ fn ambiguous_copy_warning(view: &View, task: &Task, node: &Node, name: &str) -> 
 
 /// The warning for a job whose slot last wrote to a volume of this name on another node.
 fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> Option<String> {
-    // A service's volume may have moved here.
+    // Do not warn if this node has a recorded copy of the volume, because a service's volume may have been moved here.
     if task.job_iteration.is_none() || task.slot == 0 || view.volume_copy(name, &node.id).is_some() {
         return None;
     }

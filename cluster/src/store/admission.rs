@@ -26,18 +26,18 @@ pub(crate) enum AdmissionState {
 }
 
 impl Service {
-    /// Whether it is a job without a schedule.
+    /// Whether the service is a job without a schedule.
     pub(crate) fn is_one_time_job(&self) -> bool {
         self.spec.mode.is_job() && self.spec.schedule.is_none()
     }
 
-    /// Whether its spec is the result of a rollback, according to its update status.
+    /// Whether the service's spec is the result of a rollback, according to its update status.
     pub(crate) fn has_rollback_status(&self) -> bool {
         use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
         matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
     }
 
-    /// Whether its update status names a dependency that it waits for.
+    /// Whether the service's update status names a dependency that the update waits for.
     pub(crate) fn has_waiting_status(&self) -> bool {
         self.phase().is_active() && self.update_status.as_ref().is_some_and(|it| it.message.contains(WAITS_FOR_SERVICE))
     }
@@ -76,7 +76,8 @@ impl View {
         (spec.annotations, spec.after) = (previous.annotations, previous.after);
         admitted.spec_version = service.previous_spec_version;
         admitted.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
-        // After two waiting updates under a leader of 0.2.0, only the tasks have the admitted spec.
+        // If a leader running skep 0.2.0 stored two updates that both had to wait, only the tasks still have the spec that is allowed to
+        // run.
         if self.record::<Admission>(&service.id).is_none()
             && self.admitted_tasks(service).all(|task| self.is_task_outdated(&admitted, task))
             && let Some(task) = self.admitted_tasks(service).max_by_key(|task| task.spec_version)
@@ -108,7 +109,7 @@ impl View {
 
     fn has_started_current_spec(&self, service: &Service) -> bool {
         let is_current = |task: &Task| !self.is_task_outdated(service, task);
-        // A leader of 0.2.0 started replacements with the new spec although the update was waiting.
+        // A leader running skep 0.2.0 started replacement tasks with the new spec although the update was waiting.
         let is_held = |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
         let is_waiting = service.has_waiting_status()
             || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| is_held(task));
@@ -124,7 +125,7 @@ impl View {
         self.put_admission(service, current.copied().unwrap_or_default())
     }
 
-    /// The action that admits a spec that a rollback has restored. `None` without records.
+    /// The store action that allows a spec restored by a rollback to run. `None` if not all managers support `Admission` records yet.
     pub(crate) fn admit_rollback(&self, service: &Service) -> Option<StoreAction> {
         self.put_admission(service, Admission { is_rollback: true, ..Admission::default() })
     }

@@ -10,7 +10,7 @@ pub(crate) const RECORDS_SINCE: u32 = 3;
 
 /// A message that is stored as a record.
 pub(crate) trait RecordBody: Sized + 'static {
-    /// The stored prefix of its IDs.
+    /// The prefix of the store IDs of all records of this kind.
     const PREFIX: &'static str;
 
     fn into_body(self) -> Body;

@@ -10,7 +10,7 @@ use crate::api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseSta
 use crate::model::Service;
 
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The number of distinct good releases whose images and secrets are kept.
+/// The number of distinct good releases of a stack whose images and secrets are kept for rollbacks.
 const RESTORABLE_MAX: usize = 5;
 /// The prefix of the empty records that mark standby services. No stack's key starts with a slash.
 pub(crate) const STANDBY_PREFIX: &str = "/standby/";
@@ -61,7 +61,7 @@ impl View {
         })
     }
 
-    /// The images that pending steps and rollbacks need.
+    /// The images that stack releases need for their pending steps or for a rollback.
     pub(crate) fn release_images(&self) -> BTreeSet<&String> {
         let services = self.active_and_restorable_releases().flat_map(|release| &release.services);
         let images = services.flat_map(|service| service.mounted_images.iter().chain([&service.image]));
@@ -69,7 +69,7 @@ impl View {
         images.chain(baselines).filter(|image| !image.is_empty()).collect()
     }
 
-    /// The versions of a secret, config or registry login that pending steps and rollbacks need.
+    /// The versions of a secret, config or registry login that stack releases need for their pending steps or for a rollback.
     pub(crate) fn versions_kept_by_releases(&self, blob_id: &str) -> BTreeSet<u64> {
         let configs = self.records::<Release>().flat_map(|(_, release)| &release.blobs).filter(|it| !it.is_secret);
         let recent = self.active_and_restorable_releases().flat_map(|release| &release.blobs);

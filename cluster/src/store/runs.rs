@@ -50,7 +50,7 @@ fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
     }
 }
 
-/// The worst outcome of any slot counts; a successful retry cancels an earlier failure.
+/// The state of a job run, which is the worst outcome of any of its slots. A successful retry cancels a slot's earlier failure.
 fn job_run_state(view: &View, tasks: &[&Task]) -> TaskState {
     let completed: BTreeSet<_> =
         tasks.iter().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect();

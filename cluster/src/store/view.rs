@@ -227,7 +227,7 @@ impl View {
         self.tasks_by_network.get(network_id).into_iter().flat_map(|tasks| tasks.values())
     }
 
-    /// The tasks below ASSIGNED, in the order of their ids.
+    /// The tasks that have not reached the state ASSIGNED, in the order of their ids.
     pub(crate) fn unassigned_tasks(&self) -> impl Iterator<Item = &Task> {
         self.unassigned.iter().filter_map(|id| self.tasks.get(id)).map(AsRef::as_ref)
     }

@@ -37,12 +37,13 @@ impl View {
         self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
     }
 
-    /// Whether the copy went missing while a replica needed it. Its record then outlives the service, which may return under any name.
+    /// Whether this copy of a volume went missing while a replica needed it. The store then remembers the copy even after the service is
+    /// removed, because the service may return under any name.
     pub(crate) fn is_known_loss(&self, copy: &VolumeCopy) -> bool {
         self.probed_problem(copy) == DataProblem::Missing && copy.parsed_slots().any(|(_, slot)| slot != 0)
     }
 
-    /// Why a copy is not the current data, with the remedy.
+    /// Why a node's copy of a volume does not hold the current data, and how to fix that.
     pub(crate) fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
         let VolumeCopy { name, hostname, .. } = copy;
         let accept_hint = || data_guard::accept_command(name, hostname);
@@ -93,7 +94,7 @@ impl View {
         task.volume_names(Some(node)).into_iter().filter_map(expectation_for).collect()
     }
 
-    /// Why a task must not start on a node's copies, as far as the leader knows.
+    /// Why a task must not start with a node's copies of its volumes, as far as the leader knows.
     pub(crate) fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
         self.task_expectations(task, node).iter().find_map(|(name, expected)| {
             let copy = self.volume_copy(name, &node.id)?;
@@ -135,7 +136,7 @@ impl View {
         self.node(&earlier_copy.node_id).filter(|_| uses_other_volumes).map(|node| node.id.as_str())
     }
 
-    /// Why no prune may remove a copy.
+    /// Why no prune may remove this copy of a volume, if it is protected.
     pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
         let slots = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
             0 => service.name().to_owned(),

@@ -59,7 +59,7 @@ impl View {
         self.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
     }
 
-    /// The recorded slots of a copy whose services exist and still mount it.
+    /// The service slots that are recorded as users of this volume copy, if their services exist and still mount it.
     pub(crate) fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
         let node = self.node(&copy.node_id);
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));

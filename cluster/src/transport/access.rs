@@ -26,9 +26,9 @@ pub(crate) enum HandledBy {
 /// Whether another manager may serve a user whose own manager does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failover {
-    /// No: the user gets the error of the local manager.
+    /// No other manager serves the request. The user gets the error of the local manager.
     Nobody,
-    /// Yes: the method is read-only.
+    /// Any manager may serve the request, because the method is read-only.
     AnyManager,
 }
 

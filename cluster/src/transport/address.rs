@@ -10,7 +10,7 @@ const HOSTS: &str = "/etc/hosts";
 /// Parses `IP`, `IP:PORT`, `[IP6]:PORT`, or the same with a name from the hosts file. The port defaults to `default_port`.
 ///
 /// # Errors
-/// If it is neither an address nor a name in the hosts file.
+/// If `text` is neither an IP address nor a name in the hosts file.
 pub(crate) fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireError> {
     let hosts = std::fs::read_to_string(HOSTS).unwrap_or_default();
     parse_with_hosts_file(text, default_port, &hosts)

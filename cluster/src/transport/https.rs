@@ -15,7 +15,7 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// No legitimate response is larger.
+/// The size limit of a response. No legitimate response is larger.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// The host that `uri` names, without the brackets of an IPv6 address.

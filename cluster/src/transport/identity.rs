@@ -46,7 +46,7 @@ pub enum IdentityError {
 /// Parses the node identity from a certificate that the TLS layer has verified. `addr` is left unset.
 ///
 /// # Errors
-/// If it does not name a node.
+/// If the certificate does not name a node.
 pub(crate) fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Result<Caller, IdentityError> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|error| IdentityError::Malformed(error.to_string()))?;

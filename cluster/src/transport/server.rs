@@ -98,7 +98,7 @@ impl ConnectionLiveness {
 /// The peer of a connection, stored in the extensions of every request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
-    /// From the certificate; `None` when the peer showed none.
+    /// The node that the peer's certificate names, or `None` if the peer presented no certificate.
     pub caller: Option<Caller>,
     /// The remote address.
     pub addr: Option<SocketAddr>,
@@ -307,7 +307,8 @@ async fn wait_until_certificate_untrusted(
     }
 }
 
-/// Connections without a certificate need only one or two requests, so their number and lifetime are limited.
+/// Wraps an accepted TLS stream. Connections without a client certificate need only one or two requests, so their number and lifetime are
+/// limited.
 fn build_connection(
     stream: TlsStream<TcpStream>,
     peer: Peer,

@@ -26,17 +26,17 @@ const ALPN: &[u8] = b"h2";
 pub struct Credentials {
     /// This node's identity.
     pub identity: Caller,
-    /// For incoming connections.
+    /// The TLS configuration for incoming connections.
     pub server: Arc<ServerConfig>,
-    /// For outgoing connections.
+    /// The TLS configuration for outgoing connections.
     pub client: Arc<ClientConfig>,
     /// Verifies client certificates.
     nodes: Arc<dyn ClientCertVerifier>,
 }
 
 impl Credentials {
-    /// From the PEM texts of the root certificate(s), of the node's certificate chain and of its key. Peers' certificates
-    /// have to be valid by `clock`.
+    /// Builds the credentials from the PEM texts of the root certificates, the node's certificate chain and its key. Peers' certificates
+    /// must be valid at the time that `clock` reports.
     ///
     /// # Errors
     /// If a PEM input is invalid or the key does not match the certificate.

@@ -21,7 +21,7 @@ const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
 /// Every error about a damaged repository recommends this command.
 const CHECK_ADVICE: &str = "`skep backup check";
 
-/// A check or a prune of a target, without an ID or a time.
+/// Builds an operation that checks or prunes a backup target's repository. It has no ID or time yet.
 pub(crate) fn repository_operation(purpose: OperationPurpose, target: &str, schedule: &str) -> VolumeOperation {
     let policy = BackupPolicy { target: target.to_owned(), schedule: schedule.to_owned(), ..BackupPolicy::default() };
     VolumeOperation { backup: Some(policy), ..VolumeOperation::with_purpose(purpose) }
@@ -53,7 +53,7 @@ pub(crate) fn damaged_snapshots<'a>(view: &'a View, target: &str) -> &'a [String
     last_report(view, target).map_or(&[], |(_, report)| &report.damaged_snapshots)
 }
 
-/// When a restore or a verification met damage in a target, unless a check has run since.
+/// When a restore or a verification found damage in a backup target. `None` if there was none, or if the repository has been checked since.
 pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64> {
     let ended_operations = |purpose| {
         view.operations().filter(move |it| it.purpose() == purpose && it.has_ended() && it.target() == target)
@@ -65,7 +65,8 @@ pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64>
     check_times_ns.all(|time_ns| time_ns < damage_ns).then_some(damage_ns)
 }
 
-/// Adds a check's findings to its details. No backup runs during a check, so the listing has every snapshot that should exist.
+/// Adds the results of a repository check to the operation's details. No backup runs during a check, so the listing has every snapshot that
+/// should exist.
 pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResult, details: &mut OperationDetails) {
     let mut report = result.check.clone().unwrap_or_default();
     let damaged = BTreeSet::from_iter(std::mem::take(&mut report.damaged_snapshots));
@@ -99,7 +100,7 @@ pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResu
     details.check = Some(report);
 }
 
-/// Whether anything is shown as backed up because of this run.
+/// Whether any data is shown as backed up because of this backup run.
 fn is_tracked(view: &View, run: &VolumeOperation) -> bool {
     super::history::subjects(view, run).into_iter().any(|subject| super::health::is_reported(view, subject, run))
 }
@@ -119,7 +120,7 @@ pub(super) fn apply_findings(view: &View, check: &VolumeOperation) -> Vec<Vec<St
     saved_backups(view, check.target()).filter_map(action_for).map(|action| vec![action]).collect()
 }
 
-/// The error of a check that has found a problem.
+/// The error message for a repository check that has found a problem.
 pub(super) fn summarize_findings(view: &View, check: &VolumeOperation) -> Option<String> {
     let report = view.record::<OperationDetails>(&check.id)?.check.as_ref()?;
     let first_problem = report.problems.first();

@@ -7,7 +7,7 @@ use crate::api::{DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::model::{Node, Service, Task, TaskSlot};
 use crate::store::{View, create, remove, update};
 
-/// Changes to copies, collected so that each copy is written once.
+/// Pending changes to the store's volume copy objects, collected so that each object is written once.
 pub(super) struct CopyEdits<'a> {
     view: &'a View,
     edited: BTreeMap<String, VolumeCopy>,
@@ -18,7 +18,7 @@ impl<'a> CopyEdits<'a> {
         Self { view, edited: BTreeMap::new() }
     }
 
-    /// The copy on a node, which is created if there is none.
+    /// The store's object for a volume's copy on a node. It is created if there is none.
     pub(super) fn on_node(&mut self, name: &str, node: &Node) -> &mut VolumeCopy {
         let stored_or_new =
             || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name));
@@ -63,7 +63,7 @@ fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>
     let mut edits = CopyEdits::new(view);
     let inherited = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);
     inherited.slots.extend(copy.slots.iter().cloned());
-    // The host may have been reinstalled.
+    // The rejoined host may have been reinstalled, so it may no longer have the volume.
     inherited.is_unconfirmed = true;
     let record = view.volume_data(copy).and_then(|old| {
         // The new node may have got the volume from a restore or a move.

@@ -9,7 +9,8 @@ use crate::orchestrator::replace_task;
 use crate::reconciler::IdSource;
 use crate::store::{View, remove_record, update};
 
-/// The action that edits a copy's record, unless the edit changes nothing or cannot be stored yet.
+/// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing, or if not all managers can store it
+/// yet.
 pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {
     let stored = view.record::<VolumeData>(copy_id).cloned().unwrap_or_default();
     let mut data = stored.clone();
@@ -17,7 +18,8 @@ pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut Vol
     (data != stored && view.tracks_data()).then(|| view.put_record(copy_id, data))
 }
 
-/// Stores the identities that a node has reported after a backup, by volume, unless a probe has seen later ones.
+/// Stores the data identity that a node has reported for each volume after a backup, unless a probe of the volume has already seen a later
+/// one.
 pub(crate) fn record_identities(
     view: &View,
     node_id: &str,
@@ -37,7 +39,8 @@ pub(crate) fn record_identities(
     identities.iter().filter_map(record_identity).collect()
 }
 
-/// The records of one volume after an operation has switched its slots to the destination.
+/// The store actions that record which data a volume's copies hold, after an operation has switched the volume's slots to the destination
+/// node.
 pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &String) -> Vec<StoreAction> {
     let destination = VolumeCopy::id_of(name, &operation.destination);
     let set_identity = |identity: Option<&DataIdentity>| {
@@ -66,7 +69,7 @@ pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &Str
     superseded.chain(set_identity(installed_identity)).collect()
 }
 
-/// The actions that remove the records of copies that no longer exist.
+/// The store actions that remove the `VolumeData` of volume copies that no longer exist.
 pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = StoreAction> {
     let orphaned = view.records::<VolumeData>().filter(|(id, _)| !view.volume_copies().contains_key(*id));
     orphaned.map(|(id, _)| remove_record::<VolumeData>(id))
@@ -103,8 +106,8 @@ fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>>
     Some(vec![action])
 }
 
-/// Replaces a task that its node holds back. The expectations of an assigned task never change, whereas a pending task gets the
-/// current ones, and follows a restore to another node.
+/// Replaces a task that waits on its node for volume data, if the expected data has changed or the node's copy is unusable. The data that
+/// an assigned task expects never changes, whereas a pending task expects the current data and follows a restore to another node.
 fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<'_>) -> Option<Vec<StoreAction>> {
     if !task.is_on_its_node() || !data_guard::waits_for_data(task) {
         return None;

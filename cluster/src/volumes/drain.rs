@@ -40,7 +40,7 @@ pub(super) fn move_off_drained_nodes(
     }
 }
 
-/// The move of a slot, or why none starts now.
+/// Plans the move of a slot's volumes off a drained node, or says why no move starts now.
 fn plan_drain_move(
     view: &View,
     service: &Service,

@@ -102,7 +102,7 @@ impl Driver {
         }
     }
 
-    /// The result of the first step that fails, or of the last.
+    /// Runs the steps of a volume operation in order. Returns the result of the first step that fails, or else that of the last.
     async fn run_steps(&self, job: &Job, operation: &VolumeOperation, progress: &AtomicU64) -> VolumeStepResult {
         let mut result = VolumeStepResult::default();
         for (node, action) in &job.steps {

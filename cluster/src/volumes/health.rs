@@ -67,7 +67,7 @@ fn add_policies_without_data(view: &View, health: &mut Vec<BackupHealth>) {
     }
 }
 
-/// The backups of one subject in one target.
+/// The backups of one volume's data, or of the swarm's state, in one backup target.
 struct Backups<'a> {
     history: &'a History<'a>,
     target: &'a str,
@@ -123,7 +123,8 @@ impl<'a> Backups<'a> {
         })
     }
 
-    /// Without a schedule that repeats it, a failed verification counts until one passes or there is a newer backup.
+    /// The latest verification of these backups, if it failed. Without a schedule that repeats it, the failure counts until a verification
+    /// passes or there is a newer backup.
     fn failed_verification(&self, last_good_backup: Option<&VolumeOperation>) -> Option<&'a VolumeOperation> {
         let latest = self.history.runs((Verify, self.target, self.subject)).find(|run| !run.is_cancelled);
         latest

@@ -32,11 +32,11 @@ pub(super) enum Subject<'a> {
     Untracked { volume: &'a str, node: &'a str },
 }
 
-/// A purpose, a target and a subject.
+/// The key by which ended operations are grouped: their purpose, their backup target and the data that they were about.
 pub(super) type HistoryKey<'a> = (OperationPurpose, &'a str, Subject<'a>);
 
-/// The ended operations, newest first. One with several volumes is listed for each. A verification that has passed is left out if it
-/// would hide the failure of another.
+/// The ended volume operations, newest first. An operation on several volumes is listed under each of them. A verification that has passed
+/// is left out if it would hide the failure of another.
 pub(super) struct History<'a> {
     pub view: &'a View,
     pub by_key: BTreeMap<HistoryKey<'a>, Vec<&'a VolumeOperation>>,
@@ -65,8 +65,8 @@ impl<'a> History<'a> {
         self.runs(key).find(|run| run.phase() == VolumePhase::Complete)
     }
 
-    /// The earlier runs that decide whether a scheduled run is a retry. The outcome of another policy, or of a user's experiment with
-    /// hooks, says nothing about it.
+    /// The earlier operations that decide whether the scheduled `next_run` is a retry. Runs of another backup policy, and a user's
+    /// experiments with hooks, do not count.
     fn predecessors(&self, next_run: &'a VolumeOperation) -> impl Iterator<Item = &'a VolumeOperation> {
         let subject = subjects(self.view, next_run).first().copied().unwrap_or(Subject::Swarm);
         let is_relevant = |run: &&VolumeOperation| match next_run.purpose() {
@@ -121,14 +121,15 @@ pub(super) fn data_id_of_run<'a>(view: &'a View, run: &VolumeOperation, volume: 
     Some(&details.identities.get(volume).or(details.expected.get(volume))?.id)
 }
 
-/// The copy that now has the data of a run's volume.
+/// The volume copy that now holds the data that `run` was about.
 fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
     if let Some(id) = data_id_of_run(view, run, volume) {
         let identified_copies = view
             .copies_of_volume(volume)
             .filter(|copy| !is_left_behind(view, copy))
             .filter_map(|copy| Some((copy, view.data_identity(copy)?)));
-        // A reverted source of a move can be in use with the same ID. The run then belongs to the copy that descends from its snapshot.
+        // If the source node of a move was reverted, two copies with the same data ID can be in use. The run then belongs to the copy that
+        // descends from the run's snapshot.
         let saved_position =
             view.record::<OperationDetails>(&run.id).and_then(|it| it.identities.get(volume)?.positions.last());
         let current = identified_copies.filter(|(_, data)| data.id == id).max_by_key(|(copy, data)| {

@@ -139,7 +139,7 @@ fn is_waiting_run(operation: &VolumeOperation) -> bool {
     operation.is_recurring() && operation.phase() == VolumePhase::Scheduled
 }
 
-/// The view with the copies that the reconciler is about to record, for clients that ask right after a task has started.
+/// The view with the volume copies that the reconciler is about to record, for clients that ask right after a task has started.
 pub(crate) fn with_current_copies(view: &View) -> View {
     let services = view.services().values().map(AsRef::as_ref);
     let stateful_services: Vec<&Service> = services

@@ -115,7 +115,8 @@ fn in_phase(operation: &VolumeOperation, phase: VolumePhase, now_ns: i64) -> Vol
     VolumeOperation { phase: phase.into(), is_phase_done: false, error: String::new(), ended_ns, ..operation.clone() }
 }
 
-/// The operation after a failure. A move that has switched stays switched, because the destination may have new writes.
+/// Returns the operation marked as failed. A move that has already switched its tasks to the destination is not undone, because the
+/// destination may have new writes.
 pub(super) fn failed(operation: &VolumeOperation, error: String, now_ns: i64) -> VolumeOperation {
     let failed_while_finalizing = operation.phase() == VolumePhase::Finalizing && operation.purpose() != Backup;
     VolumeOperation {
@@ -178,7 +179,7 @@ fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation,
 /// Why `operation` has to wait for another operation on the same copy of a volume, or on the same repository.
 fn queue_reason(view: &View, operation: &VolumeOperation, now_ns: i64) -> Option<String> {
     let conflicts = |other: &VolumeOperation| {
-        // A verification works on scratch volumes.
+        // A backup verification does not conflict here, because it works on scratch volumes.
         let is_busy = |node: &str| other.purpose() != Verify && other.cleanup_nodes.iter().any(|busy| busy == node);
         operation.working_nodes().any(is_busy) && other.has_any_volume(&operation.volumes)
             || other.target() == operation.target() && conflicts_in_repository(operation, other, now_ns)
@@ -225,7 +226,8 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     }
     for id in operation.working_nodes().filter(|node| !operation.has_switched || *node == operation.destination) {
         let Some(node) = view.node(id) else { return Some(format!("node {id} was removed")) };
-        // The stopped tasks could be running on the source instead.
+        // If a move's destination is down while its tasks are stopped, fail without a grace period, because the tasks could be running on
+        // the source instead.
         let costs_downtime = operation.purpose() == Move && operation.holds_tasks() && id == operation.destination;
         if node.is_down() && (costs_downtime || has_passed(node.status.since_ns.saturating_add(NODE_GRACE_NS))) {
             return Some(format!("node {} is down", node.hostname()));
@@ -274,7 +276,7 @@ fn verify_move(
     let to_completed = || in_phase(operation, VolumePhase::Complete, now_ns);
     match tasks::judge_moved_tasks(view, operation) {
         Verdict::ProvedAt(time_ns) if now_ns < time_ns => {
-            // The tasks may have started while the clock was ahead.
+            // Clamp timestamps that are in the future, because the tasks may have started while the clock was ahead.
             for task in view.tasks_using_volumes(&operation.volumes, &operation.destination) {
                 decision.changes.extend(task.clamp_timestamps(now_ns).map(|task| vec![update(task)]));
             }

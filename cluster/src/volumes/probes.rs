@@ -1,7 +1,7 @@
 //! Probes: the leader has nodes compare their volumes with the store, raise their generations, and protect them from prunes.
 //!
-//! A generation rises on the node's disk first and in the store afterwards, so only an older copy is ever behind the store.
-//! [`ProbePlanner`] makes the decisions, and [`run`] does the I/O.
+//! A volume's generation is raised on the node's disk first and in the store afterwards, so only an outdated copy of the volume is ever
+//! behind the store. [`ProbePlanner`] makes the decisions, and [`run`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -21,18 +21,19 @@ use crate::data_guard;
 use crate::model::{Node, NodeState, Task, TaskId};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
 
-/// A copy is probed in every round while it has a problem, and for [`FOLLOW_UP_ROUNDS`] after a change.
+/// The interval between probe rounds. A volume copy is probed in every round while it has a problem, and for [`FOLLOW_UP_ROUNDS`] after a
+/// change.
 const ROUND: Duration = Duration::from_secs(2);
 /// The number of probe rounds after a change. These let the node detect the first files that a new task writes.
 const FOLLOW_UP_ROUNDS: u64 = 5;
 /// Every copy is probed once in this many rounds. If a node's disk is reverted by less than that period, it may go unnoticed.
 const ROUNDS_PER_PERIOD: u64 = 15;
-/// Results within this time share a Raft entry. It also bounds the cost of planning while the store is busy.
+/// Probe results that arrive within this time share a Raft entry. It also bounds the cost of planning probes while the store is busy.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_NODES: usize = 64;
 
-/// A request to one node.
+/// A request to one node to compare its volumes with the store.
 pub(crate) struct Probe {
     pub node_id: String,
     /// The probe for each volume, by volume name.
@@ -63,7 +64,7 @@ struct LastProbe {
     owes_generation: bool,
 }
 
-/// Decides which copies to probe, and what to store. A new planner probes all of them.
+/// Decides which volume copies to probe, and which results to store. A new planner probes all copies.
 #[derive(Default)]
 pub(crate) struct ProbePlanner {
     /// The last probe of each copy, by copy ID.
@@ -223,7 +224,7 @@ fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec
     tasks
 }
 
-/// The changes after a node of 0.2.0, which knows no identities, has reported whether it has a volume.
+/// The store actions to apply after a node running skep 0.2.0, which has no volume identities, has reported whether it has a volume.
 pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, exists: bool) -> Vec<StoreAction> {
     let problem = match exists {
         false => DataProblem::Missing,
@@ -264,7 +265,7 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
     record.into_iter().chain(confirmation).collect()
 }
 
-/// Probes for as long as the store exists. A node that hangs delays no other.
+/// Probes the nodes' volumes for as long as the store exists. A node that hangs does not delay the others.
 pub(crate) async fn run(driver: &Driver) {
     let (mut planner, mut views, started) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
     let mut pending_probes = FuturesUnordered::new();

@@ -17,7 +17,8 @@ use crate::store::{VOLUMES_SINCE, View};
 /// The maximum number of slots whose tasks an operation may stop. Switching to the destination changes the service and the pending task of
 /// each slot in one transaction.
 const SLOTS_MAX: usize = 40;
-/// The switch's transaction also changes two copies of each volume, and their records.
+/// The maximum number of volumes in one operation. The transaction that switches a move to its destination also changes two copies of each
+/// volume, and their records.
 const VOLUMES_MAX: usize = 40;
 
 /// The operations for a request, without IDs. `from` and `to` are the nodes that it names.
@@ -93,7 +94,7 @@ pub(super) fn is_left_behind(view: &View, copy: &VolumeCopy) -> bool {
     view.is_superseded(copy) && copy.slots.is_empty()
 }
 
-/// The copies that services use or, if there is none, the others.
+/// The copies of the named volume that services use or, if none is in use, its other copies.
 pub(super) fn relevant_copies<'a>(view: &'a View, name: &str) -> Vec<&'a VolumeCopy> {
     let (unused, used): (Vec<_>, Vec<_>) = view
         .copies_of_volume(name)
@@ -267,7 +268,7 @@ pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> 
     Ok(())
 }
 
-/// Two slots that write to separate copies must not end up on the same one.
+/// Checks that two slots that write to separate copies of a volume do not end up on the same copy.
 fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
     if operation.nodes().count() < 2 {
         return Ok(());

@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::model::Node;
 use crate::store::View;
 
-/// Snapshots of release 0.2.0 have no sets. Those of one task count as one backup if their dates are this close.
+/// Snapshots made by skep 0.2.0 are not grouped into backup sets. Those of one task count as one backup if their dates are this close.
 const LEGACY_SET_SPAN_NS: u64 = 3600 * SECOND_NS.unsigned_abs();
 
 /// The replica whose backups a user means.
@@ -90,7 +90,7 @@ impl<'a> Replica<'a> {
         Ok(selection)
     }
 
-    /// Since the backup, a volume of the set may have been unmounted, or handed to another service.
+    /// Drops from `selection` the volumes that the replica has stopped mounting since the backup, or that were handed to another service.
     fn drop_foreign_volumes(&self, selection: &mut Selection) {
         let owner_node = self.copy.map_or(self.node.id.as_str(), |copy| &copy.node_id);
         let is_used = |name: &str, node: &str| !self.view.volume_users(&[name.to_owned()], node).is_empty();
@@ -142,7 +142,7 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Release 0.2.0 restores one volume at a time, and would start the task in between.
+    /// Limits the restore to one volume, because skep 0.2.0 restores one volume at a time and would start the task in between.
     fn limit_to_one_volume(&self, selection: &mut Selection) -> Result<(), Error> {
         let names = selection.entries.iter().map(volume_of).collect_vec();
         let node = self.node.hostname();
@@ -161,7 +161,7 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    /// Slots follow the restored volumes to another node only if their copies are lost.
+    /// Moves the service slots to the node that gets the restored volumes, but only if their current volume copies are lost.
     fn hand_over_slots(
         &self,
         operation: &mut VolumeOperation,

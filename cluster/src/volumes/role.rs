@@ -38,7 +38,7 @@ pub(super) fn write_refusal(view: &View, operation: &VolumeOperation) -> Option<
     }
 }
 
-/// The change that keeps a restored swarm from writing.
+/// The store action that keeps a restored swarm from writing to its backup repositories.
 pub(super) fn suspend_writes(view: &View) -> StoreAction {
     let writer = backup_role(view).writer;
     view.put_record(ROLE_KEY, BackupRole { original: writer.clone(), writer, is_undecided: true, is_recovered: false })
@@ -66,7 +66,7 @@ fn descendant(parent: BackupWriter, id: String) -> BackupWriter {
     BackupWriter { id, ancestors: parent.ancestors.into_iter().chain([parent.id]).collect(), ..BackupWriter::default() }
 }
 
-/// The change that stores the operator's decision; none if it is stored already. A later decision may replace it.
+/// The action that stores the operator's decision to resume backups; `None` if it is stored already. A later decision may replace it.
 pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
     let BackupRole { writer: Some(current), original: Some(original), is_undecided, is_recovered } = backup_role(view)
     else {
@@ -83,7 +83,7 @@ pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Resu
         predecessors.extend((!is_recovered).then(|| current.id.clone()));
         predecessors.dedup();
     }
-    // A recovered swarm has a separate ID already, and continues its origins.
+    // A recovered swarm already has a separate writer ID, so unless this is a drill it keeps that ID and continues its backup origins.
     let writer = if is_recovered && !is_drill { current } else { descendant(current, new_id) };
     let writer = Some(BackupWriter { predecessors, is_drill, ..writer });
     Ok(Some(view.put_record(

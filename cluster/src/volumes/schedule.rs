@@ -21,11 +21,12 @@ use crate::reconciler::{Decision, IdSource};
 use crate::store::{RECORDS_SINCE, View, create, schema_level, update};
 
 const HOUR_NS: i64 = 3600 * SECOND_NS;
-/// The schedule of checks and prunes. Users cannot choose it.
+/// The schedule of backup repository checks and prunes. Users cannot choose it.
 const DAILY: &str = "@every 24h";
-/// A first backup of a large volume over a slow link takes long, and a policy has no setting for this.
+/// The timeout of a scheduled backup. It is long because a first backup of a large volume over a slow link takes long, and a backup policy
+/// has no timeout setting.
 const TIMEOUT_NS: i64 = 48 * HOUR_NS;
-/// Leaders whose clocks differ by less than this accept each other's plans. It is short, because a second backup does no harm.
+/// Leaders whose clocks differ by less than this accept each other's stored due times. It is short, because an extra backup does no harm.
 const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
 /// The next run of each schedule, without an ID or a time.
@@ -72,7 +73,7 @@ fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
         timeout_ns: TIMEOUT_NS,
         ..VolumeOperation::with_purpose(SwarmBackup)
     }));
-    // Once started, maintenance continues, because snapshots outlive the operations that saved them.
+    // Once repository checks or prunes have started, keep scheduling them, because snapshots outlive the operations that saved them.
     let has_started = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
     let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
     let has_garbage = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
@@ -150,7 +151,7 @@ fn plan_run(
     run.add_note(&note);
     let regular_ns = match stored {
         Some(stored) if !timetable.skips_runs(stored.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored.due_ns,
-        // The clock that set this due time also dated the last backup, so that backup's age is unknown.
+        // Back up now. The wrong clock that set this due time also dated the last backup, so that backup's age is unknown.
         Some(_) if run.is_backup() => now_ns,
         _ => timetable.next_run_after(now_ns),
     };
@@ -170,7 +171,7 @@ fn plan_run(
 fn time_of_retry<'a>(history: &History<'a>, next: &'a VolumeOperation) -> Option<i64> {
     let failures = history.failures_before(next);
     let last_failure = failures.first()?;
-    // The limit keeps a repository that loses every upload from causing backups and checks without a pause.
+    // Limit the immediate retries, or a repository that loses every upload would cause backups and checks without a pause.
     let may_be_healed = next.purpose() == Check
         && failures.len() < RETRY_DELAYS.len()
         && saved_backups(history.view, next.target()).any(|backup| backup.ended_ns > last_failure.ended_ns);

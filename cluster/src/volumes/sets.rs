@@ -68,13 +68,14 @@ pub(super) fn backup_set<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a Vo
     if supports_data_ids(view, &copy.node_id) { unit_of_copy(view, copy) } else { vec![copy] }
 }
 
-/// `operation` with the volumes and the node of a set.
+/// Returns `operation` with its volumes and node taken from the backup set `set`.
 pub(super) fn for_set(set: &[&VolumeCopy], operation: VolumeOperation) -> VolumeOperation {
     let source = set.first().map(|copy| copy.node_id.clone()).unwrap_or_default();
     VolumeOperation { volumes: set.iter().map(|copy| copy.name.clone()).collect(), source, ..operation }
 }
 
-/// The policies of a set, each with the service that runs its hooks. Those that are due together become one, unless their hooks differ.
+/// The backup policies of a set of volumes, each with the service that runs its hooks. Policies that are due together are merged, unless
+/// their hooks differ.
 pub(super) fn merged_policies<'a>(view: &'a View, set: &[&VolumeCopy]) -> Vec<(&'a Service, BackupPolicy)> {
     let mut merged: Vec<(&Service, BackupPolicy)> = Vec::new();
     let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
@@ -101,7 +102,7 @@ pub(super) fn has_hooks(policy: &BackupPolicy) -> bool {
     !policy.pre_hook.is_empty() || !policy.post_hook.is_empty()
 }
 
-/// `None` if the policy keeps every snapshot.
+/// The policy's retention rules; `None` if it keeps every snapshot.
 pub(super) fn retention(policy: &BackupPolicy) -> Option<BackupRetention> {
     policy.keep.filter(|keep| *keep != BackupRetention::default())
 }

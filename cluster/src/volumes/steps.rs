@@ -17,10 +17,10 @@ use crate::error::Error;
 use crate::model::{Blob, Node, blob_references};
 use crate::store::{RECORDS_SINCE, View, schema_level, update};
 
-/// Details must fit into a transaction, whatever a node returns.
+/// The maximum size of an operation's details, which must fit into a transaction whatever a node returns.
 const DETAILS_BYTES_MAX: usize = 900 << 10;
 
-/// Stands for the leader's own node.
+/// The placeholder node ID that stands for the leader's own node.
 pub(crate) const LEADER: &str = "";
 
 /// Steps that are executed in order, and repeated from the first after a temporary error.

@@ -1,6 +1,6 @@
 //! Surveys: the part of a probe about volumes that the store has no copy of.
 //!
-//! Those are the volumes of jobs, and the source of a move that returns when its node is reverted.
+//! Surveys cover the volumes of jobs, and the source volume of a move, which reappears when its node is reverted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,8 @@ fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec
     services.into_values().filter(|(stored, service)| *stored != service).map(|(_, service)| update(service)).collect()
 }
 
-/// The next units that stop the operation's tasks; none once all are marked to stop. The scheduler keeps their replacements pending.
+/// The next groups of store actions that stop the operation's tasks; none once all are marked to stop. The scheduler keeps their
+/// replacements pending.
 pub(super) fn stop_tasks(
     view: &View,
     operation: &VolumeOperation,

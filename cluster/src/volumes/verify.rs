@@ -111,7 +111,7 @@ fn build_details(
     }
 }
 
-/// The verifications of a set that its services' labels ask for, one for each target, without IDs or times.
+/// The verifications of a backup set that its services' labels ask for, one for each target, without IDs or times.
 pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<VolumeOperation> {
     let to_verification = |(service, policy): (&Service, &BackupPolicy)| {
         let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
@@ -169,7 +169,7 @@ fn is_older(entry: &CatalogEntry, other: &CatalogEntry) -> bool {
     a.volume() == b.volume() && if is_numbered { a.sequence() < b.sequence() } else { entry.time_ns < other.time_ns }
 }
 
-/// The task whose image and settings the command runs with. Its volumes have the names that they have on the slot's node.
+/// The task whose image and settings the verification command runs with. Its volumes have the names that they have on the slot's node.
 pub(super) fn build_task(view: &View, run: &VolumeOperation, details: &OperationDetails) -> Result<Task, Error> {
     let service = view.services_named(&run.service).find(|service| !service.pending_delete);
     let service = service.ok_or_else(|| Error::not_found(format!("service {} was removed", run.service)))?;

@@ -17,7 +17,7 @@ pub(crate) const RETRY_DELAYS: [i64; 5] = [30, 120, 480, 1920, 7200];
 #[derive(Debug)]
 pub(crate) enum Timetable {
     Cron(Box<Calendar>),
-    /// This many nanoseconds after the last run.
+    /// A run is due this many nanoseconds after the last one.
     Interval(i64),
 }
 

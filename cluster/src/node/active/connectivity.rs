@@ -47,7 +47,7 @@ impl Connectivity for ActiveNode {
     }
 }
 
-/// The leader's side of the service.
+/// The leader's side of the `Connectivity` service, which connects back to the calling node.
 pub(in crate::node) struct LeaderProbe {
     raft: Arc<RaftNode>,
     dialer: NodeDialer,

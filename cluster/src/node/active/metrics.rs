@@ -45,7 +45,7 @@ impl ActiveNode {
         register_gauge(registry, leader, u64::from(leadership.leading));
         let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
         register_gauge(registry, log, raft.log_bytes() as u64);
-        // Only the leader reports these, so they can be summed over all agents.
+        // Only the leader reports the swarm-wide metrics, so that a sum over all agents counts them once.
         if leadership.leading {
             register_swarm_metrics(&raft.view(), registry);
             register_backup_metrics(&raft.view(), self.clock().now_ns(), registry);

@@ -49,7 +49,7 @@ impl NodeVolumes for ActiveNode {
                 ..VolumeStepResult::default()
             })
         };
-        // The stream owns the step, so a manager that disconnects cancels it.
+        // The response stream owns the running step of the volume operation, so the step is cancelled if the manager disconnects.
         let events = stream::unfold(Some(work.boxed()), move |work| {
             let (clock, progress) = (clock.clone(), progress.clone());
             async move {
