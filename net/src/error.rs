@@ -66,7 +66,7 @@ pub enum Error {
         /// Names of the containers, joined by commas.
         users: String,
     },
-    /// The subnet overlaps another network of ours or a route of the host.
+    /// The subnet overlaps another skep network or a route of the host.
     #[error("subnet {subnet} overlaps with {other}: choose another with --subnet")]
     SubnetOverlaps {
         /// The requested subnet.
@@ -90,7 +90,7 @@ pub enum Error {
         /// Why the options are invalid.
         reason: String,
     },
-    /// Every default pool overlaps something.
+    /// Every default address pool overlaps a subnet or route that is in use.
     #[error("no free subnet left in the default address pools: give one with --subnet")]
     PoolExhausted,
     /// Every address of the subnet is in use.
@@ -126,7 +126,7 @@ pub enum Error {
     InvalidIntent {
         /// Sandbox, network or service the error is about.
         subject: String,
-        /// Why the intent is invalid.
+        /// Why the desired network state is invalid.
         reason: String,
     },
     /// An encrypted overlay on a kernel without IPsec.
@@ -140,7 +140,7 @@ pub enum Error {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The overlay is not part of this node's applied intent.
+    /// The overlay is not part of the desired network state that this node has applied.
     #[error("overlay network {network} is not on this node: it appears when the node is assigned a task that uses it")]
     OverlayNotHere {
         /// The overlay's id.

@@ -55,9 +55,9 @@ pub(crate) enum Queue {
 /// The two root directories for all of this crate's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetPaths {
-    /// Survives a reboot (default /var/lib/skep).
+    /// The directory for state that survives a reboot (default /var/lib/skep).
     pub root: PathBuf,
-    /// Lost at a reboot (default /run/skep).
+    /// The directory for state that is lost at a reboot (default /run/skep).
     pub run_root: PathBuf,
 }
 
@@ -145,7 +145,7 @@ impl NetPaths {
         self.run_root.join("net/untimed")
     }
 
-    /// Exists once the user has been warned about what blocks container traffic.
+    /// Marker file created once the user has been warned that a firewall blocks container traffic.
     pub(crate) fn firewall_warning_marker(&self) -> PathBuf {
         self.run_root.join("net/warned")
     }
@@ -174,15 +174,16 @@ impl NetPaths {
     /// Takes the lock for changing sandboxes, the node record and the kernel.
     ///
     /// # Errors
-    /// [`Error::Busy`]: the holder is stuck, and would block every container.
+    /// [`Error::Busy`] if the lock's holder is stuck. Waiting for it would block every container.
     pub(crate) fn acquire_lock(&self) -> Result<FileLock> {
         self.acquire_lock_within(LOCK_TIMEOUT)
     }
 
-    /// Takes the lock after waiting in a queue.
+    /// Takes the network lock after waiting for the lock file of `queue`.
     pub(crate) fn acquire_lock_queued(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
         let queue = self.queue_lock_file(queue);
-        // The queue only orders waiters: if it is stuck, the lock's own error names the holder.
+        // Ignore a failure to lock the queue, which only orders the waiters. If the network lock is stuck too, its own error names the
+        // holder.
         let queue_lock =
             FileLock::exclusive_within(&queue, LOCK_TIMEOUT / 2, lock_stall_detector(&queue)).unwrap_or_default();
         let network_lock = self.acquire_lock()?;
@@ -190,7 +191,7 @@ impl NetPaths {
         Ok((network_lock, queue_lock))
     }
 
-    /// When a member of the queue last acquired the lock.
+    /// When a waiter from this queue last acquired the network lock.
     pub(crate) fn queue_last_acquired_at(&self, queue: Queue) -> Option<SystemTime> {
         last_acquired_at(&self.queue_lock_file(queue))
     }

@@ -127,7 +127,7 @@ impl Api<'_> {
     async fn add(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
         let record = json!({"type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL_SECONDS});
         let created = self.call(self.endpoint.post(&["zones", zone_id, "dns_records"], &record), RECORD_EXISTS).await?;
-        // The API appends the zone's name to a name outside the zone.
+        // Detect a name outside the zone: Cloudflare accepts it, but appends the zone's name to it.
         if created["name"].as_str().is_some_and(|stored| !is_same_name(stored, name)) {
             self.remove(zone_id, name, value).await?;
             return Err(Error::new(format!(
@@ -143,7 +143,7 @@ impl Api<'_> {
         let filters = [("type", "TXT"), ("name.startswith", name), ("content.contains", value)];
         let records: Vec<Record> = self.list(&["zones", zone_id, "dns_records"], &filters).await?;
         for record in records {
-            // The filters ignore case.
+            // Compare the value exactly, because Cloudflare's filters ignore case.
             if unquote(&record.content) == value {
                 let request =
                     self.endpoint.request(Method::DELETE, &["zones", zone_id, "dns_records", &record.id], &[]);
@@ -187,7 +187,7 @@ impl Api<'_> {
     }
 }
 
-/// The API may return an internationalised name in Unicode.
+/// Compares a name from Cloudflare's API with an ASCII name. The API may return an internationalised name in Unicode.
 fn is_same_name(returned: &str, ascii: &str) -> bool {
     Name::from_str_relaxed(returned).is_ok_and(|name| display_name(&name) == ascii)
 }

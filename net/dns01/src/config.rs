@@ -45,7 +45,7 @@ pub(crate) enum Check {
 }
 
 impl Solver {
-    /// Reads a secret, without using the network.
+    /// Parses a DNS provider's settings and credentials from a secret, without using the network.
     pub fn parse(secret: &[u8]) -> Result<Self> {
         let mut fields = Fields::parse(secret)?;
         let providers = "cloudflare, rfc2136 or http";

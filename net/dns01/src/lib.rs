@@ -29,7 +29,7 @@ const DNS_PORT: u16 = 53;
 const STEP_TIMEOUT: Duration = Duration::from_secs(100);
 const ERROR_CHARS_MAX: usize = 600;
 
-/// Why a step failed, and what to do about it. The text is printable, and holds no credentials.
+/// Why a DNS-01 operation failed, and what to do about it. The text is printable and holds no credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(String);
@@ -61,7 +61,7 @@ impl Solver {
         with_timeout(self.apply(settings, Change::Add, &parse_name(name)?, value)).await
     }
 
-    /// Removes this value only. It succeeds if the value is not there.
+    /// Removes only the TXT record with this value from `name`. Succeeds if there is no such record.
     pub async fn remove(&self, settings: &ClientSettings, name: &str, value: &str) -> Result<()> {
         with_timeout(self.apply(settings, Change::Remove, &parse_name(name)?, value)).await
     }

@@ -18,7 +18,7 @@ pub(crate) async fn check_zone(resolver: &Resolver, port: u16, name: &Name, valu
     let replies = query_all(&addresses, name).await;
     let responding: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
     for ((host, address), reply) in hosts.iter().zip(&addresses).zip(&replies) {
-        // Many hosts have no route for IPv6, and some have none for IPv4.
+        // Ignore an address if only the other IP family responds, because many hosts have no IPv6 route and some have no IPv4 route.
         let only_other_family_responds =
             !responding.is_empty() && responding.iter().all(|(other, _)| other.is_ipv4() != address.is_ipv4());
         if !only_other_family_responds && let Some(problem) = find_problem(reply, name, value) {

@@ -26,7 +26,7 @@ pub(crate) struct Resolver {
     servers: Vec<SocketAddr>,
     /// The index of the server that answered last, so that a dead one delays only the first lookup.
     preferred: AtomicUsize,
-    /// The key of the secret that selects these servers.
+    /// The setting in the provider's secret that selects these servers, for error messages.
     setting: &'static str,
 }
 
@@ -35,7 +35,7 @@ impl Resolver {
         Self { servers, preferred: AtomicUsize::new(0), setting: "resolvers" }
     }
 
-    /// Looks names up at the server that takes updates.
+    /// A resolver that queries the primary server, which receives the dynamic DNS updates.
     pub(crate) fn for_primary(servers: Vec<SocketAddr>) -> Self {
         Self { setting: "server and zone", ..Self::new(servers) }
     }
@@ -114,7 +114,7 @@ impl Resolver {
         Err(Error::new(format!("no DNS zone contains {}: check the secret's {}", display_name(name), self.setting)))
     }
 
-    /// At least one address, IPv4 first.
+    /// Resolves `name` to at least one IP address, IPv4 first.
     pub(crate) async fn addresses(&self, name: &Name) -> Result<Vec<IpAddr>> {
         let (v4, v6) = tokio::try_join!(self.lookup(name, RecordType::A), self.lookup(name, RecordType::AAAA))?;
         let records = v4.message.answers.iter().chain(&v6.message.answers);

@@ -111,12 +111,13 @@ fn update_message(zone: &Name, change: Change, name: &Name, value: &str) -> Mess
     message
 }
 
-/// Only a success needs a valid signature, since a server cannot sign with a key that it rejects.
+/// Checks the reply to a dynamic update. Only a success needs a valid TSIG signature, because a server cannot sign with a key that it
+/// rejects.
 fn check_reply(reply: &Reply, verifier: Option<TSigVerifier>) -> std::result::Result<(), String> {
     let signature = reply.message.signature().map(|record| &record.data);
     let remedy = match (signature.and_then(|signature| signature.error), reply.message.response_code) {
         (None, ResponseCode::NoError) => {
-            // hickory subtracts the fudge from the time without a check.
+            // hickory subtracts the TSIG fudge from the signing time without checking for underflow.
             let has_time = signature.is_some_and(|signature| signature.time >= u64::from(signature.fudge));
             if has_time && verifier.is_some_and(|mut verifier| verifier.verify(&reply.bytes).is_ok()) {
                 return Ok(());

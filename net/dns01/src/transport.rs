@@ -14,7 +14,7 @@ use tokio::time::timeout;
 const UDP_ATTEMPTS: usize = 2;
 const UDP_TIMEOUT: Duration = Duration::from_secs(2);
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Without EDNS a server may send 512 bytes, but some send more.
+/// The maximum size of a UDP reply. Without EDNS a server may send only 512 bytes, but some send more.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
 pub(crate) struct Reply {

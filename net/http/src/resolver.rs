@@ -38,11 +38,11 @@ pub struct Resolver {
 /// Which addresses a name may resolve to, depending on where the name came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressScope {
-    /// From the user: any address.
+    /// The user supplied the name, so it may resolve to any address.
     Anywhere,
-    /// From a server on this host: any address except cloud metadata services.
+    /// A server on this host supplied the name, so it may resolve to any address except those of cloud metadata services.
     Machine,
-    /// From a remote server: neither metadata services nor this host.
+    /// A remote server supplied the name, so it may resolve neither to a cloud metadata service nor to this host.
     Outside,
 }
 

@@ -144,7 +144,7 @@ impl TrustStore {
 struct SystemVerifier {
     /// Checks that the server has the key of its certificate.
     signatures: AnyServer,
-    /// Replaces the system's bundle and directories.
+    /// A CA bundle to use instead of the system's bundle and certificate directories.
     bundle: Option<PathBuf>,
     /// The CAs configured for this host.
     host_cas: Vec<CertificateDer<'static>>,

@@ -59,7 +59,7 @@ impl Writer {
 }
 
 impl AccessLog {
-    /// Starts the thread, which ends when the log is dropped.
+    /// Starts the writer thread, which ends when the log is dropped.
     pub(crate) fn start(output: Box<dyn Write + Send>) -> io::Result<Self> {
         let writer = Arc::new(Writer { pending: Mutex::default(), output: Mutex::new(output), dropped: 0.into() });
         let (wake_tx, wake_rx) = mpsc::sync_channel(1);

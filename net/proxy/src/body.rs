@@ -66,7 +66,7 @@ impl Body for ResponseBody {
     }
 }
 
-/// A task's response. Its connection returns to the pool if both bodies were complete.
+/// The body of a task's response. Its connection returns to the pool if both the request and the response body were complete.
 pub(crate) struct TaskBody {
     incoming: Incoming,
     exchange: Arc<Exchange>,

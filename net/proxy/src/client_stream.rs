@@ -45,7 +45,7 @@ impl StreamControl {
         lock(&self.queued).0.extend(data);
     }
 
-    /// Ready when the queued data is certain to precede hyper's next message.
+    /// Ready once the queued interim responses have been taken for writing, so that they are certain to precede hyper's next message.
     pub(crate) fn poll_dequeued(&self, context: &Context<'_>) -> Poll<()> {
         let (data, waker) = &mut *lock(&self.queued);
         if data.is_empty() {
@@ -84,7 +84,7 @@ pub(crate) struct ClientStream {
     connection: Arc<Connection>,
     control: Arc<StreamControl>,
     scanner: Scanner,
-    /// Input for the next read.
+    /// Client input that has passed through the scanner and is returned by the next read.
     scanned: Bytes,
     /// Input that the scanner could not consume yet: a part of a character or of a frame.
     unscanned: Vec<u8>,
@@ -122,7 +122,8 @@ impl ClientStream {
         self.control.clone()
     }
 
-    /// Returns how much of `input` the reader can use in place, which is usually all. Any other result is in `scanned`.
+    /// Scans `input`, and returns how many of its bytes the reader can use in place, which is usually all. Output that cannot be used in
+    /// place is stored in `scanned`.
     fn receive(&mut self, input: &[u8]) -> usize {
         if let Scanner::Http1(scanner) = &mut self.scanner {
             scanner.responses = self.control.responses.load(Relaxed);

@@ -23,7 +23,7 @@ use crate::upstream::{Upstream, Upstreams};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Update {
-    /// Entries that are not in `put` are removed, except external servers.
+    /// Whether this update replaces the whole configuration. If so, entries that are not in `put` are removed, except external servers.
     pub complete: bool,
     /// New and changed entries.
     pub put: Vec<Arc<Entry>>,
@@ -64,7 +64,7 @@ pub(crate) struct Configuration {
     entries: BTreeMap<String, (Arc<Entry>, Compiled)>,
     pub upstreams: Upstreams,
     tombstones: Vec<Arc<CompiledRoute>>,
-    /// By service and route.
+    /// The request counters, keyed by service and route.
     metrics: BTreeMap<(String, String), Arc<Mutex<RouteMetrics>>>,
 }
 
@@ -105,7 +105,8 @@ impl Configuration {
             }
         }
         if needs_rebuild {
-            // The tombstone of a route that still exists has no effect.
+            // Leave tombstones, which reject the requests of removed protected routes for a while. A tombstone has no effect if its route
+            // still exists.
             let expires_at = Instant::now() + state.limits.removed_route_hold;
             self.tombstones.extend(outdated_routes.into_iter().filter_map(|it| it.tombstone(expires_at)).map(Arc::new));
             self.tombstones.retain(|tombstone| !tombstone.has_expired());

@@ -36,7 +36,8 @@ impl Scheme {
 
 pub(crate) struct Connection {
     pub state: Arc<State>,
-    /// The listener and the peer. For a request's scheme and client, see [`Origin`](crate::front::Origin).
+    /// The scheme of the listener that accepted the connection. A request's own scheme and client may differ from the connection's; see
+    /// [`Origin`](crate::front::Origin).
     pub scheme: Scheme,
     pub client: IpAddr,
     /// `client` and the port that it connected to, as header values.

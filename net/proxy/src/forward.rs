@@ -64,7 +64,8 @@ pub(crate) async fn forward(
     let (mut tried_backends, mut attempts, mut sends) = (Vec::new(), 0, 0);
     loop {
         let Some(backend) = upstream.choose(cookie.as_deref(), &tried_backends) else {
-            // The only task is being replaced, or a new one does not listen yet.
+            // If the tasks changed recently, wait and retry, because the only task may be being replaced, or a new one may not be listening
+            // yet.
             if upstream.changed_at().is_some_and(|at| at.min(exchange.started).elapsed() < state.limits.task_wait) {
                 tokio::time::sleep(TASK_POLL_INTERVAL).await;
                 tried_backends.clear();

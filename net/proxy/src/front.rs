@@ -15,7 +15,7 @@ use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, 
 use crate::refusal::Refusal;
 use crate::request::Host;
 
-/// How many trusted entries of `X-Forwarded-For` are skipped.
+/// The maximum number of trusted `X-Forwarded-For` entries that are skipped to find the client.
 const HOPS_MAX: usize = 32;
 const BAD_CLIENT: Refusal = Refusal(StatusCode::BAD_REQUEST, "The forwarded client address is invalid.\n");
 const BAD_SCHEME: Refusal = Refusal(StatusCode::BAD_REQUEST, "X-Forwarded-Proto is neither http nor https.\n");
@@ -34,7 +34,8 @@ impl Origin {
         Self { client: connection.client, scheme: connection.scheme, is_trusted: false }
     }
 
-    /// A malformed header is refused rather than ignored, since allow lists often contain the front's own address.
+    /// Determines a request's client and scheme. A malformed forwarding header is refused rather than ignored, because allow lists often
+    /// contain the front proxy's own address.
     pub(crate) fn of_request(all: &HeaderMap, connection: &Connection, front: &FrontSettings) -> Result<Self, Refusal> {
         if !contains_address(&front.trusted_from, connection.client) {
             return Ok(Self::of_peer(connection));

@@ -14,7 +14,7 @@ pub(crate) struct Guard {
     path_regexes: Vec<Regex>,
     /// A case-insensitive host pattern. It is set only if the route's pattern has uppercase letters, which a request's host never has.
     host_regex: Option<Regex>,
-    /// A folded path can resemble the route without matching it.
+    /// Whether a path that is already case-folded can resemble the route without matching it.
     pub applies_to_folded_paths: bool,
 }
 
@@ -41,13 +41,13 @@ impl Guard {
                 // A range of uppercase letters deliberately selects paths by case. That is overridden only for routes with access control.
                 let keeps_case = has_only_limits && text.contains("A-Z") && !text.contains("a-z");
                 path_regexes.push(RegexBuilder::new(text).case_insensitive(!keeps_case).build()?);
-                // Ignoring case narrows a negated class.
+                // Add a case-sensitive version too, because a negated character class matches fewer characters when case is ignored.
                 if text.contains("[^") {
                     path_regexes.push(Regex::new(text)?);
                 }
                 if text.contains('%') {
                     let escapes_to_literal = |escapes: &regex::Captures<'_>| regex::escape(&decode(&escapes[0]));
-                    // The result is invalid only if what looked like an escape was part of a class.
+                    // The rewritten regex is invalid only if what looked like a percent escape was part of a character class.
                     path_regexes.extend(
                         case_insensitive_regex(
                             &Regex::new("(%[[:xdigit:]]{2})+")?.replace_all(text, escapes_to_literal),
@@ -71,7 +71,7 @@ impl Guard {
         Ok(Self { path, path_regexes, host_regex, applies_to_folded_paths })
     }
 
-    /// The text with which every similar path starts after folding.
+    /// The prefix that every path resembling the route's has after case folding.
     pub(crate) fn prefix(&self) -> &str {
         match &self.path {
             PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => text.trim_end_matches('/'),

@@ -48,7 +48,7 @@ pub(crate) async fn handle(
     let (mut head, incoming) = request.into_parts();
     let (version, is_head) = (head.version, head.method == Method::HEAD);
     let mut origin = Origin::of_peer(&connection);
-    // The tables are not held while the request runs, which may take hours.
+    // Do not keep a reference to the routing tables while the request runs, which may take hours.
     let (log_entry, selection) = {
         let tables = connection.state.tables();
         let log_entry = tables

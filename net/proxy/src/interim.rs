@@ -67,7 +67,7 @@ impl InterimReceiver {
         Self(queue)
     }
 
-    /// The queued responses. The next one wakes `context`.
+    /// Takes the queued interim responses. `context` is woken when another is queued.
     pub(crate) fn take(&self, context: &Context<'_>) -> VecDeque<Response<()>> {
         let mut queue = lock(&self.0);
         queue.waker = Some(context.waker().clone());
@@ -75,7 +75,7 @@ impl InterimReceiver {
     }
 }
 
-/// An extension of a client's request. It does nothing after the final response.
+/// Queues interim responses for a client, and is stored as an extension of its request. It does nothing after the final response.
 #[derive(Clone)]
 pub(crate) struct InterimSender(Weak<Mutex<Queue>>);
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Bytes of a request line with its headers.
+/// The maximum size of a request line with its headers, in bytes.
 pub(crate) const HEADER_BYTES: u32 = 64 << 10;
-/// Concurrent streams of a client's HTTP/2 connection.
+/// The maximum number of concurrent streams on a client's HTTP/2 connection.
 pub(crate) const STREAMS: u32 = 128;
 /// Bytes buffered for each direction of a connection or stream.
 pub(crate) const BUFFER_BYTES: u32 = 256 << 10;
@@ -12,9 +12,10 @@ pub(crate) const BUFFER_BYTES: u32 = 256 << 10;
 /// Limits on connections, time and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Open client connections. Further ones wait in the listen queue.
+    /// The maximum number of open client connections. Further ones wait in the listen queue.
     pub connections: usize,
-    /// Requests in progress for one port of one service. Further ones get 503, which leaves connections for other services.
+    /// The maximum number of requests in progress for one port of one service. Further ones get 503, which leaves connections for other
+    /// services.
     pub requests_per_service: usize,
     /// The time limit from a new connection to its first complete request header.
     pub first_request: Duration,
@@ -31,11 +32,11 @@ pub struct Limits {
     pub task_wait: Duration,
     /// How long after the removal of a protected route its requests are prevented from reaching a less specific, unprotected route.
     pub removed_route_hold: Duration,
-    /// Bytes of one buffered body.
+    /// The maximum size of one buffered body, in bytes.
     pub buffered_body: usize,
-    /// Bytes of the buffered bodies of all routes to one service.
+    /// The maximum total size of the buffered bodies of all routes to one service, in bytes.
     pub buffered_per_service: usize,
-    /// Bytes of all buffered bodies.
+    /// The maximum total size of all buffered bodies, in bytes.
     pub buffered_total: usize,
     /// The time in which a client has to send each 64 KiB of a buffered body.
     pub buffer_progress: Duration,

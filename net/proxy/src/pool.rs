@@ -74,7 +74,7 @@ pub(crate) enum Kind {
 pub(crate) struct Backend {
     pub id: Arc<str>,
     pub address: SocketAddr,
-    /// The value of its sticky cookie, the same on every node.
+    /// The sticky-session cookie value that selects this backend. It is the same on every node.
     pub cookie: String,
     transport: Transport,
     pool: Mutex<Pool>,

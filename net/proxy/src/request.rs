@@ -19,7 +19,7 @@ pub(crate) const BAD_HOST: Refusal =
 pub(crate) struct Host {
     /// The header value as the client sent it.
     pub header: HeaderValue,
-    /// In lower case, without port, brackets or final dot.
+    /// The host name in lower case, without port, brackets or final dot.
     pub name: String,
     pub has_port: bool,
 }

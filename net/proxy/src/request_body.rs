@@ -40,7 +40,7 @@ struct Source {
     exchange: Arc<Exchange>,
     /// How many more bytes the client may send.
     allowance: u64,
-    /// Delays the first read.
+    /// A future that must complete before the client's body is first read.
     hold: Option<BoxFuture<'static, Result<(), Refusal>>>,
 }
 
@@ -115,7 +115,7 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Makes [`Self::rewind`] possible.
+    /// Starts recording the body as it is read, so that [`Self::rewind`] can replay it.
     pub(crate) fn record(&mut self) {
         self.recording = Some(Recording { prefix: self.prefix.clone(), streamed: Vec::new() });
     }

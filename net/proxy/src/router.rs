@@ -15,7 +15,7 @@ use crate::route::{CompiledRoute, Lookup};
 pub(crate) struct Router {
     routes: HostIndex,
     tombstones: HostIndex,
-    /// The routes and tombstones that have a guard, by folded path.
+    /// The routes and tombstones of removed routes that are guarded against other spellings of their paths, indexed by case-folded path.
     guarded: HostIndex,
     /// The few entries of `guarded` that must be checked even for a path without upper-case letters and escapes.
     guarded_when_folded: HostIndex,

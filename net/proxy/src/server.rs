@@ -118,7 +118,7 @@ impl Proxy {
         lock(&self.0.configuration).route_failures()
     }
 
-    /// The counters.
+    /// Returns the proxy's current connection and request counters.
     pub fn metrics(&self) -> Metrics {
         let state = &self.0.state;
         let unrouted = lock(&state.unrouted).clone();

@@ -18,7 +18,7 @@ pub(crate) struct State {
     pub dialer: Dialer,
     pub buffers: BufferMemory,
     pub access_log: AccessLog,
-    /// The requests that matched no route.
+    /// The counters for requests that matched no route.
     pub unrouted: Mutex<RouteMetrics>,
     /// One tokio task for each client connection or tunnel.
     pub clients: TaskTracker,

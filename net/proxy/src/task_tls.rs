@@ -114,7 +114,8 @@ impl Trust {
 
 #[derive(Debug)]
 struct Verifier {
-    /// With `None`, the certificate is not even parsed: many images generate one of X.509 version 1, which webpki refuses.
+    /// What the task's certificate is verified against. With `None`, the certificate is not even parsed, because many images generate an
+    /// X.509 version 1 certificate, which webpki refuses.
     trust: Option<Trust>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -59,7 +59,7 @@ impl Certificates {
         let catch_all = || self.names.get("*");
         let matching = match hello.server_name().map(|name| name.trim_end_matches('.')) {
             Some(name) => find_by_name(&self.names, name),
-            // Clients send no SNI for an address. Behind NAT, the local address is not the one that they used.
+            // Clients send no SNI when they connect to an IP address. Behind NAT, the local address is not the one that they used.
             None => local_ip
                 .and_then(|local_ip| self.addresses.get(&local_ip))
                 .or_else(catch_all)
@@ -137,7 +137,7 @@ impl TlsServer {
         Ok(Self { resolver, config: Arc::new(config) })
     }
 
-    /// The acceptor for one connection. Its local address is needed only if a route's host is an address.
+    /// The TLS acceptor for one connection. The connection's local address is needed only if a route's host is an IP address.
     pub(crate) fn acceptor(&self, local: impl FnOnce() -> Option<IpAddr>) -> TlsAcceptor {
         let mut config = self.config.clone();
         if !self.resolver.state.tables().certificates.addresses.is_empty() {

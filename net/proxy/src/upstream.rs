@@ -23,7 +23,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Whether it is a task that speaks TLS.
+    /// Whether the destination is a task that speaks TLS.
     pub(crate) fn is_tls(&self) -> bool {
         matches!(self.upstream.mirrored, Some((_, Transport::IngressTls(_))))
     }
@@ -34,7 +34,7 @@ impl Destination {
     }
 }
 
-/// False for gRPC-Web, which works over HTTP/1.1.
+/// Whether the headers are those of a gRPC call. False for gRPC-Web, which works over HTTP/1.1.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let suffix = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
     matches!(suffix, Some([] | [b'+' | b';', ..]))

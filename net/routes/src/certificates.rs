@@ -9,7 +9,7 @@ use crate::{Context, Declaration, HostMatch, Tls, values};
 pub(crate) struct Sources<'a> {
     claims: &'a Claims<'a>,
     context: &'a Context,
-    /// The hosts and wildcards for which a route or a router's `tls.domains` allows an order.
+    /// The hosts and wildcards for which a route or a Traefik router's `tls.domains` allows ordering an ACME certificate.
     public: HashSet<&'a HostMatch>,
 }
 

@@ -50,7 +50,7 @@ pub enum ValueMatch {
 }
 
 impl RequestTest {
-    /// Compiles its regular expression, which may need more memory than [`compile_regex`] allows.
+    /// Compiles the regular expression, if there is one. It may need more memory than [`compile_regex`] allows.
     ///
     /// # Errors
     /// The regular expression is invalid or too large.

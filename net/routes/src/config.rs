@@ -98,9 +98,9 @@ pub struct Challenge {
 pub enum ChallengeResponse {
     /// HTTP-01 (RFC 8555, section 8.3).
     Http {
-        /// The last segment of the path.
+        /// The challenge token, which is the last segment of the requested path.
         token: String,
-        /// The body.
+        /// The response body that the ACME server expects.
         key_authorization: String,
     },
     /// TLS-ALPN-01 (RFC 8737): a self-signed certificate with the `acmeIdentifier` extension.

@@ -18,7 +18,7 @@ pub(crate) struct Claims<'a> {
 }
 
 impl<'a> Claims<'a> {
-    /// Claims the requests of a route, or returns the service that has them and a message.
+    /// Claims the requests that a route matches. On a conflict, returns the service that has already claimed them and an error message.
     pub(crate) fn claim_requests(
         &mut self,
         service: &'a Declaration,
@@ -93,7 +93,7 @@ impl<'a> Claims<'a> {
         self.sources.get(host).map(|(_, tls)| *tls)
     }
 
-    /// Whether a route has the same requests over HTTP.
+    /// Whether an accepted route has the same matcher, but for HTTP only.
     pub(crate) fn has_http_twin(&self, matcher: &Matcher) -> bool {
         self.matchers.contains_key(&Matcher { schemes: Schemes::Http, ..matcher.clone() })
     }

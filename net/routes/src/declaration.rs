@@ -21,9 +21,9 @@ pub struct ServiceInput<'a> {
     pub aliases: Vec<&'a str>,
     /// The labels of the service, not of its containers.
     pub labels: &'a BTreeMap<String, String>,
-    /// Each in the syntax of `--route`.
+    /// The service's routes, each in the syntax of `--route`.
     pub routes: &'a [String],
-    /// The container ports that it publishes. If there is only one, it is the default for Traefik's labels.
+    /// The container ports that the service publishes. If there is only one, it is the default for Traefik's labels.
     pub published_targets: Vec<u16>,
 }
 
@@ -40,9 +40,9 @@ pub struct Declaration {
     pub(crate) backends: BTreeMap<String, Result<Backend>>,
     /// The name and the reason for each router or route that yields no [`Route`].
     pub(crate) problems: Vec<(String, String)>,
-    /// Labels of Traefik 1 restrict access, but newer routers supersede them.
+    /// Set if the service's Traefik 1 labels restrict access, but newer routers supersede those labels.
     pub(crate) v1_restriction: Option<crate::traefik::SupersededFrontends>,
-    /// The `tls.domains` of its routers that have a resolver.
+    /// The `tls.domains` of the service's routers that have a certificate resolver.
     pub(crate) domains: Vec<HostMatch>,
     /// The differences from Traefik that do not depend on other services.
     pub(crate) differences: Vec<Difference>,
@@ -95,7 +95,7 @@ pub(crate) enum Definition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) target: Target,
-    /// The host of its server's URL, which names the target's service.
+    /// The host in the Traefik service's server URL, which names the target swarm service.
     pub(crate) host: Option<String>,
     pub(crate) sticky: Option<StickyCookie>,
     pub(crate) host_header: HostHeader,
@@ -163,7 +163,7 @@ impl Declaration {
         &self.errors
     }
 
-    /// Whether it declares nothing, valid or not. A forward-auth URL can still name the service.
+    /// Whether the service declares nothing, valid or not. A forward-auth URL can still name the service.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()
             && self.middlewares.is_empty()
@@ -180,7 +180,7 @@ impl Declaration {
         }
     }
 
-    /// Returns the route's name.
+    /// Parses and adds a route, and returns its name.
     fn add_route(&mut self, text: &str) -> Result<String> {
         let spec: RouteSpec = text.parse()?;
         let route = spec.to_route(&self.id, &self.name)?;

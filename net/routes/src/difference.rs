@@ -4,14 +4,14 @@ use std::fmt::{self, Display, Formatter};
 
 use serde::Serialize;
 
-/// One difference.
+/// One way in which skep behaves differently from Traefik with the same labels and configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Difference {
     /// The service with the labels; empty for Traefik's own configuration.
     pub service_id: String,
-    /// A router, a middleware, a label or an option.
+    /// The router, middleware, label or option that the difference concerns.
     pub subject: String,
-    /// How much it matters.
+    /// How much the difference matters.
     pub severity: Severity,
     /// What differs, and the remedy if there is one.
     pub message: String,
@@ -30,7 +30,7 @@ pub enum Severity {
 }
 
 impl Difference {
-    /// The service is filled in when the declarations are resolved.
+    /// Creates a difference without a service ID, which is filled in when the declarations are resolved.
     pub(crate) fn new(severity: Severity, subject: impl Display, message: impl Display) -> Self {
         Self { service_id: String::new(), subject: subject.to_string(), severity, message: message.to_string() }
     }

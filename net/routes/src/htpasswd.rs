@@ -11,7 +11,7 @@ use crate::error::{Result, bail, error};
 
 /// The highest accepted bcrypt cost. Any client can make the proxy compute a hash, and each cost step doubles the time.
 const BCRYPT_COST_MAX: u32 = 14;
-/// The time of MD5-crypt grows with the password. `htpasswd` accepts none that is longer.
+/// The maximum password length, because MD5-crypt's running time grows with it. `htpasswd` accepts no longer password.
 const PASSWORD_LENGTH_MAX: usize = 256;
 const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
@@ -105,7 +105,7 @@ impl Hash {
         (cost >= 4).then(|| Self::Bcrypt { cost, text: text.to_owned() })
     }
 
-    /// Orders hashes by their time; bcrypt's least cost is 4.
+    /// A rank that orders hashes by the time they take to verify. bcrypt's lowest cost is 4.
     fn cost(&self) -> u32 {
         match self {
             Self::Sha1(_) => 0,

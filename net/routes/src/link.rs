@@ -47,7 +47,7 @@ impl<'a, T: PartialEq> Names<'a, T> {
         Self { kind, defined }
     }
 
-    /// Looks in the stack of `from`, then in the swarm.
+    /// Looks up a name in the stack of `from`, then in the whole swarm.
     fn find(&self, from: &Declaration, name: &str) -> Result<Option<(&Declaration, &T)>> {
         let in_stack = |stack: &str| self.defined.get(stack)?.get(name);
         let Some(definition) = from.stack.as_deref().and_then(in_stack).or_else(|| in_stack("")) else {
@@ -206,7 +206,7 @@ impl<'a> Linker<'a> {
             Middleware::ErrorPages(pages) => {
                 pages.target = match &pages.server {
                     PageServer::TraefikService(name) => Some(self.backend(owner, name)?.target),
-                    // A missing page does not stop the route. `route ls` reports it.
+                    // A missing error page service does not disable the route. `route ls` reports it.
                     PageServer::Url(url) => self.url_target(owner, url, None).ok().flatten(),
                 };
             }
@@ -222,7 +222,7 @@ impl<'a> Linker<'a> {
         }
     }
 
-    /// `None` for a server outside the swarm.
+    /// Resolves a URL to the swarm service and port that it names; `None` for a server outside the swarm.
     fn url_target(&self, from: &Declaration, url: &str, tls: Option<&TaskTls>) -> Result<Option<Target>> {
         let url = values::url(url)?;
         let name = without_tasks(&url.host);

@@ -101,14 +101,14 @@ pub struct Compression {
     pub included_types: Vec<String>,
     /// Media types in lower case that are left as they are.
     pub excluded_types: Vec<String>,
-    /// The size of the smallest body; `None` for the proxy's default.
+    /// The minimum size of a body that is compressed; `None` for the proxy's default.
     pub min_bytes: Option<u64>,
     /// Whether to compress even for clients that send no `Accept-Encoding`.
     pub by_default: bool,
 }
 
 impl Route {
-    /// The services to which its middlewares send requests, each with the name of its route option.
+    /// The services to which the route's middlewares send requests, each with the name of its route option.
     pub fn helper_targets(&self) -> impl Iterator<Item = (&'static str, &Target)> {
         self.middlewares.iter().filter_map(|middleware| match middleware {
             Middleware::ForwardAuth(auth) => Some(("forward-auth", auth.target.as_ref()?)),
@@ -126,7 +126,7 @@ pub(crate) fn status(text: &str) -> Result<u16> {
     }
 }
 
-/// `404` or `500-599`.
+/// Parses an HTTP status or status range, such as `404` or `500-599`.
 pub(crate) fn status_range(text: &str) -> Result<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = status(first)?..=status(last)?;

@@ -7,7 +7,7 @@ use crate::{Middleware, Redirect, Route};
 pub struct Protection(Vec<Middleware>);
 
 impl Protection {
-    /// Whether it admits every client.
+    /// Whether the route admits every client.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -17,7 +17,7 @@ impl Protection {
         self.0.iter().any(|middleware| check_of(middleware) == Some(Check::Credentials))
     }
 
-    /// Whether it is known to refuse every request that `other` refuses.
+    /// Whether this protection is known to refuse every request that `other` refuses.
     pub fn covers(&self, other: &Self) -> bool {
         other.0.iter().all(|required| self.0.iter().any(|actual| is_as_strict(actual, required)))
     }

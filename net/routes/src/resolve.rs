@@ -60,14 +60,14 @@ pub struct PortUse {
 pub struct Conflict {
     /// The IDs of the service that wins the conflict and the service that loses it. They may be the same.
     pub service_ids: [String; 2],
-    /// Names both services, and the remedy.
+    /// A message that names both services and the remedy.
     pub message: String,
 }
 
 /// A route that no proxy receives: it has an invalid rule, is not for HTTP, or has lost a conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// The service that declares it.
+    /// The ID of the service that declares the route.
     pub service_id: String,
     /// `HOST[/PATH]` if that is known, else the router's name.
     pub name: String,
@@ -215,7 +215,8 @@ impl Resolved {
             for error in errors {
                 self.report(service, declared, Severity::Refused, &error.0);
             }
-            // Traefik's own configuration may have redirected the whole HTTP entrypoint.
+            // Serve a route that asks for credentials over HTTPS only, because Traefik's own configuration may have redirected the whole
+            // HTTP entrypoint.
             if route.matcher.schemes == Schemes::Both
                 && route.protection().needs_credentials()
                 && !route.redirects_to_https()

@@ -16,7 +16,7 @@ use crate::options::{AllowList, Compression, ErrorPages, RequestSource, TaskTls}
 pub struct Route {
     /// The requests that this route matches.
     pub matcher: Matcher,
-    /// Where its certificate comes from.
+    /// Where the route's certificate comes from.
     pub tls: Tls,
     /// The tasks that receive the requests. `None` if a middleware answers all of them; any other request gets 404.
     pub target: Option<Target>,
@@ -114,7 +114,7 @@ pub enum Tls {
 pub struct Target {
     /// The target service's ID.
     pub service_id: String,
-    /// The port in its containers.
+    /// The port in the target service's containers.
     pub port: u16,
     /// The protocol that the tasks serve on this port.
     pub protocol: Protocol,
@@ -143,7 +143,7 @@ pub struct StickyCookie {
     pub attributes: String,
 }
 
-/// A step between the client and the task.
+/// A processing step that the proxy applies to requests and responses between the client and the task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Middleware {
@@ -166,7 +166,7 @@ pub enum Middleware {
     },
     /// Removes the first of these prefixes that the path has, and names it in `X-Forwarded-Prefix`.
     StripPrefix(Vec<String>),
-    /// Puts this before the path.
+    /// Prepends this prefix to the request path.
     AddPrefix(String),
     /// Rewrites a path that matches, and names the original in `X-Replaced-Path`.
     ReplacePath(Rewrite),
@@ -189,7 +189,7 @@ pub enum Middleware {
     },
     /// Like `RateLimit`, with a bucket for each source.
     RateLimitBy {
-        /// The rate.
+        /// The allowed request rate for each source.
         limit: RateLimit,
         /// Which requests share a bucket.
         source: RequestSource,
@@ -227,7 +227,7 @@ pub enum Middleware {
 pub struct RateLimit {
     /// Requests in a period, at least 1.
     pub requests: u32,
-    /// The period.
+    /// The period to which `requests` applies, in milliseconds.
     pub period_ms: u64,
     /// The maximum number of requests in a burst, at least 1.
     pub burst: u32,

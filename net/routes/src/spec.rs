@@ -89,7 +89,7 @@ impl RouteSpec {
         self.options.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()
     }
 
-    /// The names of the secrets that it uses.
+    /// The names of the secrets that the route uses.
     pub fn secrets(&self) -> Vec<String> {
         let names = self.options.iter().filter_map(|(name, value)| split_secret(name, value));
         let mut names: Vec<String> = names.map(|(_, secret)| secret.to_owned()).collect();
@@ -411,7 +411,7 @@ fn split_options(text: &str) -> Result<Vec<(String, String)>> {
     Ok(options)
 }
 
-/// `HOST[/PATH][:PORT]`.
+/// Converts the short form `HOST[/PATH][:PORT]` to route options.
 fn split_short_form(text: &str) -> Result<Vec<(String, String)>> {
     if text.contains("://") {
         bail!("a route has no scheme: write HOST[/PATH]:PORT, and add tls=off for plain HTTP");

@@ -190,7 +190,7 @@ pub(crate) fn header_name(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-/// Errors do not show the value, which may be a credential.
+/// Validates a header value. Errors do not show the value, which may be a credential.
 pub(crate) fn header_value(text: &str) -> Result<String> {
     if text.len() > HEADER_VALUE_LENGTH_MAX {
         bail!("a header value is limited to {HEADER_VALUE_LENGTH_MAX} bytes");
@@ -209,7 +209,7 @@ pub(crate) fn header(name: &str, value: &str) -> Result<(String, String)> {
     Ok((name, value))
 }
 
-/// `NAME:VALUE`.
+/// Parses a header given as `NAME:VALUE`.
 pub(crate) fn header_line(text: &str) -> Result<(String, String)> {
     let (name, value) =
         text.split_once(':').ok_or_else(|| error!("write NAME:VALUE, or NAME: to remove the header"))?;

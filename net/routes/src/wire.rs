@@ -31,7 +31,7 @@ impl From<WireRoutes> for ServiceRoutes {
 }
 
 impl Route {
-    /// The route as a proxy of 0.2.0 receives it. An option that 0.2.0 refused stays, so that proxy answers 503.
+    /// The route as it is sent to a proxy running skep 0.2.0. Options that 0.2.0 refused are kept, so that such a proxy answers 503.
     fn for_release_0_2(&self) -> Self {
         let mut route = self.clone();
         if route.matcher.priority.is_some() {

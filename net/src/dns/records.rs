@@ -31,7 +31,7 @@ pub struct RecordFile {
     /// The network's subnets; reverse lookups in them are not forwarded.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
-    /// Whether it has services, whose tasks are `tasks.SERVICE`.
+    /// Whether the network has services, whose tasks resolve as `tasks.SERVICE`.
     #[serde(default)]
     pub has_services: bool,
     /// Answers by name, which is lower case and without a final dot.
@@ -43,7 +43,7 @@ pub struct RecordFile {
 pub struct Answer {
     /// The addresses, in order. Empty: the name exists and has none at the moment.
     pub addresses: Vec<IpAddr>,
-    /// Whether a resolver answers them in a random order.
+    /// Whether a resolver returns the addresses in a random order.
     #[serde(default)]
     pub shuffled: bool,
     /// The addresses for which this name is an alias rather than the primary name.
@@ -145,7 +145,7 @@ impl RecordFile {
 /// Reads a record file and applies its deltas; `None` if it does not exist.
 ///
 /// # Errors
-/// When it cannot be read, or is not a record file.
+/// The file cannot be read, or is not a DNS record file.
 pub fn load(path: &Path) -> Result<Option<RecordFile>> {
     let stamp = FileStamp::from_path(path);
     let Some(mut file) = load_file::<RecordFile>(path)? else { return Ok(None) };
@@ -156,7 +156,7 @@ pub fn load(path: &Path) -> Result<Option<RecordFile>> {
 /// Replaces a record file, unless its content is unchanged.
 ///
 /// # Errors
-/// When it cannot be written.
+/// The file cannot be written.
 pub fn store(path: &Path, file: &RecordFile) -> Result<()> {
     files::store_if_changed(path, file)
 }

@@ -71,7 +71,7 @@ fn call_zone_method(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Fai
     bus.call(&ZONES, method, "ss", body)
 }
 
-/// firewalld's error messages start with an error code.
+/// Whether firewalld refused because the interface is already in a zone. Its error messages start with an error code.
 fn is_already_in_zone_error(refusal: &str) -> bool {
     ["ALREADY_ENABLED", "ZONE_ALREADY_SET", "ZONE_CONFLICT"].iter().any(|kind| refusal.starts_with(kind))
 }

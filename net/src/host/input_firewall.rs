@@ -4,7 +4,7 @@ use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::kernel::nft::foreign_chains;
 use crate::model::results::Finding;
 
-/// One finding for each of the HTTP proxy's TCP `ports` that a default-deny nftables firewall has no rule for.
+/// Reports a problem for each of the HTTP proxy's TCP `ports` that a default-deny nftables firewall has no rule for.
 pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return Vec::new() };
     let diagnose_port = |port: &u16| {

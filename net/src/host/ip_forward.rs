@@ -1,7 +1,7 @@
 //! Tracks whether skep enabled IP forwarding on the host, and restores the previous settings afterwards.
 //!
-//! The plan can enable forwarding but never disables it: that is the administrator's decision. So a marker file records
-//! that skep enabled it. Invariant: the file exists from before forwarding is enabled until it is disabled again.
+//! Applying the desired network state can enable forwarding but never disables it, because that is the administrator's decision. So a
+//! marker file records that skep enabled it. Invariant: the file exists from before forwarding is enabled until it is disabled again.
 
 use std::{fs, io};
 

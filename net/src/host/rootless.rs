@@ -144,7 +144,7 @@ impl Uplink {
     /// Ensures that the namespace exists and has outbound connectivity.
     ///
     /// # Errors
-    /// [`Error::NoUplink`], [`Error::Uplink`].
+    /// [`Error::NoUplink`] if neither pasta nor slirp4netns is installed, or [`Error::Uplink`] if the helper fails to provide connectivity.
     pub(crate) fn ensure_outbound_connectivity(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
         if self.namespace_exists() && self.has_default_route()? {

@@ -60,7 +60,7 @@ impl Settings {
         File::from(self.open_sysctl_file(path, OFlag::O_WRONLY)?).write_all(value.as_bytes())
     }
 
-    /// Avoids openat2(2) and `RESOLVE_BENEATH`, which require Linux 5.6.
+    /// Opens a sysctl file without using openat2(2) and `RESOLVE_BENEATH`, which require Linux 5.6.
     fn open_sysctl_file(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
         let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
         let components = validated_path_components(path)?;

@@ -68,7 +68,7 @@ impl StructWriter {
         self
     }
 
-    /// `xfrm_address_t`.
+    /// Appends an IPv4 address as an `xfrm_address_t`.
     fn put_address(&mut self, address: Ipv4Addr) -> &mut Self {
         self.put_bytes(&address.octets()).put_zeros(12)
     }
@@ -85,7 +85,7 @@ impl StructWriter {
             .put_zeros(3 + 8)
     }
 
-    /// `struct xfrm_id`.
+    /// Appends a `struct xfrm_id`, which identifies a security association.
     fn put_association_id(&mut self, sa_id: SaId) -> &mut Self {
         self.put_address(sa_id.to).put_bytes(&sa_id.spi.to_be_bytes()).put_bytes(&[ESP]).put_zeros(3)
     }

@@ -1,6 +1,6 @@
 //! The endpoints of a node's overlay networks, indexed by address and by service.
 //!
-//! Part of the node's intent. Invariant: both indexes hold the same endpoints.
+//! Part of the node's desired network state. Invariant: both indexes hold the same endpoints.
 
 use std::net::Ipv4Addr;
 use std::ops::Deref;

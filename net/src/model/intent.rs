@@ -1,7 +1,8 @@
 //! The desired state that callers request: containers' sandboxes, and a node's whole overlay data plane.
 //!
-//! Written by `runtime` (sandboxes) and by the swarm agent (node); lower layers use only these types. Invariant: ids are checked on
-//! construction and the rest by `validate`, so nothing is planned from a contradictory intent.
+//! `runtime` writes the desired state of sandboxes, and the swarm agent that of the node. The rest of this crate uses only these types.
+//! Invariant: IDs are checked on construction and everything else by `validate`, so no kernel change is planned from a contradictory
+//! desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -122,8 +123,8 @@ pub struct SandboxIntent {
     pub id: SandboxId,
     /// The container's name, for messages and `network inspect`.
     pub name: String,
-    /// Its endpoints, in order: the first is eth0. No endpoints means Docker's network `none`. An endpoint on the
-    /// gateway bridge is added for containers on overlays that are not internal.
+    /// The container's endpoints, in order: the first is eth0. No endpoints means Docker's network `none`. An endpoint on the gateway
+    /// bridge is added for containers on overlays that are not internal.
     pub endpoints: Vec<EndpointIntent>,
     /// The container's published ports.
     #[serde(default)]
@@ -131,7 +132,7 @@ pub struct SandboxIntent {
     /// Sysctls of the namespace, in the dotted form of `--sysctl` (`net.…` only).
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
-    /// The ports of its embedded DNS server, if already known.
+    /// The ports of the container's embedded DNS server, if already known.
     #[serde(default)]
     pub dns: Option<DnsPorts>,
 }
@@ -142,10 +143,10 @@ impl SandboxIntent {
         Self { id, name: name.into(), endpoints: Vec::new(), ports: Vec::new(), sysctls: BTreeMap::new(), dns: None }
     }
 
-    /// Runs the checks that need no other state.
+    /// Validates this configuration, as far as that is possible without other network state.
     ///
     /// # Errors
-    /// [`Error::InvalidIntent`].
+    /// [`Error::InvalidIntent`] if the configuration is invalid.
     pub fn validate(&self) -> Result<()> {
         let invalid_intent =
             |reason: String| Err(Error::InvalidIntent { subject: format!("container {}", self.name), reason });
@@ -197,7 +198,7 @@ pub struct OverlayIntent {
     pub more_subnets: Vec<Ipv4Net>,
     /// VXLAN network identifier, 24 bits.
     pub vni: u32,
-    /// Whether it is the network of the routing mesh.
+    /// Whether this is the ingress network, which carries the routing mesh.
     #[serde(default)]
     pub ingress: bool,
     /// On the ingress network: preserve client source addresses. Every node's tasks then need a return route to the
@@ -207,10 +208,10 @@ pub struct OverlayIntent {
     /// Link MTU in bytes; `None` for the underlay's MTU minus 50.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Whether its containers have no external connectivity.
+    /// Whether containers on this overlay have no external connectivity.
     #[serde(default)]
     pub internal: bool,
-    /// Whether its packets are encrypted between the nodes, with the keys in [`NodeIntent::sealed`].
+    /// Whether this overlay's packets are encrypted between the nodes, with the keys in [`NodeIntent::sealed`].
     #[serde(default)]
     pub encrypted: bool,
     /// This node's load-balancer address on the overlay; `None` when this node does no load balancing there.
@@ -253,8 +254,7 @@ impl Keyed for OverlayEndpoint {
 }
 
 impl OverlayEndpoint {
-    /// Whether it still answers existing connections. A task that is neither serving nor draining is on a node that is
-    /// down.
+    /// Whether the endpoint still answers existing connections. A task that is neither serving nor draining is on a node that is down.
     pub(crate) fn is_reachable(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
     }
@@ -444,7 +444,8 @@ impl NodeIntent {
         pruned
     }
 
-    /// The baseline that needs no validation: `baseline` if it has the same networks, otherwise an intent without members.
+    /// The desired state whose endpoints and services need no further validation. This is `baseline` if it has the same networks, and
+    /// otherwise a copy of `self` without endpoints and services.
     fn validated_baseline(&self, baseline: Option<&Self>) -> Self {
         baseline
             .filter(|baseline| baseline.networks == self.networks)
@@ -489,12 +490,12 @@ impl NodeIntent {
     /// Checks that networks, endpoints and services fit together.
     ///
     /// # Errors
-    /// [`Error::InvalidIntent`].
+    /// [`Error::InvalidIntent`] if the networks, endpoints and services are invalid or contradict each other.
     pub fn validate(&self) -> Result<()> {
         self.validate_changes_since(None)
     }
 
-    /// Like `validate`, but skips the members of `baseline`, an intent that is known to be valid.
+    /// Like `validate`, but skips the endpoints and services that are unchanged from `baseline`, which is known to be valid.
     pub(crate) fn validate_changes_since(&self, baseline: Option<&Self>) -> Result<()> {
         let (mut networks, mut seen_vnis) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
@@ -566,7 +567,7 @@ impl OverlayIntent {
         self.subnets().find(|(subnet, _)| subnet.contains(&address))
     }
 
-    /// Maps an address on the network to the IPv4 address by which intents identify it.
+    /// Maps an IPv4 or IPv6 address on this overlay to the IPv4 address that identifies it in the desired network state.
     pub(crate) fn canonical_ipv4(&self, address: IpAddr) -> Option<Ipv4Addr> {
         match address {
             IpAddr::V4(address) => Some(address),

@@ -28,7 +28,7 @@ impl Pool {
         Self::new(self.base, block_prefix)
     }
 
-    /// Whether its blocks are smaller than `net`.
+    /// Whether this pool's blocks are smaller than `net`.
     pub(crate) fn has_smaller_blocks_than(&self, net: &Ipv4Net) -> bool {
         self.block_prefix > net.prefix_len()
     }

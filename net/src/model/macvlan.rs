@@ -64,7 +64,7 @@ pub struct Parent {
 /// A VLAN (IEEE 802.1Q) sub-interface of a host link, created as a network's parent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Vlan {
-    /// The link's name.
+    /// The name of the host link that carries the VLAN, such as `eth0` for `eth0.50`.
     pub link: String,
     /// The VLAN ID.
     pub id: u16,

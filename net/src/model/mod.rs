@@ -61,7 +61,7 @@ impl Plan {
         self.namespaces.entry(netns.clone()).or_default()
     }
 
-    /// Fills in the rulesets of observed tables whose fingerprints match those in `cached`.
+    /// Copies the ruleset from `cached` into each observed nftables table that has the same fingerprint.
     pub(crate) fn adopt_known_rulesets(&mut self, cached: &Self) {
         for (netns, netns_state) in &mut self.namespaces {
             let Some(cached) = cached.namespaces.get(netns) else { continue };
@@ -155,7 +155,7 @@ pub(crate) struct IpsecState {
 }
 
 impl IpsecState {
-    /// Whether the observed state satisfies this plan.
+    /// Whether the IPsec state observed in the kernel satisfies this desired state.
     pub(crate) fn is_met_by(&self, observed: &Self) -> bool {
         let has_associations = self.associations.iter().all(|(sa_id, key)| observed.has_association(*sa_id, key));
         let has_policies = self.policies.iter().all(|(selector, spi)| observed.policies.get(selector) == Some(spi));
@@ -189,12 +189,13 @@ pub(crate) struct IpsecSelector {
 #[derive(Debug, Clone)]
 pub(crate) struct Firewall {
     pub(crate) fingerprint: Fingerprint,
-    /// Always set in a plan; in an observation only if the table is known to be unchanged.
+    /// The nftables table's content. It is always set in the desired state, but in the observed state only if the table is known to be
+    /// unchanged.
     pub(crate) ruleset: Option<Arc<Ruleset>>,
 }
 
 impl NetnsState {
-    /// Our table for a layer.
+    /// skep's nftables table for IPv4 packets, IPv6 packets or bridged frames, as selected by `layer`.
     pub(crate) fn table(&self, layer: Layer) -> Option<&Firewall> {
         match layer {
             Layer::Packets(Family::Ipv4) => self.firewall.as_ref(),
@@ -254,7 +255,7 @@ pub(crate) struct PortMode {
 /// A link's type, which cannot change after creation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LinkKind {
-    /// Every namespace has one, so it is neither added nor removed.
+    /// The loopback interface. Every namespace has one, so it is neither added nor removed.
     Loopback,
     Bridge,
     /// One end of a veth pair. The pair is created from the `outer` end.
@@ -307,17 +308,17 @@ pub(crate) struct ReturnRoute {
 /// How much of a namespace is observed and reconciled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum NetnsScope {
-    /// The whole namespace: anything not in the plan is removed.
+    /// The whole namespace. Anything that is not in the desired state is removed.
     Whole,
     /// Only these links and their addresses, plus skep's nftables table if `firewall` is set.
     Links { names: BTreeSet<String>, firewall: bool },
-    /// In a container's namespace: these links, their default routes and skep's table. Covers only planned or listed
-    /// addresses, since the container may have added its own.
+    /// Only these links in a container's namespace, their default routes and skep's nftables table. Only desired or listed addresses are
+    /// covered, because the container may have added its own.
     Sandbox { names: BTreeSet<String>, addresses: BTreeSet<(String, IpNet)> },
 }
 
-/// The scope of a plan: everything that is observed and may be changed.
+/// The parts of each namespace that a reconciliation observes and may change.
 pub(crate) type Scope = BTreeMap<NetnsId, NetnsScope>;
 
-/// Virtual services by firewall mark, with their backends and weights.
+/// IPVS virtual services by firewall mark, with their backends and weights.
 pub(crate) type Services = BTreeMap<u32, BTreeMap<Ipv4Addr, u32>>;

@@ -33,7 +33,7 @@ pub(crate) const OVERLAY_BRIDGE: &str = "br0";
 pub(crate) const OVERLAY_VXLAN: &str = "vxlan0";
 /// The address of the embedded DNS server inside a container.
 pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The nftables table of every namespace.
+/// The name of skep's nftables table in every namespace.
 pub(crate) const TABLE: &str = "skep";
 
 /// File name, below RUN_ROOT/netns, of a container's namespace.

@@ -39,7 +39,7 @@ impl NetworkDriver {
         }
     }
 
-    /// Whether containers join it with addresses of their own.
+    /// Whether containers get addresses of their own on a network with this driver.
     #[must_use]
     pub fn assigns_container_addresses(self) -> bool {
         matches!(self, Self::Bridge | Self::Macvlan | Self::Ipvlan)
@@ -59,7 +59,7 @@ pub struct NetworkDefinition {
     pub driver: NetworkDriver,
     /// The creation time, in seconds since 1970.
     pub created_seconds: u64,
-    /// Its IPv4 subnet. Every network that containers join has one, unless it is IPv6-only.
+    /// The network's IPv4 subnet. Every network that containers join has one, unless it is IPv6-only.
     #[serde(default)]
     pub subnet: Option<Ipv4Net>,
     /// The bridge's own address in the subnet.
@@ -89,7 +89,7 @@ pub struct NetworkDefinition {
     /// A config-only network: a template for others, which containers cannot join.
     #[serde(default)]
     pub config_only: bool,
-    /// The network that its configuration was taken from.
+    /// The config-only network from which this network's configuration was copied.
     #[serde(default)]
     pub config_from: Option<String>,
     /// This is the local instance of a swarm network with the same ID.
@@ -101,7 +101,7 @@ pub struct NetworkDefinition {
     /// Whether the network was created as attachable; every local network is attachable anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attachable: bool,
-    /// Whether its containers reach each other.
+    /// Whether containers on this bridge network can connect to each other (ICC).
     #[serde(default = "yes")]
     pub icc: bool,
     /// Whether outbound container traffic is masqueraded as the host's.
@@ -123,7 +123,7 @@ pub(crate) fn yes() -> bool {
 }
 
 impl NetworkDefinition {
-    /// Whether it is one of `bridge`, `host` and `none`.
+    /// Whether this is one of the predefined networks `bridge`, `host` and `none`.
     pub fn is_predefined(&self) -> bool {
         is_predefined(&self.name)
     }
@@ -135,17 +135,17 @@ impl NetworkDefinition {
         self.name == names::canonical_network_name(name) || self.id.as_str() == name
     }
 
-    /// Whether containers find each other by name on it: on all bridges but the default one.
+    /// Whether containers on this network can resolve each other's names. They can on all bridge networks but the default one.
     pub fn resolves_container_names(&self) -> bool {
         self.driver.assigns_container_addresses() && !self.is_predefined() && self.name != names::GATEWAY_BRIDGE
     }
 
-    /// Whether its containers attach to a bridge on this host.
+    /// Whether this network's containers attach to a Linux bridge on this host.
     pub(crate) fn is_bridged(&self) -> bool {
         self.driver == NetworkDriver::Bridge && (self.subnet.is_some() || self.ipv6_only)
     }
 
-    /// The MAC address of its bridge.
+    /// The MAC address of the network's Linux bridge.
     pub(crate) fn bridge_mac(&self) -> Option<MacAddress> {
         let mac_from_ipv6 = || self.ipv6.as_ref()?.gateway.map(names::mac_of_ipv6);
         self.gateway.map(names::mac_of).or_else(mac_from_ipv6)

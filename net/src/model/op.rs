@@ -112,7 +112,7 @@ pub(crate) enum Op {
     SetSealing {
         netns: NetnsId,
         ipsec: IpsecState,
-        /// The current state; only the differences are applied.
+        /// The current IPsec state. Only the differences from it are applied.
         before: IpsecState,
     },
     SetBalance {

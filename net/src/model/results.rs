@@ -37,7 +37,7 @@ pub struct Sandbox {
     pub endpoints: Vec<Endpoint>,
     /// The container's published ports, with the host ports chosen.
     pub ports: Vec<BoundPort>,
-    /// The ports of its embedded DNS server, if any.
+    /// The ports of the container's embedded DNS server, if any.
     pub dns: Option<DnsPorts>,
 }
 
@@ -197,7 +197,7 @@ pub struct NetworkView {
     pub name: String,
     /// The stored definition, for a local network.
     pub definition: Option<NetworkDefinition>,
-    /// Whether it is the network of the routing mesh.
+    /// Whether this is the ingress network, which carries the routing mesh.
     pub ingress: bool,
     /// The network's endpoints on this host.
     pub endpoints: Vec<EndpointView>,

@@ -116,7 +116,7 @@ pub(crate) struct IdleTimeout {
 }
 
 impl IdleTimeout {
-    /// The name of its `ct timeout` object.
+    /// The name of the nftables `ct timeout` object for this timeout.
     pub(crate) fn name(self) -> String {
         format!("idle-{}-{}", self.protocol, self.seconds)
     }
@@ -204,7 +204,7 @@ const ICMP: u8 = 1;
 pub(crate) const ICMPV6: u8 = 58;
 
 impl Expression {
-    /// The set or map in which something is looked up.
+    /// The name of the set or map that this expression looks up, if any.
     pub(crate) fn lookup_set_name(&self) -> Option<&str> {
         match self {
             Self::InSet { set: name }
@@ -243,7 +243,7 @@ impl Map {
         self.name.starts_with("__")
     }
 
-    /// Splits the ports off its values into a new map, leaving the addresses.
+    /// Moves the ports from this map's address-and-port values into a new map, leaving only the IPv6 addresses.
     fn split_off_port_map(&mut self) -> Self {
         let mut ports = Self::new(format!("{}-to", self.name), &self.key, Data::Port);
         self.data = Data::Ipv6Address;
@@ -286,14 +286,14 @@ impl Ruleset {
         table_structure(self) == table_structure(other)
     }
 
-    /// An order-independent digest of the elements of its named maps.
+    /// An order-independent digest of the elements of this ruleset's named maps.
     pub(crate) fn elements_digest(&self) -> u64 {
         let named_maps = self.maps.iter().filter(|map| !map.is_anonymous());
         let elements = named_maps.flat_map(|map| map.elements.iter().map(move |(key, value)| (map, key, value)));
         elements.fold(0, |sum, (map, key, value)| sum.wrapping_add(element_digest(&map.name, key, &value.octets())))
     }
 
-    /// The time-outs that its rules set.
+    /// The conntrack idle timeouts that this ruleset's rules set.
     pub(crate) fn idle_timeouts(&self) -> BTreeSet<IdleTimeout> {
         let rules = self.chains.iter().flat_map(|chain| &chain.rules);
         rules.flatten().filter_map(Expression::idle_timeout).collect()
@@ -325,7 +325,7 @@ impl Ruleset {
         self
     }
 
-    /// How many rules it has.
+    /// The number of rules in all chains.
     pub(crate) fn rule_count(&self) -> usize {
         self.chains.iter().map(|chain| chain.rules.len()).sum()
     }

@@ -19,7 +19,7 @@ pub(crate) fn sysctl_name_to_path(name: &str) -> Option<String> {
 
 use std::io;
 
-/// The components of a path after the first.
+/// Validates a sysctl path and returns its components after the leading `net`.
 pub(crate) fn validated_path_components(path: &str) -> io::Result<Vec<&str>> {
     let mut components = path.split('/');
     let is_under_net = components.next() == Some(ROOT);

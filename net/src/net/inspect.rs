@@ -36,7 +36,7 @@ impl Net {
     /// Finds a local or overlay network by name, id or prefix, with its endpoints on this host.
     ///
     /// # Errors
-    /// [`Error::NetworkNotFound`].
+    /// [`Error::NetworkNotFound`] if no network matches `name`.
     pub fn inspect_network(&self, name: &str) -> Result<NetworkView> {
         let state = self.load_state()?;
         let overlay = state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
@@ -45,7 +45,7 @@ impl Net {
                 Ok(overlay_network_view(&state, node, network))
             }
             (Ok(definition), _) => Ok(local_network_view(&state, definition)),
-            // One more match for an ambiguous ID prefix does not resolve it.
+            // An ID prefix that is ambiguous among local networks stays ambiguous if it also matches an overlay.
             (Err(error @ Error::NetworkAmbiguous { .. }), Some((_, network)))
                 if network.name != name && network.id.as_str() != name =>
             {
@@ -62,11 +62,11 @@ impl Net {
         }
     }
 
-    /// Whether the node's intent assigns this overlay address to a local non-task endpoint that is called `name` or has
-    /// no names. The name is checked because the address may belong to a container that has just left.
+    /// Whether the node's desired network state assigns this overlay address to a local non-task endpoint that is called `name` or has no
+    /// names. The name is checked because the address may belong to a container that has just left.
     ///
     /// # Errors
-    /// When the node's record cannot be read.
+    /// When the node's stored overlay state cannot be read.
     pub fn is_address_leased(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
         let Some(node) = self.load_node_record()? else { return Ok(false) };
         let leased_endpoint = node.intent.endpoint(network, address);
@@ -202,10 +202,10 @@ impl Net {
         Ok(Surroundings { underlay_mtu: is_local_link.then_some(mtu), routes })
     }
 
-    /// The overlays in the node intent applied last, by name.
+    /// The overlays in the node's most recently applied network state, by name.
     ///
     /// # Errors
-    /// When the record cannot be read.
+    /// When the node's stored overlay state cannot be read.
     pub fn overlays(&self) -> Result<Vec<OverlayIntent>> {
         let mut networks = self.node_without_members()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
         networks.sort_by(|a, b| a.name.cmp(&b.name));

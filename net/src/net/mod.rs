@@ -1,12 +1,11 @@
 //! The crate's entry point: manages containers' sandboxes and the node's overlay data plane.
 //!
-//! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node, teardown_node) and by
-//! `cli` (inspect, diagnose). All calls block; an async caller uses `spawn_blocking`. Invariant: intents are on disk
-//! before the kernel changes (except for `redirect_dns`), and every change is made under one lock, so each call finds
-//! the kernel matching the intents or reconciles it; a call that only adds or removes its [`ContainerRules`] leaves the rest to
-//! the agent's periodic check. Only work that affects no other caller happens outside the lock: creating an empty
-//! namespace beforehand, and afterwards the possibly slow firewalld call and the kernel's destruction of namespaces
-//! with their links.
+//! Called by `runtime` (`connect`, `disconnect`, `redirect_dns`, gc), by the swarm agent (`apply_node`, `teardown_node`) and by `cli`
+//! (inspect, diagnose). All calls block, so an async caller uses `spawn_blocking`. Invariant: the desired network state is on disk before
+//! the kernel changes (except for `redirect_dns`), and every change is made under one lock. Each call therefore finds the kernel matching
+//! the desired state, or reconciles it. A call that only adds or removes its [`ContainerRules`] leaves the rest to the agent's periodic
+//! reconciliation. Only work that affects no other caller happens outside the lock: creating an empty namespace beforehand, and afterwards
+//! the possibly slow firewalld call and the kernel's destruction of namespaces with their links.
 
 pub(crate) mod inspect;
 pub(crate) mod networks;
@@ -60,7 +59,7 @@ use crate::{plan, ports};
 /// addresses.
 const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 
-/// How the rules that containers share are updated while one connects or disconnects.
+/// How the nftables rules that all containers share are updated when one container connects or disconnects.
 enum SharedRules {
     /// The container's [`ContainerRules`] are added or removed incrementally.
     Amended,
@@ -144,7 +143,7 @@ impl Net {
         Ok(State { node: self.load_node_record()?, ..self.load_state_without_node()? })
     }
 
-    /// Like `load_state`, but without the node's record, for callers that already have it.
+    /// Like `load_state`, but without the node's stored overlay state, for callers that already have it.
     pub(crate) fn load_state_without_node(&self) -> Result<State> {
         self.load_state_with_records(&self.sandbox_records()?)
     }
@@ -186,7 +185,7 @@ impl Net {
         &self.networks
     }
 
-    /// Connects a container to its networks, or applies a changed intent. Idempotent.
+    /// Connects a container to its networks, or applies a change to its desired network configuration. Idempotent.
     ///
     /// # Errors
     /// Any error; partial changes are rolled back first.
@@ -318,8 +317,8 @@ impl Net {
             self.tear_down_sandbox(&state, record, &unknown_rules, &mut linux)?;
             return self.write_local_dns_records(&state, std::iter::once(record));
         };
-        // If this process is killed, the disconnect must look for what the change created outside the container's
-        // namespace.
+        // Clear `first` and keep the failed change's `alone` flag. If this process is killed, a later disconnect must look for what that
+        // change created outside the container's namespace.
         let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox_file(&id), &previous)?;
@@ -341,8 +340,8 @@ impl Net {
         self.in_host_netns(|| self.disconnect_in_current_netns(id, &record))
     }
 
-    /// When a container last started to disconnect, if this one is still connected. While the time advances, an exited
-    /// container may just be waiting in the queue.
+    /// When any container last started to disconnect, provided that container `id` is still connected. While this time keeps advancing, an
+    /// exited container may just be waiting for its turn.
     pub fn last_disconnect_started_at(&self, id: &SandboxId) -> Option<SystemTime> {
         self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox_file(id).exists())
     }
@@ -393,7 +392,7 @@ impl Net {
     /// The connected sandbox of a container.
     ///
     /// # Errors
-    /// When its record cannot be read.
+    /// When the sandbox's state file cannot be read.
     pub fn sandbox(&self, id: &SandboxId) -> Result<Option<Sandbox>> {
         let record: Option<SandboxRecord> = load(&self.paths.sandbox_file(id))?;
         Ok(record.map(|record| Arc::unwrap_or_clone(record.sandbox)))
@@ -402,7 +401,7 @@ impl Net {
     /// All connected sandboxes, by id.
     ///
     /// # Errors
-    /// When a record cannot be read.
+    /// When a sandbox's state file cannot be read.
     pub fn sandboxes(&self) -> Result<Vec<Arc<Sandbox>>> {
         let read = || -> Result<Vec<Arc<Sandbox>>> {
             Ok(self.sandbox_records()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
@@ -419,7 +418,7 @@ impl Net {
     /// The connected sandboxes whose namespace was unmounted externally.
     ///
     /// # Errors
-    /// When the records cannot be listed.
+    /// When the sandboxes' state files cannot be listed.
     pub fn list_sandboxes_missing_netns(&self) -> Result<Vec<SandboxId>> {
         let mut ids = self.connected_sandbox_ids()?;
         ids.retain(|id| !netns::exists(&self.paths.namespace_file(&names::sandbox_netns_name(id))));
@@ -500,8 +499,8 @@ impl Net {
             .find(|other| other != id && names::sandbox_netns_name(other) == name))
     }
 
-    /// The expected content of the shared namespaces, with the container as it was `before`. The container is not in
-    /// `state`.
+    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `before`. `state` does
+    /// not include the container.
     fn expected_shared_rules(
         &self,
         state: &State,
@@ -517,7 +516,8 @@ impl Net {
         SharedRules::Known(expected)
     }
 
-    /// Observes the scope, extended by the shared rules unless they are already updated.
+    /// Reads the kernel state within `scope`. Unless the shared nftables rules were already updated incrementally, also reads them and adds
+    /// them to `desired`.
     fn observe_with_shared_rules(
         &self,
         state: &State,
@@ -552,7 +552,7 @@ impl Net {
         plan::plan_sandbox(state, record, &mut desired, &mut scope)?;
         if previous.is_none() {
             plan::inherit_host_ip_forwarding(record, &mut desired);
-            // A namespace is empty until it has a record, so it need not be observed.
+            // A namespace is empty until its sandbox has a state file, so there is nothing to read from the kernel.
             scope.remove(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
         }
         let overlay_namespaces: Vec<NetnsId> =
@@ -584,10 +584,10 @@ impl Net {
         Ok(())
     }
 
-    /// Removes a sandbox as recorded, its record last. Its links are only set down and disappear with their namespace,
-    /// which the kernel does asynchronously: deleting each by name would block until every CPU has released it. They
-    /// must be down because another process, such as a container that shares the network, may hold the namespace for
-    /// long, and the link would keep answering for an address that has been reassigned.
+    /// Removes a sandbox as its state file describes it, and deletes that file last. The links are only set down, because deleting each by
+    /// name would block until every CPU has released it. They disappear when the kernel asynchronously destroys their namespace. They must
+    /// be down because another process, such as a container that shares the network, may hold the namespace for a long time, and a link
+    /// would keep answering for an address that has been reassigned.
     fn tear_down_sandbox(
         &self,
         state: &State,
@@ -612,7 +612,8 @@ impl Net {
             ops.push(Op::SetSysctls { netns: sandbox_netns.clone(), values });
             let remove = |(link, address)| Op::RemoveAddress { netns: sandbox_netns.clone(), link, address };
             ops.extend(addresses.into_iter().map(remove));
-            // The other links are veth pairs, which have an outer end.
+            // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
+            // end.
             let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
             ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
         }
@@ -640,8 +641,8 @@ impl Net {
         Ok(remove_replaced(&self.paths.sandbox_file(id))?)
     }
 
-    /// Plans the rules that containers share in full: the host's and the bridges'. Skipped for a container without
-    /// networks.
+    /// Adds all the nftables rules that containers share, for the host and the bridges, to the desired state. Skipped for a container
+    /// without networks.
     pub(crate) fn plan_shared_firewall_rules(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
         if state.alone {
             return;
@@ -702,19 +703,19 @@ impl Net {
     }
 }
 
-/// Incrementally adds or removes a container's part of the shared rules. False means that they were not as expected.
+/// Incrementally adds or removes a container's part of the shared nftables rules. Returns false if the kernel's rules were not as expected.
 fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
     apply::execute_until_error(linux, ops)
         .inspect_err(|failure| tracing::debug!(%failure, "incremental update failed; rebuilding the shared rules"))
         .is_ok()
 }
 
-/// Whether skep's table is missing from the observed host state.
+/// Whether skep's nftables table is missing from the observed host state.
 fn is_host_firewall_missing(observed: &Plan) -> bool {
     observed.namespaces.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }
 
-/// Keeps the shared namespaces in the plan, so that they are observed but not removed.
+/// Keeps the shared namespaces in the desired state, so that they are observed but not removed.
 fn keep_shared_namespaces(scope: &Scope, desired: &mut Plan) {
     for (netns, _) in scope.iter().filter(|(_, netns_scope)| matches!(netns_scope, NetnsScope::Links { .. })) {
         desired.namespace_mut(netns);

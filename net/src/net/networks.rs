@@ -20,7 +20,7 @@ impl Net {
     /// Creates a local network. One named `bridge` with a subnet, IPv6 or options replaces the default bridge.
     ///
     /// # Errors
-    /// As [`crate::NetworkStore::create`]; [`Error::NetworkInUse`] for the default bridge.
+    /// As [`crate::NetworkStore::create`], or [`Error::NetworkInUse`] if the default bridge is to be replaced while containers use it.
     pub fn create_network(&self, spec: &NetworkSpec) -> Result<NetworkDefinition> {
         if !spec.is_for_default_bridge() {
             return self.networks.create(spec);
@@ -38,7 +38,8 @@ impl Net {
     /// Removes a local network, by name, ID or prefix, with its Linux bridge. Returns its definition.
     ///
     /// # Errors
-    /// [`Error::NetworkPredefined`], [`Error::NetworkInUse`], [`Error::NetworkNotFound`].
+    /// [`Error::NetworkPredefined`] for a built-in network, [`Error::NetworkInUse`] if the network is still in use, or
+    /// [`Error::NetworkNotFound`] if no network matches `name`.
     pub fn remove_network(&self, name: &str) -> Result<NetworkDefinition> {
         self.in_host_netns(|| self.remove_network_in_current_netns(name))
     }
@@ -75,7 +76,7 @@ impl Net {
     /// networks stay defined, and get their links back when a container joins. No container may be running.
     ///
     /// # Errors
-    /// [`Error::NetworkInUse`], or the kernel refuses.
+    /// [`Error::NetworkInUse`] if a container is still connected. Also fails if the kernel rejects a removal.
     pub fn remove_host_links(&self) -> Result<()> {
         let lock = self.paths.acquire_lock()?;
         let mut state = self.load_state()?;

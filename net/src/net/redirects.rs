@@ -31,7 +31,7 @@ impl Net {
     /// Redirects the container's 127.0.0.11:53 to these ports on 127.0.0.11 in its own namespace.
     ///
     /// # Errors
-    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    /// [`Error::SandboxNotFound`] if the container is not connected. Also fails if the kernel rejects the rules.
     pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
         let (_locks, mut linux) = (self.paths.acquire_lock_queued(Queue::Joining)?, Linux::new(&self.paths));
         let before = self.load_sandbox_record(id)?;
@@ -44,7 +44,8 @@ impl Net {
             record.dns_redirect = DnsRedirect::Translated;
             self.set_sandbox_rules(&before, &record, &mut linux)?;
         }
-        // Store only now: a record that the kernel rejects could not be used for repairs.
+        // Write the sandbox's state file only after the kernel has accepted the rules, because a rejected configuration could not be used
+        // for later repairs.
         files::store_volatile(&self.paths.sandbox_file(id), &record)
     }
 
@@ -52,7 +53,7 @@ impl Net {
     /// UDP flows are translated again.
     ///
     /// # Errors
-    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    /// [`Error::SandboxNotFound`] if the container is not connected. Also fails if the kernel rejects the rules.
     pub fn update_mesh_ports(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
         self.in_host_netns(|| {
             let (lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
@@ -80,7 +81,7 @@ impl Net {
     /// Changes the TCP ports of a container that HTTP proxies may connect to. Connections continue.
     ///
     /// # Errors
-    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    /// [`Error::SandboxNotFound`] if the container is not connected. Also fails if the kernel rejects the rules.
     pub fn update_route_ports(&self, id: &SandboxId, ports: &[(u16, u16)]) -> Result<()> {
         self.in_host_netns(|| {
             let (_lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
@@ -91,7 +92,7 @@ impl Net {
         })
     }
 
-    /// A container's record: what was requested and what it got.
+    /// Loads a container's stored network state: the requested configuration and the resulting sandbox.
     pub(crate) fn load_sandbox_record(&self, id: &SandboxId) -> Result<SandboxRecord> {
         load(&self.paths.sandbox_file(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }

@@ -40,7 +40,7 @@ fn needs_host_route(network: &NetworkDefinition) -> bool {
 fn find_conflict(network: &NetworkDefinition, routes: &[HostRoute]) -> Option<Finding> {
     let (subnet, gateway, bridge, name) = (network.subnet?, network.gateway?, bridge_name(network), &network.name);
     let HostRoute { destination, device, .. } = routes.iter().find(|route| {
-        // A route without a device, such as a blackhole, serves to announce the subnet.
+        // A route without a device, such as a blackhole, is not a conflict, because it only serves to announce the subnet.
         !["", "lo", &bridge].contains(&route.device.as_str())
             && subnet.contains(&route.destination)
             && route.destination.contains(&gateway)

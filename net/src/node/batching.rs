@@ -1,6 +1,6 @@
 //! Splits a large change of the node's intent into batches, so that starting a container waits for at most one batch.
 //!
-//! Used by `node`. Invariant: each batch is a valid intent with everything that existed and is still desired, so a
+//! Used by `node`. Invariant: each batch is a valid `NodeIntent` that includes everything that already existed and is still desired, so a
 //! process that dies between two batches leaves nothing half created.
 
 use std::collections::HashSet;

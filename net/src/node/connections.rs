@@ -49,7 +49,7 @@ pub(super) struct StaleConnections {
 }
 
 impl StaleConnections {
-    /// Covers the namespaces that have changed.
+    /// Selects the conntrack entries to check: those in the host and load balancer namespaces for which `is_changed` is true.
     pub(super) fn new(
         state: &State,
         lost: Option<Vec<OverlayEndpoint>>,
@@ -60,12 +60,12 @@ impl StaleConnections {
         Self { state: state.clone(), lost, changed, misleading: BTreeSet::new() }
     }
 
-    /// Also covers the UDP flows in these namespaces.
+    /// Also checks the conntrack entries of UDP flows in these namespaces.
     pub(super) fn with_udp_flows(self, misleading: BTreeSet<NetnsId>) -> Self {
         Self { misleading, ..self }
     }
 
-    /// Also covers the UDP flows in all changed namespaces, for when the exact change is unknown.
+    /// Also checks the conntrack entries of UDP flows in all changed namespaces, for when the exact change is unknown.
     pub(super) fn with_all_udp_flows(self) -> Self {
         Self { misleading: self.changed.clone(), ..self }
     }
@@ -152,7 +152,7 @@ impl ConntrackFlusher {
         }
     }
 
-    /// Waits until no pending deletion can hit a new connection to a backend of this intent.
+    /// Waits until no pending conntrack deletion can hit a new connection to a backend in `intent`.
     pub(super) fn wait_for_conflicting_flush(&self, intent: &NodeIntent) {
         drop(self.0.done.wait_while(self.0.lock(), |work| {
             work.removed_backends().any(|backend| is_endpoint_reachable(intent, backend))

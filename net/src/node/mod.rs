@@ -56,10 +56,10 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// What was applied last, and when the last full scan ran.
 #[derive(Debug)]
 pub(crate) struct AppliedNodeState {
-    /// The state that the plan was computed from.
+    /// The stored network state from which the desired kernel state was computed.
     state: State,
     record: Arc<NodeRecord>,
-    /// The requested intent, if parts of it were left out of the record.
+    /// The desired network state as it was requested, if parts of it were left out of `record`.
     requested: Option<NodeIntent>,
     file: RecordFile,
     names: OverlayDnsFiles,
@@ -76,9 +76,10 @@ impl AppliedNodeState {
 /// The cached kernel state.
 #[derive(Debug, Default)]
 pub(crate) struct KernelCache {
-    /// `None` after a partial plan was applied; it is then recomputed on demand.
+    /// The kernel state as last planned. It is `None` after a `PartialPlan` was applied, and is then recomputed on demand.
     plan: Option<Plan>,
-    /// The digests of the tables in the node's own namespaces. The host's are also changed by other processes.
+    /// The digests of skep's nftables tables in the node's own namespaces. The host's tables are left out, because other processes change
+    /// them too.
     digests: BTreeMap<(NetnsId, Layer), u64>,
     /// The namespaces in which an operation failed: their state is unknown, and only they are retried.
     unsettled: BTreeSet<NetnsId>,
@@ -120,9 +121,9 @@ struct ReconcilePass {
 }
 
 impl Net {
-    /// Reconciles this node's overlay data plane with the intent. Applying the same intent again runs a full scan and
-    /// repairs external changes; a different intent costs only the difference. Large additions are applied in batches,
-    /// between which containers can start.
+    /// Reconciles this node's overlay data plane with the desired network state in `intent`. Applying the same state again runs a full scan
+    /// and repairs external changes. Applying a different state costs only the difference. Large additions are applied in batches, between
+    /// which containers can start.
     ///
     /// A network or service that fails does not stop the others: it is listed in the report and keeps its previous
     /// state.
@@ -149,7 +150,7 @@ impl Net {
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
-    /// The last requested intent, without members of unlisted networks.
+    /// The desired network state that was last requested, without the endpoints and services of networks that it does not list.
     fn last_requested_intent(&self) -> Result<Option<NodeIntent>> {
         if let Some(applied) = self.lock_applied_state().as_ref() {
             return Ok(Some(applied.requested_intent().clone()));
@@ -157,7 +158,7 @@ impl Net {
         Ok(self.load_node_record()?.map(|record| record.intent.clone()))
     }
 
-    /// Applies an intent in one pass. It must have no members of unlisted networks.
+    /// Applies a desired network state in one pass. It must have no endpoints or services on networks that it does not list.
     fn apply_intent_batch(&self, desired: NodeIntent) -> Result<NodeReport> {
         if desired.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
@@ -241,8 +242,8 @@ impl Net {
         Ok((ReconcilePass { state, record, linux, report, stale: None }, requested))
     }
 
-    /// Applies the changes since `applied`. If the intent is unchanged, `verified_at` is when a full scan that confirmed it
-    /// started. An error means that the kernel differs from the cached state.
+    /// Applies the changes since `applied`. If the desired network state is unchanged, `verified_at` is the start time of a full scan that
+    /// confirmed it. An error means that the kernel differs from the cached state.
     fn reconcile_incrementally(
         &self,
         mut applied: AppliedNodeState,
@@ -304,9 +305,9 @@ impl Net {
         Ok(AppliedNodeState { state, record, requested: None, file, names, cache, last_scan: Instant::now() })
     }
 
-    /// If the intent is unchanged, scans the kernel, and returns the scan's start time if everything that was applied
-    /// is intact. Runs without the lock, so that containers starting or stopping do not wait; if one changes something
-    /// meanwhile, the scan is repeated.
+    /// If the desired network state is unchanged, scans the kernel, and returns the scan's start time if everything that was applied is
+    /// intact. Runs without the lock, so that containers that start or stop do not wait. If one of them changes something meanwhile, the
+    /// scan is repeated.
     fn verify_kernel_matches_intent(&self, desired: &NodeIntent) -> Option<Instant> {
         let is_desired = |applied: &&AppliedNodeState| applied.requested_intent() == desired;
         let snapshot = |applied: &AppliedNodeState| (applied.record.clone(), applied.cache.unsettled.clone());
@@ -323,7 +324,7 @@ impl Net {
         ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(started)
     }
 
-    /// Returns the plan and the operations needed to reach it. Changes nothing, except that `tracker` assigns NSIDs.
+    /// Returns the desired kernel state and the operations needed to reach it. Changes nothing, except that `tracker` assigns NSIDs.
     pub(crate) fn diff_kernel_against_plan(
         &self,
         state: &State,
@@ -406,7 +407,8 @@ impl Net {
         let ops = diff::diff(&observed, &touched);
         let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
         let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
-        // A drained backend is removed without a rule change. Where rule changes are applied late, the lost backends are no longer known.
+        // Flush conntrack in every balancer that loses a backend, because a drained backend is removed without a rule change. Also flush
+        // where rule changes are applied late, because the lost backends are no longer known there.
         let needs_flush = |netns: &NetnsId| {
             balancers_losing_backends.contains(netns)
                 || ops_change_packet_rules(&ops, netns) && (*netns == NetnsId::Host || unsettled.contains(netns))
@@ -515,7 +517,7 @@ impl Net {
         self.remove_dead_namespaces(&linux)?;
         let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
         apply::execute_best_effort(&mut linux, &ops)?;
-        // An unreadable record must not prevent the node from leaving.
+        // An unreadable state file must not prevent the node from leaving the swarm.
         connections::flush_mesh_connections(
             &State { node: self.load_node_record().ok().flatten(), ..state.clone() },
             &mut linux,
@@ -586,7 +588,7 @@ fn apply_partial_ops(
     Ok(())
 }
 
-/// The intent without its new encrypted overlays, if there are any and this kernel lacks IPsec.
+/// The desired network state without its new encrypted overlays, if there are any and this kernel lacks IPsec.
 fn without_unsupported_encryption(
     desired: &NodeIntent,
     previous: Option<&NodeIntent>,

@@ -35,8 +35,8 @@ pub(crate) struct PartialPlan {
 }
 
 impl PartialPlan {
-    /// The intents must have no members of unlisted networks. `None` unless only containers, endpoints and services
-    /// differ.
+    /// Computes the part of the network state that a change affects. Returns `None` unless only containers, endpoints and services differ.
+    /// Neither state may have endpoints or services on networks that it does not list.
     pub(crate) fn from_state_change(before: &State, after: &State) -> Option<Self> {
         let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
         if before.kernel != after.kernel
@@ -167,7 +167,7 @@ fn unchanged_context_endpoints<'a>(
     context
 }
 
-/// The record with these services and endpoints alone.
+/// The `NodeRecord` reduced to these services and endpoints.
 fn restrict_record_to_services(
     record: &NodeRecord,
     services: &BTreeSet<ServiceKey>,

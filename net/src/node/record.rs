@@ -22,18 +22,18 @@ use crate::state::{self, NodeRecord, State};
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
 const DEFAULT_UNDERLAY_MTU: u32 = 1500;
 
-/// A service with its mark.
+/// A service with its firewall mark.
 type MarkedService = (Arc<ServiceIntent>, u32);
 
-/// The record's file; changes to endpoints and services are written as deltas.
+/// The file that stores the `NodeRecord`. Changes to endpoints and services are written as deltas.
 pub(super) type RecordFile = DeltaWriter<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
-/// Changes to the record's endpoints and services.
+/// Changes to the endpoints and services of the `NodeRecord`.
 pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
 impl Net {
-    /// The node's record, without members of unlisted networks; `None` outside of a swarm. The process that wrote it
-    /// uses its cached copy.
+    /// Loads the node's stored overlay state, without the endpoints and services of networks that it does not list. Returns `None` outside
+    /// of a swarm. The process that wrote the state uses its cached copy.
     ///
     /// # Errors
     /// The node's record cannot be read.
@@ -56,13 +56,14 @@ impl Net {
         self.select_balancer(in_use)
     }
 
-    /// The balancer in use stays unless another is configured: switching drops all connections.
+    /// Chooses between IPVS and nftables for load balancing. The one in use stays unless another is configured, because switching drops all
+    /// connections.
     fn select_balancer(&self, in_use: Option<Backend>) -> Backend {
         let detect_backend = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
         self.chosen_balancer.or(in_use).unwrap_or_else(detect_backend)
     }
 
-    /// Builds the record for an intent, keeping the choices made in `before`.
+    /// Builds the `NodeRecord` for a desired network state, keeping the local choices (marks, addresses, balancer) made in `before`.
     pub(super) fn build_node_record(
         &self,
         state: &State,
@@ -148,8 +149,8 @@ fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
     free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
 }
 
-/// MTU of the link that holds an address, and whether one does. Without one, or on the loopback: the smallest of the
-/// links with a default route, over which its packets will leave.
+/// Returns the MTU of the link that has `address`, and whether any link has it. If none does, or the link is the loopback, the MTU is the
+/// smallest among the links with a default route, over which the packets will leave.
 pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
     let observe_error = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
     let socket = linux.route_socket(&NetnsId::Host)?;
@@ -167,7 +168,7 @@ pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<
     ))
 }
 
-/// The largest MTU an Ethernet link can have; the loopback's is larger, in octets.
+/// The largest MTU that an Ethernet link can have, in octets. The loopback's MTU is larger.
 const MTU_MAX: u32 = 65_535;
 
 #[cfg(test)]

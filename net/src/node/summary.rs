@@ -19,7 +19,7 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 #[derive(Serialize, Deserialize)]
 struct NodeSummary {
-    /// Stamps of the record's file and its delta file.
+    /// The stamps of the `NodeRecord` file and of its delta file that this summary was made from.
     of: [Option<FileStamp>; 2],
     frame: Arc<NodeRecord>,
     /// The ingress network addresses of local containers that get no clients.
@@ -27,7 +27,7 @@ struct NodeSummary {
 }
 
 impl Net {
-    /// Writes the summary of the record that was just stored. The caller holds the lock.
+    /// Writes the summary of the `NodeRecord` that was just stored. The caller holds the network lock.
     pub(super) fn write_node_summary(&self, node: &NodeRecord, state: &State) {
         let endpoints = state.sandbox_records().filter_map(|record| node.ingress_endpoint(record));
         let passed_over = endpoints
@@ -45,7 +45,7 @@ impl Net {
         self.read_node_summary().map_or_else(|| self.load_node_record(), |summary| Ok(Some(summary.frame)))
     }
 
-    /// The record without endpoints and services, if this container is known to serve no mesh clients.
+    /// The `NodeRecord` without endpoints and services, if this container is known to serve no routing mesh clients.
     pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
         let shows_not_serving = |summary: &NodeSummary| {
             summary

@@ -24,14 +24,13 @@ fn published_udp_ports(service: &ServiceIntent) -> impl Iterator<Item = UdpPort>
     over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
 }
 
-/// Whether the intent has a serving task for a service.
+/// Whether the desired network state has a serving task for a service.
 fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
     intent.service(&service.network, &service.id).is_some()
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
-/// The namespaces in which a change may leave UDP flows misrouted. The intents need to contain only the affected
-/// services.
+/// The namespaces in which a change may leave UDP flows misrouted. `before` and `after` need to contain only the affected services.
 pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<NetnsId> {
     let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
         intent

@@ -60,14 +60,14 @@ pub(crate) fn add_antispoof_rules(state: &State, plan: &mut Plan) {
 
 /// A member of a bridge, with its assigned addresses.
 struct BridgeMember {
-    /// `None` for the host itself.
+    /// The name of the member's bridge port, or `None` for the host itself.
     port: Option<String>,
     mac: MacAddress,
     addresses: Vec<IpAddr>,
 }
 
 impl BridgeMember {
-    /// Includes the link's automatic IPv6 link-local address.
+    /// Creates a bridge member. If it has an IPv6 address, the link's automatic link-local address is added too.
     fn new(port: Option<String>, mac: MacAddress, addresses: impl Iterator<Item = IpAddr>) -> Self {
         let mut addresses: Vec<IpAddr> = addresses.collect();
         if addresses.iter().any(IpAddr::is_ipv6) {

@@ -86,9 +86,9 @@ pub(crate) struct VirtualService {
     /// How long an idle connection keeps its backend; `None` uses the kernel's timeout.
     pub(crate) idle_seconds: Option<u32>,
     pub(crate) ports: BTreeSet<(PortProtocol, u16)>,
-    /// The ports on which all clients are SNATed.
+    /// The published ports on which all clients are SNATed.
     pub(crate) masked: BTreeSet<(PortProtocol, u16)>,
-    /// Backends by weight: 1 serving, 0 draining.
+    /// Each backend's weight: 1 if it is serving, 0 if it is draining.
     pub(crate) backends: BTreeMap<Ipv4Addr, u32>,
 }
 
@@ -98,7 +98,7 @@ pub(crate) trait LoadBalancer {
     fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState);
 }
 
-/// The load balancer for a back end.
+/// The load balancer implementation for `backend`, which is IPVS or nftables.
 pub(crate) fn load_balancer_for_backend(backend: Backend) -> &'static dyn LoadBalancer {
     match backend {
         Backend::Ipvs => &IpvsBalancer,

@@ -20,8 +20,8 @@ pub(crate) struct ContainerRules {
 }
 
 impl ContainerRules {
-    /// `None` if more than these rules depends on the container. Ignores the containers in `state`, and reads `others`
-    /// only until one is found on each of the container's bridges.
+    /// Computes one container's anti-spoofing rules. Returns `None` if more than these rules depends on the container. Ignores the
+    /// containers in `state`, and reads `others` only until one is found on each of the container's bridges.
     pub(crate) fn for_container(
         state: &State,
         record: &Arc<SandboxRecord>,

@@ -30,7 +30,7 @@ pub(crate) fn bridge_records(state: &State, network: &NetworkDefinition) -> Reco
 pub(crate) fn standalone_container_records(state: &State, network: &NetworkId) -> Option<RecordFile> {
     let node = state.node.as_ref()?;
     let mut file = RecordFile::new(&node.overlay_network(network)?.name);
-    // A standalone container may be missing from the intent; a task is in it before it starts.
+    // A standalone container may be missing from the node's desired network state, whereas a task is in it before it starts.
     let is_standalone = |endpoint: &Endpoint| {
         node.intent.endpoint(network, endpoint.address.addr()).is_none_or(|it| it.service.is_none())
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::model::ids::{NetworkId, ServiceId};
 use crate::model::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
 
-/// The endpoints and services of an intent, by network.
+/// The endpoints and services of a node's desired network state, by network.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointIndex<'a> {
     endpoints: BTreeMap<&'a NetworkId, Vec<&'a OverlayEndpoint>>,
@@ -15,7 +15,7 @@ pub(crate) struct EndpointIndex<'a> {
 }
 
 impl<'a> EndpointIndex<'a> {
-    /// Indexes an intent.
+    /// Indexes all endpoints and services of a node's desired network state.
     pub(crate) fn new(intent: &'a NodeIntent) -> Self {
         Self::from_members(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
     }

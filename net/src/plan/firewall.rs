@@ -31,7 +31,7 @@ pub(crate) const GUARD: &str = "guard";
 const PORTS: &str = "ports";
 /// The map of ports published on a specific address.
 const ADDRESS_PORTS: &str = "address-ports";
-/// The keys of the two port maps: older kernels cannot use a map as a set.
+/// The sets that repeat the keys of the two port maps, because older kernels cannot use a map as a set.
 const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
 /// The set of published ports that are reachable directly at container addresses.
@@ -39,7 +39,7 @@ const DIRECT_ACCESS_PORTS_SET: &str = "open";
 /// The address of systemd-resolved's stub resolver (systemd-resolved.service(8)).
 const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
-/// The host's table; none if no local network is in use and this node has no overlay.
+/// skep's IPv4 nftables table on the host. `None` if no local network is in use and this node has no overlay.
 pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> = state.bridge_networks_in_use().collect();
     let mut ruleset =
@@ -83,7 +83,7 @@ fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     chains
 }
 
-/// The host's IPv6 table; none if no local IPv6 network is in use.
+/// skep's IPv6 nftables table on the host. `None` if no local IPv6 network is in use.
 pub(crate) fn host_firewall_ipv6(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> =
         state.bridge_networks_in_use().filter(|network| network.ipv6.is_some()).collect();
@@ -127,7 +127,8 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
         Family::Ipv6 => state.kernel.ipv6,
     };
     if family == Family::Ipv6 && kernel_settings.filters_bridged {
-        // No reply could get back, so let the connection be refused immediately: clients then try 127.0.0.1.
+        // Do not DNAT connections to ::1, because no reply could get back. They are refused immediately instead, and clients then try
+        // 127.0.0.1.
         publish_local.insert(
             0,
             concat_rule([ruleset::match_destination_subnet(loopback_subnet(family)), ruleset::accept_packet()]),

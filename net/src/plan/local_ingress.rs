@@ -19,8 +19,8 @@ use crate::model::ruleset::{Value, Verdict};
 use crate::ports;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// Maps ports with local tasks to their chains. Shims of earlier releases call it `near` and write a table in which
-/// these ports are in no other map: a per-element update must fail on such a table.
+/// The nftables map from published ports that have local tasks to their chains. Shims of earlier releases name it `near`, and write a table
+/// in which these ports are in no other map. The name differs so that a per-element update fails on such a table.
 pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
 /// A service with tasks on this node.
@@ -86,7 +86,8 @@ fn collect_local_service_tasks<'a>(
             continue;
         }
         let record = *local_records.get(&task.address)?;
-        // A task created with different ports is reachable only at those, which only its own rules know.
+        // A task that was created with different published ports is reachable only at those ports, and only the rules in its own namespace
+        // know them.
         let has_dnat_target = |port| dnat_target(record, port, family).is_some();
         if !service.ports.iter().all(has_dnat_target) {
             return None;

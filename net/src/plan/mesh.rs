@@ -59,7 +59,7 @@ pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, netns_st
     netns_state.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", endpoint.interface), "2".to_owned());
 }
 
-/// Whether a setting of a sandbox is one that the mesh needs.
+/// Whether the routing mesh needs this sysctl in a container's namespace.
 pub(super) fn is_sysctl_required_by_mesh(sysctl: &str) -> bool {
     MESH_SYSCTLS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
 }

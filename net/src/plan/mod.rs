@@ -78,7 +78,7 @@ fn routes_to_other_subnets(network: &OverlayIntent, address: Ipv4Addr, link: &st
     other_subnets.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
 }
 
-/// Adds a link of a shared namespace to the scope.
+/// Adds a link of a shared namespace to the set of kernel objects to observe.
 pub(crate) fn add_link_to_scope(scope: &mut Scope, netns: &NetnsId, link: &str) {
     let new_scope = || NetnsScope::Links { names: BTreeSet::new(), firewall: false };
     if let NetnsScope::Links { names, .. } = scope.entry(netns.clone()).or_insert_with(new_scope) {
@@ -86,7 +86,7 @@ pub(crate) fn add_link_to_scope(scope: &mut Scope, netns: &NetnsId, link: &str) 
     }
 }
 
-/// Adds skep's table on the host to the scope.
+/// Adds skep's nftables table on the host to the set of kernel objects to observe.
 pub(crate) fn add_host_firewall_to_scope(scope: &mut Scope) {
     let new_scope = || NetnsScope::Links { names: BTreeSet::new(), firewall: true };
     if let NetnsScope::Links { firewall, .. } = scope.entry(NetnsId::Host).or_insert_with(new_scope) {

@@ -94,7 +94,7 @@ fn plan_endpoint_options(record: &SandboxRecord, netns_state: &mut NetnsState) {
     }
 }
 
-/// Adds a record's namespace and the outer ends of its veths to the scope.
+/// Adds a container's namespace and the outer ends of its veths to the set of kernel objects to observe.
 pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope: &mut Scope) {
     let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     let new_scope = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };

@@ -55,15 +55,15 @@ impl Ipv6Listeners {
 }
 
 impl AsFd for Ipv6Listeners {
-    /// Readable while a client waits.
+    /// A descriptor that is readable while a client is waiting on one of the listeners.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.epoll.0.as_fd()
     }
 }
 
 impl Drop for Ipv6Listeners {
-    /// The proxy has copies of the sockets and may live a little longer, but the container's next run must be able to
-    /// bind its ports.
+    /// Shuts the sockets down, so that the container's next run can bind its ports. Closing them is not enough, because the proxy has
+    /// copies and may live a little longer.
     fn drop(&mut self) {
         self.sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
     }

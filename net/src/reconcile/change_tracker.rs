@@ -39,7 +39,7 @@ pub(crate) struct ChangeTracker {
     is_host_whole: bool,
 }
 
-/// One scan.
+/// The state of one scan, which compares the kernel's network state with the desired plan.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     shares: TrackedNamespaces,
@@ -59,13 +59,14 @@ impl ChangeTracker {
         self
     }
 
-    /// Starts a scan for `desired`. Unless it [ends](Self::end), the next scan skips nothing.
+    /// Starts a scan for `desired`. Unless it [finishes](Self::finish_scan), the next scan skips nothing.
     pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired: &Plan) -> Scan {
         let in_sync = std::mem::take(&mut self.in_sync);
         let Some((monitor, _)) = &self.notices else { return Scan::default() };
         let tracked = tracked_namespaces(paths, desired).unwrap_or_default();
         let Ok(changed) = monitor.drain_changed_namespaces() else {
-            // This scan must still count: under this much churn, another follows under the lock.
+            // Notifications were lost, so subscribe again and skip no namespace. This scan's results must still be recorded, because with
+            // this much churn another scan follows under the lock.
             self.notices = None;
             self.subscribe_to_netlink();
             return Scan { shares: tracked, ..Scan::default() };
@@ -139,7 +140,7 @@ impl Scan {
     }
 }
 
-/// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
+/// The desired state of each container namespace that has an NSID. The other namespaces are assigned one and are included in the next scan.
 fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
     let (socket, mut tracked) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
     for (netns, netns_state) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {

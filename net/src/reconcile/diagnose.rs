@@ -337,7 +337,7 @@ fn check_conntrack_usage() -> Option<Finding> {
     warn_if_conntrack_nearly_full(read_sysctl("nf_conntrack_count")?, read_sysctl("nf_conntrack_max")?)
 }
 
-/// A `limit` of 0 means unlimited.
+/// Warns if `count` conntrack entries nearly reach `limit`. A `limit` of 0 means unlimited.
 fn warn_if_conntrack_nearly_full(count: u64, limit: u64) -> Option<Finding> {
     (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNTRACK_WARN_PERCENT)).then(|| {
         Finding::new(

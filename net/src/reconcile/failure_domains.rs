@@ -18,13 +18,13 @@ use crate::model::results::NodeFailure;
 use crate::model::{LinkKind, NetnsId, Plan};
 use crate::plan;
 
-/// A part of the data plane.
+/// A part of the data plane that can fail to be set up without blocking the other parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FailureDomain {
     /// An overlay, with its load balancer.
     Network(NetworkId),
-    /// A link in any other namespace, and what is on it: for example, a container's endpoint. Holds the namespace's and
-    /// the link's name.
+    /// A link in a namespace that is neither the host's nor an overlay's, with its configuration: for example, a container's endpoint.
+    /// Holds the namespace's and the link's name.
     Leg(String, String),
     /// Everything else in a container's namespace, or in that of an overlay being removed.
     Other(String),
@@ -85,9 +85,8 @@ impl FailureDomains {
     }
 }
 
-/// Returns the desired intent without the networks that are invalid or conflict with earlier ones. Such a network keeps
-/// its previous definition if that is still valid. Existing networks take precedence. Endpoints and services are taken
-/// from the desired intent.
+/// Returns the desired network state without the networks that are invalid or conflict with earlier ones. Such a network keeps its previous
+/// definition if that is still valid. Existing networks take precedence. Endpoints and services are taken from the desired state.
 pub(crate) fn without_conflicting_networks(
     desired: &NodeIntent,
     previous: Option<&NodeIntent>,

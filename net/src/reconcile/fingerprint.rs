@@ -1,8 +1,8 @@
 //! A fingerprint of the host side of local container networks, with which a command cheaply detects external changes
 //! outside of a swarm.
 //!
-//! Written after the host's rules were compared with the plan, and read by `repair`. Invariant: it only decides whether
-//! to compare. Repairs follow from the records, so an outdated fingerprint costs one comparison.
+//! The fingerprint is written after the host's rules were compared with the plan, and is read by `repair`. Invariant: it only decides
+//! whether to compare them again. Repairs follow from the stored network records, so an outdated fingerprint costs only one comparison.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -25,7 +25,7 @@ use crate::state::State;
 pub(crate) struct HostFingerprint {
     /// The nftables generation of the host when skep's rules last matched the plan.
     pub(crate) generation: Option<u32>,
-    /// Bridges and their ports, which are up.
+    /// The names of the bridges and bridge ports that should be up.
     links: Vec<String>,
     /// The host's addresses on these bridges.
     addresses: Vec<Ipv4Addr>,

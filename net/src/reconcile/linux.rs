@@ -138,7 +138,7 @@ impl Linux {
     /// Probes whether this kernel can encrypt packets with IPsec.
     ///
     /// # Errors
-    /// The reason that IPsec is unavailable.
+    /// IPsec is unavailable. The error says why.
     pub(crate) fn probe_ipsec(&mut self) -> io::Result<()> {
         match self.netlink_socket(&NetnsId::Host, Protocol::Xfrm) {
             Ok(socket) => xfrm::probe_support(socket),
@@ -412,7 +412,7 @@ fn is_link_kind_unsupported(failure: &io::Error) -> bool {
     errno(failure) == Some(nix::libc::EOPNOTSUPP)
 }
 
-/// Whether the kernel lacks nftables support for this layer or kind of rule.
+/// Whether the error means that the kernel lacks nftables support for the table's family or for a kind of rule.
 fn is_nftables_feature_missing(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENOENT | nix::libc::EOPNOTSUPP | nix::libc::EAFNOSUPPORT))
 }
@@ -555,7 +555,7 @@ impl Linux {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
-        // The marker makes later plans omit the feature that this kernel lacks.
+        // A marker file records the feature that this kernel lacks, so that later plans omit it.
         let is_unsupported = is_nftables_feature_missing(&refused.source);
         let has_others =
             || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();

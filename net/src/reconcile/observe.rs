@@ -83,7 +83,7 @@ pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &P
             }
             None => {}
         }
-        // This table changes as containers come and go, so it is read even if the rest was taken from `cached`.
+        // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached`.
         if planned.is_some_and(|planned| planned.guard.is_some())
             || matches!(netns_scope, NetnsScope::Links { firewall: true, .. })
         {

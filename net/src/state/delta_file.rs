@@ -34,7 +34,7 @@ pub(crate) struct FileStamp {
 }
 
 impl FileStamp {
-    /// `None` where there is no such file.
+    /// The stamp of the file at `path`; `None` if there is no such file.
     pub(crate) fn from_path(path: &Path) -> Option<Self> {
         let file = std::fs::metadata(path).ok()?;
         Some(Self { inode: file.ino(), size: file.size(), modified_s: file.mtime(), modified_ns: file.mtime_nsec() })

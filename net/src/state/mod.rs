@@ -69,7 +69,7 @@ pub(crate) enum DnsRedirect {
 /// Firewall marks, by [`mark_key`].
 pub(crate) type Marks = OrdMap<String, u32>;
 
-/// The node's intent and the local choices made for it.
+/// The node's desired swarm network state, and the values that were chosen locally to implement it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeRecord {
     pub(crate) version: u32,
@@ -78,7 +78,8 @@ pub(crate) struct NodeRecord {
     pub(crate) marks: Marks,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
-    /// The local address of IPsec packets when the data-path address is behind NAT. Useless without the keys.
+    /// The local address of IPsec packets when the data-path address is behind NAT. It is not serialized, because it is useless without the
+    /// IPsec keys.
     #[serde(skip)]
     pub(crate) inner_address: Option<Ipv4Addr>,
     /// MTU of the link that holds the data-path address, in octets.
@@ -102,7 +103,7 @@ impl NodeRecord {
         Some((mark_key(service), self.service_firewall_mark(service)?))
     }
 
-    /// Whether both are equal apart from their endpoints and services.
+    /// Whether two node records are equal apart from their endpoints and services.
     pub(crate) fn eq_ignoring_members(&self, other: &Self) -> bool {
         self.without_members() == other.without_members()
     }

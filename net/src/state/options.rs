@@ -40,12 +40,12 @@ const PREFIX_MAX: usize = 12;
 /// How traffic passes between a network and the outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum GatewayMode {
-    /// Through NAT to the host's addresses.
+    /// Traffic is NATed to and from the host's addresses.
     #[default]
     Nat,
     /// Like `Nat`, but any peer with a route to the containers' own addresses reaches all of their ports.
     Unprotected,
-    /// By the containers' own addresses, at their published ports.
+    /// Traffic is routed to the containers' own addresses, and reaches only their published ports.
     Routed,
     /// No external connectivity, and the host has no address on the network.
     Isolated,

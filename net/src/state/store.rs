@@ -45,7 +45,7 @@ pub struct NetworkSpec {
     pub config_from: Option<String>,
     /// The id of the swarm network that this one implements locally.
     pub swarm_id: Option<NetworkId>,
-    /// Its subnet; `None` for the next free one of the default pools, or `0.0.0.0/N` for one of that size.
+    /// The network's subnet; `None` for the next free one of the default pools, or `0.0.0.0/N` for one of that size.
     pub subnet: Option<Ipv4Net>,
     /// The subnet may still be in use on this host: the network is being migrated from another engine.
     pub moves_here: bool,
@@ -65,7 +65,8 @@ pub struct NetworkSpec {
     pub attachable: bool,
     /// The network's labels.
     pub labels: BTreeMap<String, String>,
-    /// Driver options, docker's names: `com.docker.network.…`; without a bridge `parent`, `macvlan_mode` and `ipvlan_mode`.
+    /// Driver options, by Docker's names: `com.docker.network.…`, or `parent`, `macvlan_mode` and `ipvlan_mode` for drivers without a
+    /// bridge.
     pub options: BTreeMap<String, String>,
 }
 
@@ -107,7 +108,7 @@ impl NetworkStore {
     /// The network with this name, id, or unique prefix of an id, in that order.
     ///
     /// # Errors
-    /// [`Error::NetworkNotFound`], [`Error::NetworkAmbiguous`].
+    /// [`Error::NetworkNotFound`] if no network matches, [`Error::NetworkAmbiguous`] if several do.
     pub fn get(&self, name: &str) -> Result<NetworkDefinition> {
         find_network(self.list()?, names::canonical_network_name(name))
     }
@@ -115,8 +116,8 @@ impl NetworkStore {
     /// Creates a network.
     ///
     /// # Errors
-    /// [`Error::InvalidName`], [`Error::NetworkNameTaken`], [`Error::SubnetOverlaps`],
-    /// [`Error::InvalidSubnet`], [`Error::PoolExhausted`].
+    /// [`Error::InvalidName`] or [`Error::NetworkNameTaken`] for an unusable name, [`Error::SubnetOverlaps`] or [`Error::InvalidSubnet`]
+    /// for an unusable subnet, [`Error::PoolExhausted`] if no free subnet is left.
     pub fn create(&self, spec: &NetworkSpec) -> Result<NetworkDefinition> {
         if is_predefined(&spec.name) {
             return Err(Error::NetworkPredefined { name: spec.name.clone(), verb: "created" });
@@ -395,7 +396,7 @@ fn resolve_ipv6_pool(requested: &Ipv6Pool, network: &str, existing: &[&NetworkDe
     }
     let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
     let used_subnets: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
-    // A predefined network's ID is random, and is generated with the first network.
+    // Derive the default IPv6 subnet from a predefined network's ID, which is random and is generated with the first network.
     let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
     let pool = requested.with_defaults(site, &used_subnets).map_err(invalid_subnet_error)?;
     let subnet = pool.subnet.unwrap_or_default();

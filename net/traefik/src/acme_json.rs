@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-/// The size limit of the file.
+/// The maximum size of an `acme.json` file.
 pub const FILE_BYTES_MAX: usize = 32 << 20;
 const HOSTS_MAX: usize = 5000;
 

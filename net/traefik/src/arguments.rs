@@ -14,7 +14,7 @@ pub(crate) fn is_traefik_program(path: &str) -> bool {
     path.rsplit('/').next() == Some("traefik")
 }
 
-/// `command` is the entrypoint followed by the arguments. An error quotes no value.
+/// Parses Traefik's static options from `command`, which is the entrypoint followed by the arguments. Error messages quote no value.
 pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
     // An unset variable leaves an empty argument, at which Traefik stops reading. Empty arguments at the end are harmless, because nothing
     // follows them.
@@ -42,7 +42,8 @@ pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
     Ok(options)
 }
 
-/// Like Traefik, it skips the variables that name no section, such as `TRAEFIK_DOMAIN`.
+/// Parses Traefik's static options from environment variables. Like Traefik, it skips the variables that name no section, such as
+/// `TRAEFIK_DOMAIN`.
 pub(crate) fn parse_variables(environment: &[String]) -> Options {
     const SECTIONS: &str = "accesslog api certificatesresolvers core entrypoints experimental global hostresolver log metrics \
                             ocsp ping providers serverstransport spiffe tcpserverstransport tracing";

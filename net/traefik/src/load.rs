@@ -114,7 +114,8 @@ fn read_static_file(reader: Reader<'_>, path: &str, report: &mut Report) -> Opti
     parsed.unwrap_or_default()
 }
 
-/// Traefik 2 and 3 use only the first of a file, flags and variables. Traefik 1 applies the flags to the file.
+/// Reads the static options of the service that runs Traefik. Traefik 2 and 3 use only the first source present, in the order file, flags,
+/// environment variables. Traefik 1 applies the flags on top of the file.
 fn read_service(service: &Service, container_reader: Reader<'_>, report: &mut Report) -> Options {
     let mut flags = match arguments::parse_flags(&service.command) {
         Ok(flags) => flags,

@@ -37,22 +37,22 @@ pub struct Report {
 pub struct CheckedRoute {
     /// `HOST[/PATH]`, or the router's name.
     pub name: String,
-    /// The service that declares it.
+    /// The service that declares the route.
     pub service: String,
     /// Whether skep would serve the route; false if it is rejected.
     pub served: bool,
 }
 
-/// One difference.
+/// One difference between how Traefik and skep's proxy would behave.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]
 pub struct Finding {
-    /// How much it matters.
+    /// How serious the difference is.
     pub severity: Severity,
-    /// The service whose labels cause it; empty for Traefik's own configuration.
+    /// The service whose labels cause the difference; empty if Traefik's own configuration does.
     pub service: String,
-    /// A router, an option or a file.
+    /// The router, option or file that the difference concerns.
     pub subject: String,
     /// The cause and the remedy.
     pub message: String,
@@ -64,7 +64,7 @@ impl Report {
         self.differences.iter().any(|finding| finding.severity == Severity::Refused)
     }
 
-    /// Adds a difference that belongs to no service.
+    /// Adds a difference from Traefik that no service's labels cause.
     pub fn add(&mut self, severity: Severity, subject: &str, message: impl Into<String>) {
         self.add_for("", severity, subject, message);
     }

@@ -15,7 +15,7 @@ pub struct Service {
     pub aliases: Vec<String>,
     /// The labels of the service.
     pub labels: BTreeMap<String, String>,
-    /// The labels of its containers.
+    /// The labels of the service's containers.
     pub container_labels: BTreeMap<String, String>,
     /// The service's routes, each in the syntax of `--route`.
     pub routes: Vec<String>,
@@ -42,14 +42,14 @@ pub struct Service {
 pub enum Mount {
     /// A file with this content.
     Content(Vec<u8>),
-    /// This path of the host.
+    /// A bind mount of this host path.
     Host(String),
     /// Something that cannot be read, for this reason.
     Unreadable(String),
 }
 
 impl Service {
-    /// Whether its image, its program or its options are Traefik's.
+    /// Whether the service runs Traefik, judging by its image, its program or its options.
     pub fn is_traefik(&self) -> bool {
         let is_option = |text: &String| {
             let text = text.to_ascii_lowercase();

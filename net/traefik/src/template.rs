@@ -40,7 +40,7 @@ pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, Strin
     Ok(output)
 }
 
-/// The variable's name, and the text after the action.
+/// Parses an `env "NAME"` template action. Returns the variable's name and the text after the action.
 fn parse_action(action: &str) -> Option<(&str, &str)> {
     let (action, after) = action.split_once("}}")?;
     let argument = action.trim().strip_prefix("env")?.strip_prefix([' ', '\t'])?.trim_start();

@@ -34,7 +34,7 @@ impl Http2Connection {
             .enable_push(false)
             .initial_max_send_streams(STREAMS_PER_CONNECTION as usize)
             .initial_window_size(BUFFER_BYTES)
-            // Enough for all streams, so that a client that stops reading holds up no other.
+            // The connection window is large enough for all streams, so that a client that stops reading blocks no other client.
             .initial_connection_window_size(2 * STREAMS_PER_CONNECTION * BUFFER_BYTES)
             .max_send_buffer_size(BUFFER_BYTES as usize)
             .max_header_list_size(HEADER_BYTES)

@@ -12,7 +12,7 @@ const BAD_HOST: Refusal = Refusal(StatusCode::INTERNAL_SERVER_ERROR, "This host 
 
 pub(super) fn check_address(list: &AllowList, call: &Call<'_>) -> Answer {
     let exchange = call.exchange;
-    // Without a strategy, Traefik checks the peer even if that is a trusted front.
+    // Without an IP strategy, Traefik checks the connection's peer address even if the peer is a trusted front proxy.
     let is_traefik_router = exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
     let default_address = if is_traefik_router { exchange.connection.client } else { exchange.origin.client };
     let text = match source::address(&list.strategy, default_address, call) {

@@ -19,7 +19,7 @@ use crate::refusal::Refusal;
 
 const MAX_CACHED: usize = 4096;
 const MAX_CREDENTIALS_BYTES: usize = 1024;
-/// Requests that may wait for one route's hashes. Further ones get 429.
+/// How many requests may wait for password hashing on one route. Further ones get 429.
 const MAX_WAITING: usize = 256;
 
 const UNAUTHORIZED: Refusal = Refusal(StatusCode::UNAUTHORIZED, "A user name and password are required.\n");
@@ -82,7 +82,7 @@ impl BasicAuth {
         }
         let _waiting = self.waiting.try_acquire().map_err(|_| BUSY)?;
         let permit = self.hashing.clone().acquire_owned().await.map_err(|_| BUSY)?;
-        // A browser sends many requests with the same credentials at once.
+        // Check the cache again after waiting, because a browser sends many requests with the same credentials at once.
         if is_cached() {
             return Ok(user);
         }

@@ -47,7 +47,7 @@ struct Buffer {
     reserved: usize,
     memory: BufferMemory,
     body_limit: usize,
-    /// Empty for a route without a target.
+    /// The service whose memory limit this buffer counts against; empty for a route without a target.
     service: String,
     service_limit: usize,
     memory_limit: usize,
@@ -121,7 +121,8 @@ pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
         return Ok(());
     }
     let mut buffer = Buffer::new(call.exchange, u64::MAX);
-    // Announcing a length costs a client nothing, so half of the memory stays for the bodies that cannot be streamed.
+    // A client can announce a length without sending anything, so such reservations may use only half of the memory. The rest stays
+    // available for bodies that cannot be streamed.
     if let Some(length) = call.body.size_hint().exact()
         && (length > buffer.body_limit as u64 || buffer.grow(length as usize, 2).is_err())
     {

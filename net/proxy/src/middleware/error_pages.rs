@@ -112,7 +112,7 @@ impl ErrorPages {
     }
 }
 
-/// Includes the headers for CDNs only, such as `CDN-Cache-Control` (RFC 9213).
+/// Whether a header controls caching. This includes headers meant only for CDNs, such as `CDN-Cache-Control` (RFC 9213).
 fn controls_caching(name: &str) -> bool {
     name.ends_with("cache-control") || matches!(name, "expires" | "surrogate-control")
 }

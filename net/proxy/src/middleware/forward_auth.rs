@@ -97,7 +97,8 @@ impl ForwardAuth {
         response
     }
 
-    /// Makes a relative location point to the server, unless that is a service, whose name no client can resolve.
+    /// Resolves a relative `Location` against the authentication server's URL, unless that server is a swarm service, whose name no client
+    /// can resolve.
     fn resolve_location(&self, location: &HeaderValue) -> Option<HeaderValue> {
         let location = location.to_str().ok()?;
         let has_host = location.starts_with("//") || location.split(['/', '?', '#']).next()?.contains(':');
@@ -113,7 +114,7 @@ impl ForwardAuth {
         format!("{scheme}://{}{base}{location}", self.host.to_str().ok()?).try_into().ok()
     }
 
-    /// Replaces the client's headers, in all their spellings, with the server's.
+    /// Replaces the client's headers, in all their spellings, with those from the authentication server's response.
     fn copy_headers(&self, auth_headers: &HeaderMap, request: &mut HeaderMap) {
         let is_match = |name: &str| {
             let regex = self.response_headers_regex.as_ref().filter(|_| !matches!(name, "host" | "content-length"));
@@ -138,7 +139,7 @@ impl ForwardAuth {
         self.options.response_cookies.iter().any(|listed| listed.as_bytes() == name)
     }
 
-    /// Replaces the task's cookies of the listed names with the server's.
+    /// Replaces the task's cookies that have the configured names with the authentication server's.
     pub(super) fn set_cookies(&self, cookies: Vec<HeaderValue>, response: &mut HeaderMap) {
         let other_cookies =
             Vec::from_iter(response.get_all(SET_COOKIE).iter().filter(|it| !self.passes_cookie(it)).cloned());
@@ -159,7 +160,7 @@ impl ForwardAuth {
             replace_front_headers(&mut headers, call)?;
         }
         if !self.options.trust_front {
-            // An earlier middleware may have replaced the host, and the server must judge the one that the task gets.
+            // An earlier middleware may have replaced the host, and the authentication server must check the host that the task gets.
             let host = call.head.headers.get(HOST).unwrap_or(&call.host.header);
             headers.insert(headers::X_FORWARDED_HOST, host.clone());
         }
@@ -178,7 +179,8 @@ impl ForwardAuth {
     }
 }
 
-/// Leaves only what the proxy has determined itself: a CDN passes on the `X-Forwarded-*` headers that it does not set.
+/// Keeps only the forwarding headers that this proxy has determined itself, because a CDN passes on any `X-Forwarded-*` header from the
+/// client that it does not set.
 fn replace_front_headers(request: &mut HeaderMap, call: &Call<'_>) -> Option<()> {
     let origin = &call.exchange.origin;
     remove_where(request, |name| {

@@ -165,7 +165,7 @@ pub(crate) async fn finish(
     response
 }
 
-/// Runs the steps until one answers.
+/// Runs the middlewares in order until one answers the request itself.
 pub(crate) async fn run<'a>(
     steps: impl Iterator<Item = &'a Step>,
     call: &mut Call<'_>,

@@ -28,7 +28,7 @@ pub(crate) struct RateLimiter {
     buckets: Mutex<Buckets>,
 }
 
-/// Times count from `created`.
+/// The clients' token buckets. Their times are relative to the rate limiter's `created`.
 #[derive(Default)]
 struct Buckets {
     full_at: HashMap<u64, Duration>,

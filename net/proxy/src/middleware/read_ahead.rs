@@ -18,7 +18,7 @@ const PIECE_BYTES: usize = 64 << 10;
 pub(super) struct ReadAhead {
     pub data: Bytes,
     pub trailers: Option<HeaderMap>,
-    /// `None` if the body was read to its end.
+    /// The unread remainder of the body; `None` if it was read to its end.
     pub rest: Option<ResponseBody>,
     pub exchange: Arc<Exchange>,
 }

@@ -38,7 +38,7 @@ impl PathRewrite {
             Self::Strip(_) | Self::StripRegex(_) => {
                 let Some(length) = self.prefix_length(path) else { return Ok(()) };
                 let (prefix, rest) = path.split_at(length);
-                // `/apiadmin` would reach `/admin` past the route for `/api/admin`.
+                // Strip only whole path segments. Otherwise `/apiadmin` would reach `/admin` and bypass the route for `/api/admin`.
                 if !(rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/')) {
                     return Err(Refusal::NO_ROUTE);
                 }

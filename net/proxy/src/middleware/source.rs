@@ -10,17 +10,17 @@ use super::Call;
 use crate::front::parse_address;
 use crate::headers::X_FORWARDED_FOR;
 
-/// One host usually has a whole /64.
+/// The IPv6 prefix length that identifies one client. A host usually has a whole /64.
 const HOST_BITS: u8 = 64;
 
-/// `None` if the strategy needs an entry of `X-Forwarded-For` that no trusted front has sent.
+/// The client address that `strategy` selects; `None` if it needs an `X-Forwarded-For` entry that no trusted front proxy has sent.
 pub(super) fn address(strategy: &IpStrategy, default: IpAddr, call: &Call<'_>) -> Option<IpAddr> {
     let address = if strategy.depth == 0 && strategy.excluded.is_empty() {
         default
     } else {
         let header = call.head.headers.get(X_FORWARDED_FOR).filter(|_| call.exchange.origin.is_trusted)?;
         let mut entries = header.as_bytes().rsplit(|byte| *byte == b',').map(<[u8]>::trim_ascii).map(parse_address);
-        // The proxy has appended the front's address, unless a middleware has replaced the header.
+        // This proxy has appended the front proxy's address to `X-Forwarded-For`, unless a middleware has replaced the header.
         entries.next()?.filter(|last| *last == call.exchange.connection.client)?;
         match strategy.depth.checked_sub(1) {
             Some(position) => entries.nth(position)??,

@@ -16,7 +16,7 @@ use socket2::{Domain, Socket, Type};
 
 /// The proxy's user and group ID. Not `nobody`, whose other processes could signal the proxy and be signalled by it.
 const USER_ID: u32 = 65533;
-/// Bounds the logs even if the proxy is compromised.
+/// The file size limit of the proxy process. It bounds the logs even if the proxy is compromised.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Tasks accept only this TTL at their route ports, because no routed packet has it.
 const TASK_TTL: u32 = 255;
@@ -69,7 +69,8 @@ pub(super) fn enter_ingress_namespace(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Applies to all threads: they share the root directory, and libc changes the IDs of each.
+/// Changes the root directory to `empty_directory` and drops root's IDs. This applies to all threads, because they share the root directory
+/// and libc changes the IDs of each.
 pub(super) fn drop_privileges(empty_directory: &Path) -> io::Result<()> {
     skep_common::files::make_directory(empty_directory).map_err(|error| error.source)?;
     unistd::chroot(empty_directory)?;

@@ -22,7 +22,8 @@ use crate::{Proxy, Update};
 /// Limits on reported problems, which keep the response to an update below the client's size limit.
 const MAX_PROBLEMS: usize = 20;
 const MAX_PROBLEM_CHARS: usize = 500;
-/// More than a node reports, so that the agent sees that the list is incomplete.
+/// The maximum number of route failures sent to the agent. It exceeds what a node reports, so that the agent can tell when its report is
+/// incomplete.
 const MAX_ROUTE_FAILURES: usize = 100;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const TOO_NEW: &str = "a part of the configuration needs a newer proxy; upgrade this node";
@@ -32,7 +33,8 @@ pub(super) struct Control {
     proxy: Proxy,
     runtime: Handle,
     status: Status,
-    /// `None` once retired. Held during a request, so that a killed agent's last update precedes the next agent's first.
+    /// The listening sockets; `None` once the proxy is retired. The lock is held during each control request, so that a killed agent's last
+    /// update precedes the next agent's first.
     listeners: Mutex<Option<Vec<TcpListener>>>,
 }
 
@@ -68,7 +70,7 @@ impl Control {
         let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
         match request.kind {
             Kind::STATUS => {
-                // Proves that the runtime still runs tasks.
+                // Run an empty task to prove that the tokio runtime is not stuck.
                 self.runtime.block_on(self.runtime.spawn(async {}))?;
                 connection.send(Kind::OK, &Status { retired: listeners.is_none(), ..self.status.clone() }, &[])
             }

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 /// The number of leading bytes of the rotated file that, together with its modification time, identify a rotation.
 const HEAD_BYTES: u64 = 256;
 
-/// The writing end.
+/// The writing end of a size-bounded log that several proxy processes share.
 pub(super) struct LogFile {
     current: File,
     rotated: File,

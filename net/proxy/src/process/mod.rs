@@ -35,7 +35,7 @@ use self::protocol::{Connection, Kind};
 pub use self::protocol::{Ports, Status};
 use crate::{Limits, Options, Proxy, Scheme};
 
-/// The hidden command.
+/// The hidden `skep` subcommand that runs the proxy process.
 pub const COMMAND: &str = "__proxy";
 
 const MAX_WORKERS: usize = 8;
@@ -120,7 +120,7 @@ fn set_up(
     nix::unistd::setsid().ok();
     nix::sys::prctl::set_name(c"skep").ok();
     let socket = bind_control_socket(run_root).map_err(context("create its control socket"))?;
-    // This reads the cgroup's files.
+    // Count the CPUs before the process is confined, because that reads the cgroup's files.
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let limits = Limits::for_open_files(confine::set_resource_limits().map_err(context("set its resource limits"))?);
     confine::forbid_new_privileges().map_err(context("drop its capabilities"))?;

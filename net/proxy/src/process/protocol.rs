@@ -45,9 +45,9 @@ impl Kind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ports {
-    /// For HTTP.
+    /// The port for HTTP.
     pub http: u16,
-    /// For HTTPS.
+    /// The port for HTTPS.
     pub https: u16,
 }
 
@@ -55,7 +55,7 @@ pub struct Ports {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// The ports that it was started with.
+    /// The ports that the proxy process was started with.
     pub ports: Ports,
     /// Whether the proxy has stopped accepting connections.
     pub retired: bool,

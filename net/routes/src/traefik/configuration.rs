@@ -79,7 +79,7 @@ impl TraefikConfig {
         report_other_protocols(&mut dynamic, &mut file);
         let routers = v2::Reader { service: None, config: &config }.read(&mut dynamic, Labels::default(), &mut file);
         add_routers(&routers, &config, &mut file);
-        // `route check` reports these.
+        // Ignore certificates and certificate stores here, because `route check` reports them.
         dynamic.ignore(&["tls.certificates", "tls.stores"]);
         let errors = config.errors.iter().cloned().chain(dynamic.finish().err());
         file.differences.extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));

@@ -7,13 +7,13 @@ use super::pattern::go_regex;
 use crate::error::Result;
 use crate::{Cors, Headers, Middleware, Redirect, Rewrite, values};
 
-/// The option, and the header and value that it turns on.
+/// Boolean options of the `headers` middleware, each with the header and value that it turns on.
 const SECURITY_FLAGS: [(&str, &str, &str); 3] = [
     ("framedeny", "x-frame-options", "DENY"),
     ("contenttypenosniff", "x-content-type-options", "nosniff"),
     ("browserxssfilter", "x-xss-protection", "1; mode=block"),
 ];
-/// The option, and the header that gets its value.
+/// Options of the `headers` middleware, each with the header that gets the option's value.
 const SECURITY_VALUES: [(&str, &str); 7] = [
     ("customframeoptionsvalue", "x-frame-options"),
     ("custombrowserxssvalue", "x-xss-protection"),

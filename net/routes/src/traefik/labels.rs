@@ -60,12 +60,12 @@ impl Labels {
         error.context(self.name(key))
     }
 
-    /// Reports a difference that clients may notice.
+    /// Reports a difference from Traefik that clients may notice.
     pub(super) fn warn(&self, key: &str, message: impl Display) {
         self.differences.borrow_mut().push(Difference::new(Severity::Warning, self.name(key), message));
     }
 
-    /// Reports a difference that needs no action.
+    /// Reports a difference from Traefik that needs no action.
     pub(super) fn note(&self, key: &str, message: impl Display) {
         self.differences.borrow_mut().push(Difference::new(Severity::Note, self.name(key), message));
     }

@@ -64,7 +64,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         .and(exclusion)
         .map(drop);
     if routers.is_empty() && http.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
-        // A segment of Traefik 1 that is named `http`.
+        // These labels are a Traefik 1 segment that happens to be named `http`.
         labels.values.extend(http.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
     } else {
         validation = validation.and(http.finish());
@@ -84,7 +84,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels, config), error));
     }
     if let Err(error) = validation {
-        // It is unknown which router or middleware the invalid label belongs to.
+        // Refuse all of the service's routers and middlewares, because it is unknown which of them the invalid label belongs to.
         if routers.is_empty() {
             declaration.differences.push(Difference::new(Severity::Refused, LABELS, &error));
             declaration.problems.push(("labels".to_owned(), error.to_string()));

@@ -5,7 +5,8 @@ use super::rule::Syntax;
 use crate::error::{Result, bail};
 use crate::{RequestTest, ValueMatch};
 
-/// The tests of one call, which must all pass. `name` is in lower case. Errors show no value, which may be a token.
+/// Converts one matcher call in a rule to request tests, which must all pass. `name` is in lower case. Errors show no value, because it may
+/// be a token.
 pub(super) fn tests(name: &str, arguments: &[String], syntax: Syntax) -> Result<Vec<RequestTest>> {
     let to_value_match = |text: &str| match name {
         "headers" if text.is_empty() => ValueMatch::Any,

@@ -76,7 +76,7 @@ impl Router {
             || !Route { middlewares: self.steps.clone(), ..Route::default() }.protection().is_empty()
     }
 
-    /// The matchers for which it explicitly asks for TLS.
+    /// The matchers for which the router explicitly asks for TLS.
     pub(super) fn tls_matchers(&self) -> &[Matcher] {
         if self.tls.is_some() { &self.matchers } else { &[] }
     }

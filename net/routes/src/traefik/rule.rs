@@ -203,7 +203,7 @@ fn is_plain_name(text: &str) -> bool {
     !text.contains(':') && values::host_name(text).is_ok()
 }
 
-/// Refuses an argument that matches other requests here than in Traefik.
+/// Refuses a rule argument that would match different requests in skep than in Traefik.
 fn check_syntax(name: &str, text: &str, syntax: Syntax) -> Result<()> {
     match (name, has_template(name, text), syntax) {
         (_, true, Syntax::Regexes) => bail!("{text:?} is a template of Traefik 2: set rulesyntax to v2"),

@@ -106,7 +106,8 @@ fn transport_name(text: &str, is_in_file: bool, config: &TraefikConfig) -> Resul
     }
 }
 
-/// `transport` is `""` for the default, and `host` is that of the server's URL.
+/// The settings for TLS from the proxy to a task. `transport` names a `serversTransport`, or is `""` for the default, and `host` is that of
+/// the server's URL.
 pub(super) fn task_tls(
     config: &TraefikConfig,
     transport: &str,

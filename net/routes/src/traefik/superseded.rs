@@ -27,7 +27,8 @@ impl SupersededFrontends {
         Self { restricted, open: unrestricted, error }
     }
 
-    /// Whether an open router reaches a restricted frontend that none of the restricted routers replaces in full.
+    /// Whether `router`, which has no access restriction, exposes a restricted Traefik 1 frontend that none of `restricted_routers`
+    /// replaces in full.
     pub(crate) fn are_exposed_by(&self, router: &Matcher, restricted_routers: &[Matcher]) -> bool {
         self.restricted.iter().any(|frontend| {
             let replaces = |other: &Matcher| {

@@ -17,7 +17,7 @@ pub(super) struct RouterTls {
 }
 
 impl RouterTls {
-    /// `None` if TLS is off.
+    /// Reads a `tls` section; `None` if TLS is off.
     pub(super) fn read(mut labels: Labels) -> Result<Option<Self>> {
         let is_enabled = labels.is_enabled()?;
         let to_lowercase = |text: &str| Ok(text.to_ascii_lowercase());

@@ -103,7 +103,8 @@ fn condition(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
     Ok(Rule::any())
 }
 
-/// Most sections have the options of the middleware that replaced them.
+/// Converts a Traefik 1 frontend's labels to middlewares. Most of its sections have the same options as the middleware that later replaced
+/// them.
 fn frontend_steps(mut frontend: Labels) -> Result<Vec<Middleware>> {
     let section_steps =
         |kind: &str, labels: Labels| if labels.is_empty() { Ok(Vec::new()) } else { steps(kind, labels) };

@@ -52,7 +52,7 @@ pub struct Config {
     pub record_files: Vec<PathBuf>,
     /// Link aliases, in lower case, mapped to names on these networks.
     pub links: BTreeMap<String, String>,
-    /// Where other names are forwarded.
+    /// Where queries for non-local names are forwarded.
     pub upstream: Upstream,
 }
 
@@ -168,7 +168,7 @@ impl Server {
         let socket_error = |action| move |source| ServerError::Socket { action, source };
         udp.set_nonblocking(true).map_err(socket_error("make a socket non-blocking"))?;
         listener.set_nonblocking(true).map_err(socket_error("make a socket non-blocking"))?;
-        // Without the privilege, the default size stays.
+        // Without the privilege for `SO_RCVBUFFORCE`, the receive buffer keeps its default size.
         socket::setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).ok();
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)
             .map_err(io::Error::from)
@@ -198,7 +198,7 @@ impl Server {
         self.zones = Zones::new(config.record_files, config.links);
     }
 
-    /// The ports it listens on, in the container's network namespace.
+    /// The ports that the DNS server listens on, in the container's network namespace.
     ///
     /// # Errors
     /// The socket addresses cannot be read.

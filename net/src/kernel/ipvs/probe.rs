@@ -32,7 +32,7 @@ fn probe_ipvs() -> io::Result<bool> {
     Ok(!matches!(probe_result, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
 }
 
-/// Leaves the calling thread in a new network namespace.
+/// Tests IPVS by adding and removing a virtual service in a new network namespace. The calling thread stays in that namespace.
 fn create_probe_service(family: u16) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     let socket = NetlinkSocket::open(Protocol::Generic)?;

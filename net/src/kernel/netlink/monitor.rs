@@ -17,12 +17,12 @@ use crate::kernel::sys;
 /// `RTNLGRP_…` groups from linux/rtnetlink.h: links; IPv4 and IPv6 addresses, routes and routing rules; some per-link
 /// settings, including `rp_filter`.
 const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
-/// `NFNLGRP_NFTABLES`
+/// `NFNLGRP_NFTABLES`, the netlink multicast group for nftables changes.
 const RULES: [u32; 1] = [7];
 /// The receive buffer in bytes: about enough for starting four hundred containers.
 const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
 
-/// From linux/net_namespace.h.
+/// The netlink attribute that holds a namespace's NSID, from linux/net_namespace.h.
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
 /// The NSID of a namespace that has none; in a request it means "assign any".

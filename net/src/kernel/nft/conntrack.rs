@@ -21,14 +21,14 @@ const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-/// `TCP_CONNTRACK_TIME_WAIT`.
+/// `TCP_CONNTRACK_TIME_WAIT`, the conntrack state of a TCP connection in TIME-WAIT.
 const TIME_WAIT: u8 = 7;
 const CTA_FILTER: u16 = 25;
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_REPLY_FLAGS: u16 = 2;
 /// `CTA_FILTER_F_CTA_IP_SRC` of net/netfilter/nf_internals.h.
 const BY_SOURCE: u32 = 1;
-/// `IPS_SEEN_REPLY`.
+/// `IPS_SEEN_REPLY`, the conntrack status bit that is set once a reply packet was seen.
 const SEEN_REPLY: u32 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;

@@ -99,7 +99,7 @@ const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
 /// The number of the first 32-bit register, `NFT_REG32_00`. The 32-bit word n is register 8 + n.
 const FIRST_WORD: u32 = 8;
 
-/// The `NFPROTO_*` family of a layer.
+/// The `NFPROTO_*` family of the nftables table for `layer`: IPv4 packets, IPv6 packets or bridge frames.
 pub(super) fn nfproto(layer: Layer) -> u8 {
     match layer {
         Layer::Packets(Family::Ipv4) => NFPROTO_IPV4,
@@ -463,7 +463,8 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(4, *offset);
         }
         Expression::Hash { registers: words, modulus, offset } => {
-            // Source, target, length, modulus, seed, offset. Without a seed the kernel picks a different one on each host.
+            // The attributes of the hash expression are the source register, destination register, length, modulus, seed and offset. The
+            // seed is fixed, because the kernel would otherwise pick a different one on each host.
             for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
             {
                 data.u32_be_attribute(kind, value);
@@ -484,7 +485,8 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
         }
         Expression::Snat { family } => {
             put_nat_expression(data, 0, *family, None);
-            // Otherwise clients that connect simultaneously would get the same port, and one of them would wait a second.
+            // Randomize the source port fully. Otherwise clients that connect simultaneously would get the same port, and one of them would
+            // wait a second.
             data.u32_be_attribute(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         }
         Expression::Masquerade => {}

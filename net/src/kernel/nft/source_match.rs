@@ -1,6 +1,6 @@
 //! nftables matches on the source addresses that a frame carries, for anti-spoofing.
 //!
-//! Used by plan, for the rules that restrict senders to their own addresses.
+//! Used to build the nftables rules that restrict senders to their own addresses.
 
 use crate::model::Family;
 use crate::model::ruleset::{

@@ -55,7 +55,8 @@ pub(crate) fn read_table_fingerprint(
     let has_owner_tag =
         |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
     let is_unmodified = flags & DORMANT == 0 && chains.iter().all(has_accept_policy) && rules.iter().all(has_owner_tag);
-    // A table without the chain has skep's name but is not as skep created it, so its digest must never match a plan's.
+    // A table that lacks the digest chain, or that another program has modified, gets the digest 0 so that it never matches the desired
+    // ruleset.
     let digest = digest.filter(|_| is_unmodified).unwrap_or(0);
     let maps = desired.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
     let mut elements_digest = 0_u64;
@@ -117,12 +118,12 @@ pub(crate) fn read_ruleset_generation(socket: &NetlinkSocket) -> Option<u32> {
     Attributes::after_header(&reply, HEADER).get(NFTA_GEN_ID)?.u32_be_attribute()
 }
 
-/// Whether there is a table of ours for a layer.
+/// Whether skep's nftables table exists for `layer` (IPv4, IPv6 or bridge frames).
 fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
     Ok(read_table_flags(socket, encode::nfproto(layer))?.is_some())
 }
 
-/// The flags of our table; `None` when there is none.
+/// The flags of skep's nftables table in this family, or `None` if it does not exist.
 fn read_table_flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32>> {
     let mut request = encode::new_nft_message(encode::NFT_MSG_GETTABLE, 0);
     request.string_attribute(NFTA_TABLE_NAME, TABLE);
@@ -149,7 +150,7 @@ pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), T
     commit_transaction(socket, ruleset.layer, messages, &labels)
 }
 
-/// Removes skep's table for a layer. Succeeds if it does not exist.
+/// Removes skep's nftables table for `layer` (IPv4, IPv6 or bridge frames). Succeeds if it does not exist.
 pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableError> {
     // Add the table first, so that the removal succeeds even if it did not exist.
     let messages = vec![encode::add_table(TABLE), encode::remove_table(TABLE)];

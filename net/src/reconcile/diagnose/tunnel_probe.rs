@@ -35,7 +35,7 @@ impl Net {
     /// Blocks.
     ///
     /// # Errors
-    /// The node's record cannot be read, or the network's namespace is missing.
+    /// The node's stored network state cannot be read, or the network's namespace is missing.
     pub fn probe_tunnels(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
         self.in_host_netns(|| {
             let mut states = BTreeMap::new();
@@ -57,7 +57,7 @@ impl Net {
     /// overlay for a node that is not on the ingress network.
     ///
     /// # Errors
-    /// The node's record cannot be read, or a network's namespace is missing.
+    /// The node's stored network state cannot be read, or a network's namespace is missing.
     pub fn ping_nodes(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
         let mut states = BTreeMap::new();
         if nodes.is_empty() {

@@ -130,15 +130,15 @@ fn remove_stale_forwarding_state(netns: &NetnsId, old: &NetnsState, new: &NetnsS
     );
 }
 
-/// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
-/// no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
+/// Updates the nftables rules of a namespace whose links stay. This is done early because the rules may steer traffic away from removed
+/// objects, and depend on no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
 /// refused.
 fn update_rules_before_links(netns: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     sync_virtual_services(netns, old, new, |mark| service_precedes_link_changes(old, new, mark), ops);
     set_firewalls(netns, old, new, |layer| rules_precede_link_changes(old, new, layer), ops);
 }
 
-/// Updates the tables of the chosen layers whose rules differ.
+/// Updates skep's nftables tables for the chosen layers (IPv4, IPv6 or bridged frames) where their rules differ.
 fn set_firewalls(
     netns: &NetnsId,
     old: &NetnsState,
