@@ -72,7 +72,7 @@ fn load_balancer_from_env() -> Option<Backend> {
 /// The path of this binary, for running it again.
 pub(crate) fn current_binary() -> Result<PathBuf> {
     let path = std::env::current_exe().context("cannot find the path of the skep binary")?;
-    // After an upgrade, the kernel appends this to the path of the old binary.
+    // After an upgrade, the kernel appends ` (deleted)` to the path of the old binary.
     Ok(path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from).unwrap_or(path))
 }
 
@@ -85,8 +85,8 @@ pub(crate) fn listen_fds_count() -> u32 {
     }
 }
 
-/// Runs a future to completion: pulls, and requests to the swarm agent. Local operations avoid it, because starting its
-/// threads would be a large part of a container's start time.
+/// Runs a future, such as a pull or a request to the swarm agent, to completion. Local operations avoid this function, because starting the
+/// async runtime's threads would be a large part of a container's start time.
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
 }

@@ -31,7 +31,7 @@ struct Settings {
     /// The Docker context in use.
     current_context: Option<String>,
     detach_keys: Option<String>,
-    /// Keyed by daemon address, or `default`.
+    /// Proxy settings, keyed by daemon address or `default`.
     proxies: Option<BTreeMap<String, BTreeMap<String, String>>>,
     /// Filters added to every `prune`.
     prune_filters: Option<Vec<String>>,
@@ -106,8 +106,8 @@ impl Settings {
         }
     }
 
-    /// Skips a filter that a flag contradicts. An invalid filter is an error, as it may be all that protects something
-    /// from removal.
+    /// Adds the prune filters from `config.json`, skipping any that a flag contradicts. An invalid filter is an error, because it may be
+    /// all that protects something from removal.
     fn add_prune_filters(&self, filters: &mut Vec<Filter>) -> Result<()> {
         for text in self.prune_filters.iter().flatten() {
             let configured = filter::parse_filter(text)

@@ -107,7 +107,7 @@ fn filter_for_level(level: &str) -> Result<EnvFilter> {
 }
 
 fn init_logging_with_writer(filter: EnvFilter, writer: BoxMakeWriter, traces: Option<Traces>) {
-    // A failed log write would be reported on stderr, which aborts the process if stderr is on the same full disk.
+    // Turn off `log_internal_errors`. It reports a failed log write on stderr, which aborts the process if stderr is on the same full disk.
     let Some(traces) = traces else {
         let log = tracing_subscriber::fmt().log_internal_errors(false);
         log.with_env_filter(filter).with_ansi(false).with_writer(writer).init();

@@ -115,7 +115,7 @@ impl SpanExporter for Exporter {
         {
             tracing::warn!(%error, "{LOST}");
         }
-        // The error may quote the URL with its credentials, and this text goes into alerts.
+        // Leave the error itself out, because it may quote the URL with its credentials and this text goes into alerts.
         liveness.set_feature_error(FEATURE, outcome.is_err().then(|| format!("{LOST}; the agent's log has the cause")));
         outcome
     }
@@ -128,7 +128,7 @@ impl SpanExporter for Exporter {
 /// The data collected for a span.
 #[derive(Debug, Clone)]
 struct SpanState {
-    /// `None` if no enclosing span is exported or belongs to a task.
+    /// The trace that the span belongs to. `None` if no enclosing span is exported or belongs to a task.
     trace: Option<TraceId>,
     id: SpanId,
     /// The nearest enclosing span that is exported.

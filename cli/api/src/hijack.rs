@@ -46,8 +46,8 @@ pub(crate) struct Hijack {
 pub(crate) struct ConnectionClaim(mpsc::Sender<(ClientReader, ClientWriter, Option<OwnedFd>)>);
 
 impl ConnectionClaim {
-    /// Hands over the connection, with any bytes already read past the request, and a second descriptor if it is a Unix
-    /// socket.
+    /// Hands the connection over to the hijacking handler, with any bytes already read past the request. For a Unix socket, `local` is a
+    /// duplicate of its descriptor.
     pub(crate) fn transfer_connection(
         &self,
         buffered: Bytes,
@@ -124,7 +124,8 @@ async fn send_response_head(head: &str, writer: &mut ClientWriter, local: Option
     Ok(())
 }
 
-/// A socket is reported writable when it is registered, and again each time the peer reads (`EPOLLET` in epoll(7)).
+/// Waits for the socket's next writable event. A socket is reported writable when it is registered, and again each time the peer reads
+/// (`EPOLLET` in epoll(7)).
 async fn wait_for_write_event(socket: Option<&UnixStream>) {
     let Some(socket) = socket else { return };
     let input_timeout = async {

@@ -39,7 +39,7 @@ async fn list_networks(
     let mut networks = listed.networks;
     if version < Version(28) {
         for network in &mut networks {
-            // A network that was removed meanwhile keeps its list entry.
+            // If the network has been removed since it was listed, return its list entry unchanged.
             if let Ok(inspected) = node.engine.inspect_network(&network.id).await {
                 *network = inspected;
             }

@@ -188,7 +188,7 @@ async fn run_server(
         };
         closing.cancel();
         listeners = accept_tasks.join_all().await;
-        // A client may have connected at the last moment.
+        // After an idle timeout, check the activity again, because a client may have connected just before accepting stopped.
         if stop_requested || *activity.borrow() == ActivityCounts::default() {
             break;
         }

@@ -84,7 +84,7 @@ fn info_json_for_api_version(mut info: Info, version: Version) -> Value {
             commit.remove("Expected");
         }
     }
-    // Docker 28 always reports false. Only older clients warn about it.
+    // Docker 28 always reports the two bridge netfilter fields as false. Only older clients warn about that value.
     if version == Version(49) {
         (info.bridge_nf_iptables, info.bridge_nf_ip6tables) = (Some(false), Some(false));
     }

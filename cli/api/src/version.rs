@@ -10,7 +10,7 @@ use axum::http::uri::{PathAndQuery, Uri};
 
 use crate::failure::{Failure, Result};
 
-/// A version: 1.41 is `Version(41)`.
+/// A Docker API version: 1.41 is `Version(41)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version(pub(crate) u16);
 

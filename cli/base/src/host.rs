@@ -12,7 +12,7 @@ pub fn hostname() -> String {
     nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// The load balancer's name, for `info` and for the managers.
+/// The name of the load balancer backend (`ipvs` or `nftables`), as reported by `info` and to the swarm managers.
 pub fn load_balancer(net: &Net) -> &'static str {
     match net.load_balancer() {
         Backend::Ipvs => "ipvs",

@@ -34,7 +34,7 @@ pub fn pull_and_log_event<'a>(
             }
             Ok(())
         });
-        // The image may have been removed meanwhile.
+        // Ignore errors, because the image may have been removed since it was pulled.
         logged.await.ok();
         Ok(pulled)
     })

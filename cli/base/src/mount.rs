@@ -41,7 +41,7 @@ impl Kind {
 impl FromStr for Kind {
     type Err = String;
 
-    /// Case-insensitive, as in Docker's client.
+    /// Parses a mount type. Case is ignored, as in Docker's client.
     fn from_str(name: &str) -> Result<Self, String> {
         let mut kinds = [Self::Bind, Self::Volume, Self::Image, Self::Tmpfs].into_iter();
         let matching_kind = kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));

@@ -47,7 +47,7 @@ impl Invocation {
         Some(Self { hosts, arguments: forwarded_args, command_index, has_host_flag })
     }
 
-    /// Whether the hosts come from `--host`, and not from the variable.
+    /// Whether the hosts come from `--host` rather than from the environment variable.
     #[must_use]
     pub fn has_host_flag(&self) -> bool {
         self.has_host_flag

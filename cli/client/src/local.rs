@@ -142,7 +142,8 @@ impl Local {
         Ok(bundle)
     }
 
-    /// With a stack file, only the registries of its images are disclosed.
+    /// Finds this machine's credentials for a registry. If a stack file was loaded, credentials are returned only for the registries of its
+    /// images.
     fn find_login(&self, registry: &str, repository: &str) -> Result<Option<Login>> {
         let uses_registry = |project: &Project| {
             let mut images = project.services.values().filter_map(|service| service.image.as_deref());

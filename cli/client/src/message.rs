@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// The protocol version, which must be equal on both ends. Raise it with any incompatible change of the frames, the messages or the project
 /// bundle.
 pub const PROTOCOL: u32 = 1;
-/// Begins the first line of `skep remote`, before the protocol number and the version. That line is the same in all protocols.
+/// The prefix of the first line that `skep remote` prints, followed by the protocol number and skep's version. That line has the same
+/// format in all protocol versions.
 pub const GREETING: &str = "skep-remote-protocol ";
 /// The size limit of a message, and of a file.
 pub const BYTES_MAX: usize = 64 << 20;
@@ -52,7 +53,7 @@ pub enum Request {
     Stdin,
     /// Put the terminal into raw mode, or restore it.
     RawTerminal(bool),
-    /// A variable's value, if it is set.
+    /// Requests the value of an environment variable of the client, if it is set.
     Variable(String),
     /// Read the beginning of a file. The response is a byte count, followed by that many bytes.
     ReadFile {
@@ -68,7 +69,7 @@ pub enum Request {
         /// The number of bytes that follow.
         size: usize,
     },
-    /// The project of the named stack, as a bundle.
+    /// Requests the Compose project of the named stack, as a bundle.
     Project(StackFiles, String),
     /// The output of `stack config`, without interpolation if the flag is set.
     StackConfig(StackFiles, bool),
@@ -78,18 +79,18 @@ pub enum Request {
     Listen(SocketAddr),
     /// Wait for a connection to a bound address. The stream then carries that connection.
     Accept(SocketAddr),
-    /// The stream then carries the protocol of [`crate::images`].
+    /// Starts an image transfer. The stream then carries the protocol of [`crate::images`].
     Images,
 }
 
 /// The flags that select a stack's files.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StackFiles {
-    /// `--compose-file`
+    /// The Compose files given with `--compose-file`.
     pub files: Vec<String>,
-    /// `--env-file`
+    /// The env files given with `--env-file`.
     pub env_files: Vec<String>,
-    /// `--profile`
+    /// The profiles enabled with `--profile`.
     pub profiles: Vec<String>,
 }
 

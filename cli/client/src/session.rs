@@ -21,7 +21,7 @@ use crate::{Connection, Invocation, Stream, copy, signals};
 /// The signals that go to the command. SIGHUP keeps its disposition, so that `nohup` works.
 const FORWARDED: [(i32, &str); 5] =
     [(SIGINT, "SIGINT"), (SIGQUIT, "SIGQUIT"), (SIGTERM, "SIGTERM"), (SIGUSR1, "SIGUSR1"), (SIGUSR2, "SIGUSR2")];
-/// Long enough to type a passphrase or confirm a host key.
+/// The timeout of an SSH login. It is long enough to type a passphrase or confirm a host key.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An event that another thread reports to the main thread.
@@ -90,7 +90,8 @@ impl Session {
         thread::spawn(move || drop(sender.send(work())));
     }
 
-    /// The last host is not probed: running the command there gives a more precise error.
+    /// Logs in to a host over SSH. With `should_probe`, also checks that the host is a working manager. The last host is not probed,
+    /// because running the command there gives a more precise error.
     fn log_in(&self, destination: &Destination, index: usize, should_probe: bool) -> Result<Login> {
         let (mut ssh, wait_for_greeting) = Ssh::start(destination)?;
         let connect = move || wait_for_greeting()?.map(|connection| Link::accept(connection, should_probe)).transpose();

@@ -17,7 +17,7 @@ use crate::{Connection, VERSION};
 /// The shell script that starts ssh. ssh stays in the terminal's process group so that it can prompt. It ignores SIGINT and SIGQUIT,
 /// because Ctrl-C is meant for the remote command.
 const LOCAL_SCRIPT: &str = r#"command -v ssh >/dev/null || { echo "ssh is not in PATH: install OpenSSH's client" >&2; exit 255; }; trap '' INT QUIT; exec ssh "$@""#;
-/// Quoted so that any login shell passes it to `sh` unchanged.
+/// The command that ssh runs on the host. It is quoted so that any login shell passes it to `sh` unchanged.
 const REMOTE_COMMAND: &str = "sh -c 'PATH=$PATH:/usr/local/bin:/usr/bin; exec skep remote'";
 const OPTIONS: [&str; 5] = ["-T", "-x", "-oConnectTimeout=10", "-oClearAllForwardings=yes", "-oRemoteCommand=none"];
 /// The error message of releases that lack `skep remote`.

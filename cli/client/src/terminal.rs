@@ -29,7 +29,7 @@ fn system_time_zone() -> Option<String> {
     Some(std::fs::read_link("/etc/localtime").ok()?.to_str()?.rsplit_once("zoneinfo/")?.1.to_owned())
 }
 
-/// Rows and columns, which are 0 without a terminal.
+/// The terminal's rows and columns, or zeros if there is no terminal.
 pub(crate) fn size() -> (u16, u16) {
     let size =
         tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin())).or_else(|_| tcgetwinsize(io::stderr()));

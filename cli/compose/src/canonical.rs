@@ -158,7 +158,7 @@ fn normalize_route(node: Node) -> Result<Node> {
         Value::Null | Value::List(_) => to_list(node),
         _ => Ok(Node::new(&node.position.clone(), Value::List(vec![node]))),
     };
-    // An empty `normalize_allow` would admit every client.
+    // An empty `allow` list is refused, because it would admit every client.
     let normalize_allow: Normalizer = |node| match to_list(node)? {
         list if list.as_list().is_some_and(|items| items.iter().all(|item| item.mark == MergeMark::Reset)) => {
             Err(Error::at(&list.position, "must not be empty"))
@@ -370,7 +370,7 @@ fn normalize_ulimits(node: Node) -> Result<Node> {
     })
 }
 
-/// `NAME=ADDRESS` entries; a name may have several addresses.
+/// Normalizes `extra_hosts` to `NAME=ADDRESS` entries. A name may have several addresses.
 fn normalize_extra_hosts(node: Node) -> Result<Node> {
     let position = node.position.clone();
     let mut lines = Vec::new();
@@ -404,7 +404,7 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
     Ok(Node::new(&position, Value::List(lines)))
 }
 
-/// `all_gpus_request`, or a list of device requests.
+/// Normalizes `gpus`, which is `all` or a list of device requests.
 fn normalize_gpus(node: Node) -> Result<Node> {
     match node.as_text() {
         Some("all") => {

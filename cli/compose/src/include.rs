@@ -134,7 +134,7 @@ pub(crate) fn merge_over_included(mut included: Node, document: Node) -> Result<
     merge::merge_with_override(included, document, &[])
 }
 
-/// The resources that both define: the section, the entry of `included` and that of `other`.
+/// The resources that both `included` and `other` define. Each item has the section name and the entries from `included` and `other`.
 fn resources_defined_in_both<'a>(
     included: &'a Node,
     other: &'a Node,

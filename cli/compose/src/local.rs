@@ -98,7 +98,7 @@ impl LocalProject {
         self.with_request(load)
     }
 
-    /// Loads the project, and packs it for another machine. Both results have the warnings.
+    /// Loads the project, and packs it for another machine. Both the loaded project and the bundle carry the warnings.
     ///
     /// # Errors
     /// Same errors as [`Self::load`] and [`Bundle::new`], or a bind mount has a relative source.

@@ -18,7 +18,7 @@ pub(crate) enum Origin {
     Plain,
     /// A path that was relative to the file or to the home directory.
     RelativePath,
-    /// The name of a variable, which has this value in the env file of an `include`.
+    /// The node's text names a variable, which has this value in the env file of an `include`.
     IncludeVariable(Box<str>),
 }
 
@@ -28,7 +28,7 @@ pub(crate) enum MergeMark {
     /// The value is merged normally.
     #[default]
     None,
-    /// `!reset`: removes both values.
+    /// `!reset`: removes both this value and the earlier one.
     Reset,
     /// `!override`: replaces the earlier value.
     Override,

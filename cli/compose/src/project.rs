@@ -59,12 +59,12 @@ pub enum Source {
     Text(String),
 }
 
-/// Inputs other than the files.
+/// The inputs for loading a project, other than its Compose files.
 #[derive(Clone)]
 pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
-    /// The project name that the variables specify.
+    /// The value of `COMPOSE_PROJECT_NAME` in the caller's environment or the env files, if it is set.
     pub(crate) usual_name: Option<String>,
     pub(crate) environment: Environment,
     /// The values that were not interpolated, and need a variable from the env file of an `include`.
@@ -77,7 +77,7 @@ pub(crate) struct LoadContext<'a> {
 pub(crate) enum ServiceFiles<'a> {
     Read,
     Skip,
-    /// Another machine has read them for these services, which are the enabled ones.
+    /// Another machine has already read the `env_file` and `label_file` of these services, which are the enabled ones.
     Resolved(&'a BTreeMap<String, ResolvedService>),
 }
 

@@ -86,7 +86,7 @@ fn parse_file_mode(text: &str) -> Option<u32> {
         let (owner, others) = ((mode >> 6) & 0o7, ((mode >> 3) | mode) & 0o7);
         (owner | others | 0o4) == owner
     };
-    // An unusual octal mode must not be read as one that gives others more permissions than the group.
+    // An unusual octal mode must not be misread as a decimal mode that gives others more permissions than the group.
     let is_plausible_decimal = |mode: &u32| {
         let (group, world) = ((mode >> 3) & 0o7, mode & 0o7);
         *mode <= 0o1777 && (group | world) == group && !matches!(group, 2 | 3)

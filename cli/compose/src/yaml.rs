@@ -15,7 +15,7 @@ const DEPTH_MAX: usize = 64;
 /// The total number of bytes to parse while repairing indentation: the file is parsed again after each repair.
 const REREAD_MAX: usize = 16 << 20;
 
-/// The indentation that a repair adds.
+/// The indentation that is added to repair an under-indented line inside brackets or quotes.
 const INDENT: &str = "                ";
 
 /// The key whose value is merged into the map that it is in.

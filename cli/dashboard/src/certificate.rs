@@ -40,7 +40,7 @@ impl Certificate {
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
         let read_file =
             |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
-        // An error about the pair does not say which file is wrong.
+        // Name both files, because an error about the certificate and key does not say which of them is wrong.
         let origin = format!("{} with {}", certificate.display(), key.display()).into();
         let identity = Identity { certificate: read_file(certificate)?, key: read_file(key)?, origin };
         Ok(Self { identity, fingerprint: None })

@@ -46,7 +46,7 @@ impl Token {
         &self.0
     }
 
-    /// Compares in constant time.
+    /// Compares `candidate` with the token in constant time.
     fn matches_constant_time(&self, candidate: &str) -> bool {
         let differing_bits = self
             .0
@@ -66,7 +66,7 @@ impl fmt::Debug for Token {
 /// The outcome of the access check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum AccessDecision {
-    /// Allowed.
+    /// The request is allowed.
     Welcome,
     /// The token is missing or wrong.
     Unknown,
@@ -105,7 +105,7 @@ impl Guard {
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
         let params = uri.query().into_iter().flat_map(|query| query.split('&'));
         let mut candidates = bearer.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
-        // The static files reveal nothing about the swarm.
+        // Static files need no token, because they reveal nothing about the swarm.
         match candidates.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(uri.path()) {
             true => AccessDecision::Welcome,
             false => AccessDecision::Unknown,

@@ -168,7 +168,7 @@ impl Hub {
     }
 }
 
-/// Converts a notice to an event, so that it is listed among them.
+/// Converts an item of the swarm's event stream to an event message, so that notices are listed among the events.
 fn to_event_message(swarm_event: Happened) -> Message {
     match swarm_event {
         Happened::Event(event) => event,

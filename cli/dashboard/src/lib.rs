@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - **The managers are not queried while no page is open**, and all pages share one watch and one status request.
-//! - Only the leader decides what is a problem. Without its current report, a page shows nothing in green.
+//! - Only the swarm's leader decides what counts as a problem. Without a current report from the leader, a page shows nothing in green.
 //! - Without `--allow-changes`, the server rejects changes and reveals no variables, whatever the page shows.
 //! - The page loads nothing from other origins, and other origins get nothing from it.
 
@@ -73,7 +73,7 @@ struct AppState {
     stopping: CancellationToken,
 }
 
-/// Serves pages until `stop`.
+/// Serves the dashboard until `stop` completes.
 ///
 /// # Errors
 /// The socket cannot be opened.

@@ -26,7 +26,7 @@ const MATCHES_MAX: usize = 5000;
 /// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Without `grep`, `since` and `until`, the logs are followed.
+/// The query parameters of a logs request. Without `grep`, `since` and `until`, the logs are followed.
 #[derive(Deserialize)]
 pub(crate) struct LogsParams {
     tail: Option<u64>,
@@ -39,7 +39,7 @@ pub(crate) struct LogsParams {
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct LogLine {
-    /// Empty for a notice that explains missing lines.
+    /// The task that wrote the line; empty for a notice that explains missing lines.
     task: String,
     /// The task's name, for tasks that the page does not know.
     name: String,
@@ -68,7 +68,8 @@ pub(crate) async fn stream_stack_logs(
 }
 
 async fn stream_logs(state: AppState, target: LogTarget<'_>, params: LogsParams) -> Response {
-    // A page cannot read the body of an error response, and would reconnect if the stream just ended.
+    // Report errors and the end of the logs as events, because a page cannot read the body of an error response, and would reconnect if the
+    // stream just ended.
     let (lines, final_event) = match read_lines(&state, target, params).await {
         Ok(lines) => (lines, encode_sse_event("end", &())),
         Err(error) => (stream::empty().boxed(), encode_sse_event("failure", &chain_of(&error))),
@@ -84,7 +85,7 @@ async fn read_lines(
 ) -> Result<BoxStream<'static, LogLine>> {
     let mut search = SearchLogs::default();
     search.follow = params.grep.is_none() && params.since.is_none() && params.until.is_none();
-    // One extra match shows that there are too many.
+    // A search requests one match more than the limit, to detect that there are too many.
     search.tail = Some(if search.follow { params.tail.unwrap_or(TAIL).min(TAIL) } else { MATCHES_MAX as u64 + 1 });
     search.ignore_case = params.grep.is_some();
     (search.grep, search.since, search.until) = (params.grep, params.since, params.until);

@@ -85,7 +85,7 @@ async fn run_shell_session(
     };
     let drive_transport = async {
         carrying.await;
-        // The remaining output must still be sent.
+        // Never complete this branch, because the remaining output must still be sent to the page.
         std::future::pending().await
     };
     // Cancel safe: once one branch ends, the others are not needed.
@@ -108,7 +108,7 @@ async fn forward_terminal_input(mut incoming: SplitStream<WebSocket>, input: &Se
             Message::Close(_) => return,
             Message::Ping(_) | Message::Pong(_) => Ok(()),
         };
-        // The output side reports that the process has exited.
+        // Leave it to the output forwarder to report that the process has exited.
         if send_result.is_err() {
             return std::future::pending().await;
         }

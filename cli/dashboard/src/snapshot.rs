@@ -49,7 +49,7 @@ lines! { NodeLine ServiceLine TaskLine NetworkLine OperationLine Load }
 struct Load {
     /// The service or node ID.
     id: String,
-    /// Hundredths of a CPU.
+    /// CPU usage, in hundredths of a CPU.
     cpu: u64,
     memory_mib: u64,
 }
@@ -216,7 +216,7 @@ impl Snapshot {
 
     /// The full snapshot, for a new page; `None` until the first one has arrived.
     pub(crate) fn encode_full_update(&self) -> Option<Bytes> {
-        // The remaining events are in the next delta and would appear twice.
+        // Include only the events that were already broadcast. The others are in the next delta and would appear twice.
         let events_sent = self.events.len().saturating_sub(self.events_untold);
         let update = PageUpdate {
             about: Some(self.info.clone()),

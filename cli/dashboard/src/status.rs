@@ -20,7 +20,7 @@ const CACHE_TIME: Duration = Duration::from_millis(1500);
 /// The timeout of a status request. It is longer than the agent waits for a leader, so that a lost quorum is not reported as a timeout.
 const TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The last response and when it arrived. It is locked while the leader is asked.
+/// The last status response and when it arrived. The mutex is held during the request to the leader.
 pub(crate) type StatusCache = Mutex<Option<(Instant, StatusCode, Bytes)>>;
 
 /// `GET /status`

@@ -15,10 +15,10 @@ use tokio::time::sleep;
 use crate::AppState;
 use crate::failure::Result;
 
-/// How often the leader is asked for the operations.
+/// How often the leader is polled for volume operations.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A move, backup or restore in the feed.
+/// A volume move, backup or restore, as sent in `GET /feed`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationLine {

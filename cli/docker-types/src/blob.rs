@@ -57,7 +57,7 @@ pub struct BlobSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
-    /// Never returned for a secret.
+    /// The content. It is never returned for a secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Data>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -114,7 +114,7 @@ impl<V> Named<V> {
         self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value)
     }
 
-    /// The value of a name. A missing name is appended.
+    /// Returns the value for `name`, appending a new entry if the name is missing.
     pub fn entry(&mut self, name: &str) -> &mut V
     where
         V: Default,
@@ -185,7 +185,7 @@ fn is_zero_value(value: &Value) -> bool {
 /// Rejects an unsupported request field unless it has its zero value.
 ///
 /// # Errors
-/// [`skep_common::ErrorKind::NotSupported`].
+/// [`skep_common::ErrorKind::NotSupported`] if the field has a non-zero value.
 pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
     let json = serde_json::to_value(value).unwrap_or(Value::Null);
     match is_zero_value(&json) {
@@ -197,7 +197,7 @@ pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
 /// Rejects unknown request fields unless they have their zero value.
 ///
 /// # Errors
-/// [`skep_common::ErrorKind::NotSupported`].
+/// [`skep_common::ErrorKind::NotSupported`] if an unknown field has a non-zero value.
 pub fn reject_unknown_fields(fields: &serde_json::Map<String, Value>) -> Result<()> {
     let mut unknown = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
     unknown.try_for_each(|(name, value)| reject_if_set(name, value))

@@ -180,10 +180,10 @@ pub struct VolumeBackup {
     pub time_zone: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<BackupRetention>,
-    /// `pause`, `stop` or `none`.
+    /// The backup's consistency mode: `pause`, `stop` or `none`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consistency: Option<String>,
-    /// A program and its arguments.
+    /// The program to run before the backup, and its arguments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pre_hook: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -416,7 +416,7 @@ pub struct ContainerSpec {
     pub shm_size: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub security_opt: Option<Vec<String>>,
-    // Docker supports these only on a single host, through Compose.
+    // Docker supports lifecycle hooks only on a single host, through Compose.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub post_start: Option<Vec<Hook>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -702,7 +702,7 @@ impl Ratio {
     /// Validates that the ratio is between 0 and 1.
     ///
     /// # Errors
-    /// [`skep_common::ErrorKind::BadArgument`].
+    /// [`skep_common::ErrorKind::BadArgument`] if the ratio is out of range.
     pub fn checked(self) -> Result<Self> {
         let ratio = self.value();
         if (0.0..=1.0).contains(&ratio) { Ok(self) } else { Err(invalid_ratio_error(ratio)) }

@@ -9,7 +9,7 @@ use super::{Empty, NEVER};
 #[allow(deprecated)]
 pub use crate::compat::{ProcessorTime, Processors};
 
-/// A sample, with the CPU counters of the previous one.
+/// A sample of a container's resource usage, with the CPU counters of the previous sample.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stats {

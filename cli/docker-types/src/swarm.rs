@@ -116,7 +116,7 @@ pub struct ProxyConfig {
     /// The root certificate of the ACME server's API, in PEM.
     #[serde(rename = "ACMECACert", skip_serializing_if = "Option::is_none")]
     pub acme_ca_cert: Option<String>,
-    /// `auto`, `http-01` or `tls-alpn-01`.
+    /// The ACME challenge type: `auto`, `http-01` or `tls-alpn-01`.
     #[serde(rename = "ACMEChallenge", skip_serializing_if = "Option::is_none")]
     pub acme_challenge: Option<String>,
 }

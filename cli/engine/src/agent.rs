@@ -29,7 +29,7 @@ pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const FIREWALL_FEATURE: &str = "firewall";
 
-/// The loops and optional features of the agent that runs in this process.
+/// The liveness tracker for the loops and optional features of the agent that runs in this process.
 pub fn liveness() -> &'static Liveness {
     static LIVENESS: LazyLock<Liveness> = LazyLock::new(Liveness::default);
     &LIVENESS

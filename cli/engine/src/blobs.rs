@@ -33,7 +33,7 @@ impl ListBlobs {
     /// Validates the filters before any request is sent.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "label", "name", "names"])
     }
@@ -65,7 +65,7 @@ impl From<SetBlobVersionResponse> for NewVersion {
 /// A retained content version.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsedVersion {
-    /// The version.
+    /// The content version's metadata.
     pub version: ContentVersion,
     /// Whether this is the version that new tasks get.
     pub is_in_force: bool,
@@ -86,7 +86,7 @@ impl Swarm {
     /// Gets a secret or config by ID, name or ID prefix.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if no secret or config matches `name`.
     pub async fn get_secret_or_config(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
         let request = GetBlobRequest { kind: kind.into(), r#ref: name.to_owned() };
         Ok(to_docker_blob(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
@@ -159,7 +159,7 @@ impl Swarm {
     /// The retained versions, newest first, with the services that use each.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the secret or config does not exist.
     pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
         let object = self.get_secret_or_config(kind, name).await?;
         let services = self.client().list_services(ListServicesRequest {}).await?.services;
@@ -192,7 +192,8 @@ impl Swarm {
     /// Removes a secret or config that no service uses.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`] with the services' names.
+    /// [`crate::ErrorKind::NotFound`] if the secret or config does not exist; [`crate::ErrorKind::InUse`], with the services' names, if
+    /// services use it.
     pub async fn remove_blob(&self, kind: BlobKind, name: &str) -> Result<()> {
         self.client().remove_blob(RemoveBlobRequest { kind: kind.into(), r#ref: name.to_owned() }).await?;
         Ok(())
@@ -216,7 +217,7 @@ fn template_driver_name(spec: &docker::BlobSpec) -> String {
 /// Converts a spec to a create request.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid template, [`crate::ErrorKind::NotSupported`] if the spec sets an unsupported field.
 pub(crate) fn to_create_request(kind: BlobKind, spec: &docker::BlobSpec) -> Result<CreateBlobRequest> {
     reject_unsupported_fields(spec)?;
     if spec.templating.is_some() {
@@ -233,7 +234,7 @@ pub(crate) fn to_create_request(kind: BlobKind, spec: &docker::BlobSpec) -> Resu
 /// Converts a spec to an update request for an existing object, which the caller read at `version`.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for a changed template driver or an invalid template.
 pub(crate) fn to_update_request(
     kind: BlobKind,
     present: &docker::Blob,
@@ -267,7 +268,7 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     match (template::compile_with_lookups(text, lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(message), BlobKind::Config) => Err(Error::bad_argument(message)),
-        // The error message would quote the secret.
+        // Discard the template error, because its message would quote the secret.
         (Err(_), _) => Err(Error::bad_argument("the secret is not a valid template")),
     }
 }

@@ -26,7 +26,7 @@ impl Swarm {
     /// Fetches the cluster object.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub(crate) async fn fetch_cluster_object(&self) -> Result<Cluster> {
         Ok(self.client().get_cluster(GetClusterRequest {}).await?.cluster.unwrap_or_default())
     }
@@ -82,7 +82,7 @@ impl Role {
 }
 
 impl Engine {
-    /// The swarm that this node is in.
+    /// Connects to the swarm that this node is in.
     ///
     /// # Errors
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the

@@ -35,7 +35,7 @@ pub(crate) fn open_file_count() -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// `1` or `2`.
+/// The host's cgroup version: `1` or `2`.
 pub(crate) fn cgroup_version() -> &'static str {
     if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }
 }

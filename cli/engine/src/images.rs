@@ -155,7 +155,7 @@ impl PlatformChoice {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneImages {
-    /// `dangling` (if unset or true, only untagged images), `until`, `label`, `label!`.
+    /// The filters `dangling`, `until`, `label` and `label!`. If `dangling` is unset or true, only untagged images are pruned.
     pub filters: Filters,
 }
 
@@ -214,7 +214,7 @@ impl Engine {
         };
         let checked_at = runtime.images().last_checked_at(&image.id);
         Ok(checked_at.is_none_or(|checked_at| {
-            // A check that is dated in the future has an unknown age.
+            // If the last registry check is dated in the future, its age is unknown, so the image counts as stale.
             Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|elapsed| elapsed > age)
         }))
     }
@@ -237,7 +237,7 @@ impl Engine {
     /// Returns an image's details.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform.
+    /// [`crate::ErrorKind::NotFound`] if the image does not exist or is for another platform.
     pub fn inspect_image(&self, name: &str, platform: &PlatformChoice) -> Result<docker::Image> {
         let runtime = self.runtime()?;
         let image = runtime.images().resolve(name)?;
@@ -248,7 +248,7 @@ impl Engine {
     /// Gives an image another name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::NotFound`] if the image does not exist, or [`crate::ErrorKind::BadArgument`] for an invalid name.
     pub fn tag_image(&self, name: &str, target: &Reference) -> Result<()> {
         let runtime = self.runtime()?;
         runtime.images().tag(name, target)?;

@@ -14,7 +14,7 @@ use crate::error::Result;
 /// Log attributes by name.
 pub type LogDetails = BTreeMap<String, String>;
 
-/// The prefix of a line. It ends in a space even if there are no details.
+/// Formats the attributes as the prefix of a log line. The prefix ends in a space even if there are no attributes.
 pub fn prefix(details: &LogDetails) -> String {
     let pairs: Vec<String> = details.iter().map(|(name, value)| format!("{name}={value}")).collect();
     format!("{} ", pairs.join(","))
@@ -40,7 +40,7 @@ impl Swarm {
     /// The attributes that `logs --details` prints for a task.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] for an invalid pattern.
+    /// [`crate::ErrorKind::NotFound`] if the task does not exist, or [`crate::ErrorKind::BadArgument`] for an invalid pattern.
     pub async fn log_details(&self, task: &str) -> Result<LogDetails> {
         let response = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
         let task = Task::from(response.task.unwrap_or_default());

@@ -59,8 +59,8 @@ pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<O
 /// Verifies a username and password with a registry, and stores them.
 ///
 /// # Errors
-/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects them; `registries.conf` is invalid, the credentials
-/// file cannot be written, or its credential helper fails to store them.
+/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects the credentials. Also fails if `registries.conf` is invalid, the
+/// credentials file cannot be written, or its credential helper fails to store them.
 pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedIn> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
     let outcome = skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
@@ -71,7 +71,7 @@ pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedI
 /// have them. Returns the registry, as Docker names it.
 ///
 /// # Errors
-/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects the credentials; `registries.conf` is invalid.
+/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects the credentials. Also fails if `registries.conf` is invalid.
 pub async fn check_login(request: &Login, environment: &Environment) -> Result<String> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
     Ok(skep_image::check_login(request.server.as_deref(), &request.username, &request.password, &options).await?)
@@ -82,7 +82,8 @@ impl Swarm {
     /// there are none. `server` is the registry as Docker names it.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`], [`crate::ErrorKind::NoQuorum`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a swarm manager, or [`crate::ErrorKind::NoQuorum`] if the managers have no
+    /// quorum.
     pub async fn renew_login(&self, login: &Login, server: &str) -> Result<bool> {
         let host = server.trim_start_matches("https://").trim_start_matches("http://");
         let host = if host.starts_with("index.docker.io") { "docker.io" } else { host };

@@ -41,7 +41,7 @@ impl Engine {
     /// services to the other. Only a manager knows the swarm's names.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`].
+    /// [`ErrorKind::Conflict`] if a local and a swarm network would have the same name.
     pub(crate) async fn reject_duplicate_network_name(&self, request: &CreateRequest) -> Result<()> {
         if !self.is_in_swarm() || request.config_only == Some(true) {
             return Ok(());
@@ -69,8 +69,8 @@ impl Engine {
     /// Creates an overlay network in the swarm, or a bridge network on this host. Returns its ID.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, or
-    /// the swarm's error for an overlay.
+    /// [`ErrorKind::BadArgument`] for an invalid option, [`ErrorKind::NotSupported`] for an unsupported one, [`ErrorKind::Conflict`] for a
+    /// name that is taken, or the swarm's error for an overlay.
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
         self.reject_duplicate_network_name(request).await?;
         let (engine, owned_request) = (self.clone(), request.clone());
@@ -137,7 +137,7 @@ impl Engine {
     /// Creates an overlay network in the swarm. Returns its ID.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], or the swarm's error.
+    /// [`ErrorKind::BadArgument`] if the request is invalid, or the error that the swarm returns.
     pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
         let overlay_request = to_overlay_request(request)?;
         Ok(self.connect_to_local_agent().await?.create_network(overlay_request).await?.network.unwrap_or_default().id)
@@ -146,7 +146,8 @@ impl Engine {
     /// Inspects a network, combining local and swarm state.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], or the network is not on this host and the swarm cannot be queried.
+    /// [`ErrorKind::NotFound`] if the network does not exist. Also fails if the network is not on this host and the swarm cannot be
+    /// queried.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
         let (engine, owned_name) = (self.clone(), name.to_owned());
         match run_blocking(move || engine.inspect_network_blocking(&owned_name)).await? {
@@ -200,8 +201,8 @@ impl Engine {
     /// or swarm network with that id prefix.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] if the prefix matches both a local and a swarm network, or
-    /// the swarm cannot be queried.
+    /// [`ErrorKind::NotFound`] if no network matches, or [`ErrorKind::BadArgument`] if the prefix matches both a local and a swarm network.
+    /// Also fails if the swarm cannot be queried.
     pub(crate) async fn resolve_network(&self, name: &str) -> Result<ResolvedNetwork> {
         let local = match self.local_network_view_async(name).await {
             // Several local IDs begin with the name.
@@ -252,7 +253,8 @@ impl Engine {
 /// Builds the request that creates the network in the swarm.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+/// [`ErrorKind::BadArgument`] for invalid settings, such as an IPv6 gateway, or [`ErrorKind::NotSupported`] for unsupported ones, such as
+/// disabling IPv4.
 pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetworkRequest> {
     if request.enable_ipv4 == Some(false) {
         let message =

@@ -26,7 +26,7 @@ const UPDATE_ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListNodes {
-    /// `id`, `label` (engine labels), `membership`, `name`, `node.label`, `role`.
+    /// The supported filter keys are `id`, `label` (engine labels), `membership`, `name`, `node.label` and `role`.
     pub filters: Filters,
 }
 
@@ -34,7 +34,7 @@ impl ListNodes {
     /// Validates the filters without contacting the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`].
+    /// [`ErrorKind::BadArgument`] for an invalid filter.
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "label", "node.label", "membership", "name", "role"])?;
         for (key, allowed_values) in [("role", ["worker", "manager"]), ("membership", ["accepted", "pending"])] {
@@ -52,7 +52,7 @@ impl ListNodes {
         filters.any_value_matches("id", |id| node.id.starts_with(id))
             && filters.any_value_matches("name", |name| node.hostname().starts_with(name))
             && filters.any_value_matches("role", |role| node.spec.role.as_deref() == Some(role))
-            // Every node with a certificate is accepted.
+            // A node's membership is always `accepted`, because every node with a certificate is a member.
             && filters.any_value_matches("membership", |membership| membership == "accepted")
             && filters.all_labels_match("node.label", node.spec.labels.as_ref().unwrap_or(&empty))
             && filters.all_labels_match("label", node.description.engine.labels.as_ref().unwrap_or(&empty))
@@ -77,7 +77,7 @@ impl NodeChange {
     /// Validates the availability and role without contacting the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`].
+    /// [`ErrorKind::BadArgument`] for an unknown availability or role.
     pub fn check(&self) -> Result<()> {
         self.availability.as_deref().map(crate::convert::enum_names::parse_availability).transpose()?;
         self.role.as_deref().map(parse_role).transpose()?;
@@ -111,7 +111,7 @@ impl Swarm {
     /// Inspects a node; the name `self` means the local node.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotFound`] if there is no such node, or [`ErrorKind::NotAManager`] if the local node is not a manager.
     pub async fn node(&self, name: &str) -> Result<docker::Node> {
         let id = match name {
             "self" => self.info().await?.node_id,
@@ -150,7 +150,8 @@ impl Swarm {
     /// Replaces a node's specification, provided that the node is still at `version`.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`], [`ErrorKind::OutOfSequence`] for an older version.
+    /// [`ErrorKind::NotFound`] if there is no such node, [`ErrorKind::BadArgument`] for an invalid specification, or
+    /// [`ErrorKind::OutOfSequence`] if `version` is outdated.
     pub async fn update_node(&self, id: &str, version: u64, request: &docker::NodeSpec) -> Result<()> {
         let request = UpdateNodeRequest { r#ref: id.to_owned(), version, spec: Some(from_docker_spec(request)?) };
         self.client().update_node(request).await?;
@@ -191,7 +192,7 @@ impl Swarm {
     /// Removes a node from the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], or the managers reject the removal.
+    /// [`ErrorKind::NotFound`] if there is no such node. The managers may also reject the removal.
     pub async fn remove_node(&self, name: &str, force: bool) -> Result<()> {
         let request = RemoveNodeRequest { r#ref: name.to_owned(), force };
         self.client().remove_node(request).await?;

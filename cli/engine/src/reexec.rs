@@ -70,7 +70,7 @@ fn exit_code(result: Result<(), String>) -> i32 {
 /// Logs to the standard error, which is the helper's log file.
 fn init_logging(level: &str) {
     let filter = EnvFilter::new(format!("error,{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"));
-    // Reporting a failed write on the same full disk would abort the process.
+    // Do not report failed log writes. The report would go to the same full disk, and its failure would abort the process.
     let log = tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter);
     // This fails only if the program has already installed a subscriber.
     log.with_ansi(false).with_writer(std::io::stderr).try_init().ok();

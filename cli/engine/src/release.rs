@@ -53,7 +53,7 @@ impl Binary {
 
     /// The binary's architecture, as `uname -m` prints it; `None` if it is not an ELF file for an architecture that skep supports.
     pub fn architecture(&self) -> Option<&'static str> {
-        // e_machine of elf(5).
+        // Bytes 18 and 19 are the ELF header's `e_machine` field (elf(5)).
         match (self.content.starts_with(b"\x7fELF"), self.content.get(18..20)) {
             (true, Some([62, 0])) => Some("x86_64"),
             (true, Some([183, 0])) => Some("aarch64"),

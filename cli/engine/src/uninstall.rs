@@ -70,7 +70,8 @@ impl Engine {
         skep_worker::cancel_upgrade_rollback(&self.roots().root)
     }
 
-    /// Stops the agent, the proxy and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
+    /// Stops the agent, the proxy and all containers, and removes their network interfaces, firewall rules, cgroups and the run root.
+    /// Stored data stays.
     ///
     /// # Errors
     /// The run root belongs to another data root, the agent does not exit, or something cannot be removed. Another call resumes the
@@ -104,7 +105,8 @@ impl Engine {
     }
 }
 
-/// A root may be shared with other data if it is not the default one, or is a link or a mount point.
+/// Deletes skep's entries in `root` and returns the others. If `root` is not a default root, or is a symlink or a mount point, it may be
+/// shared with other data, so only the names in `entries` count as skep's.
 fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
     let Ok(real_root) = fs::canonicalize(root) else { return Ok(Vec::new()) };

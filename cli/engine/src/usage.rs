@@ -31,7 +31,7 @@ impl Kind {
     /// Parses Docker's name for a kind.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an unknown name.
     pub fn of_word(name: &str) -> Result<Self> {
         match name {
             "image" => Ok(Self::Image),
@@ -76,7 +76,7 @@ pub struct Totals {
     /// The total number of objects.
     #[serde(rename = "TotalCount")]
     pub total: usize,
-    /// The bytes that removing the unused ones would free.
+    /// The bytes that removing the unused objects would free.
     pub reclaimable: i64,
     /// The total size of all objects of this kind.
     #[serde(rename = "TotalSize")]

@@ -35,7 +35,7 @@ impl Engine {
     /// Ends, on this node, the move or restore that has locked a volume. It is not an error if there is none.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], or the lock cannot be removed.
+    /// [`crate::ErrorKind::NotFound`] if the volume does not exist. Also fails if the lock cannot be removed.
     pub fn unlock_volume(&self, name: &str) -> Result<()> {
         Ok(self.runtime()?.volumes().unlock(name)?)
     }
@@ -115,7 +115,7 @@ impl Engine {
     /// Restores a backup set into scratch volumes, and runs a command on them in a container without a network.
     ///
     /// # Errors
-    /// No single set matches, it cannot be restored, or the command cannot be started or times out.
+    /// No single backup set matches, the set cannot be restored, or the verification command cannot be started or times out.
     pub fn verify_backup(&self, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
         volume_data::verify_backup(&self.runtime()?, options, repository)
     }

@@ -19,7 +19,7 @@ use crate::filters::Filters;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneVolumes {
-    /// `all`, `label`, `label!`.
+    /// Filters that select the volumes. The supported keys are `all`, `label` and `label!`.
     pub filters: Filters,
 }
 
@@ -37,7 +37,7 @@ impl PruneVolumes {
     /// Validates the filters; returns whether named volumes are removed too.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn includes_named_volumes(&self) -> Result<bool> {
         self.filters.reject_unknown_keys(&["label", "label!", "all"])?;
         Ok(self.filters.flag("all")?.unwrap_or(false))
@@ -67,7 +67,7 @@ impl Engine {
     /// Inspects a volume.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the volume does not exist.
     pub fn inspect_volume(&self, name: &str) -> Result<docker::Volume> {
         Ok(to_docker_volume(&self.runtime()?.volumes().get(name)?))
     }
@@ -114,7 +114,8 @@ impl Engine {
     /// Removes a volume; with `force`, a missing one is not an error.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`].
+    /// [`crate::ErrorKind::NotFound`] if the volume does not exist and `force` is not set, [`crate::ErrorKind::InUse`] if the volume is in
+    /// use.
     pub fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
         Ok(self.runtime()?.volumes().remove(name, force)?)
     }

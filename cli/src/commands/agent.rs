@@ -27,10 +27,10 @@ use crate::install::servers;
 
 /// How often freed heap memory is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
-/// With a shorter timeout, a healthy loop would count as stalled.
+/// The minimum watchdog timeout. With a shorter one, a healthy agent loop would count as stalled.
 const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
-/// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
+/// Implements `skep agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
 pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
     let min_age = Duration::from_nanos(args.image_gc_min_age.unsigned_abs());
@@ -90,7 +90,8 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     }
 }
 
-/// Completes an upgrade. The new agent does it, because `swarm upgrade` is carried out by an agent of any earlier version.
+/// Completes an upgrade by restarting outdated API servers on a background thread. The new agent does this, because the agent that carried
+/// out `swarm upgrade` may be of any earlier version.
 fn spawn_server_restart(binary: PathBuf) -> Result<()> {
     let restart = move || match servers::restart_outdated(&binary) {
         Ok(warnings) => warnings.iter().for_each(|warning| tracing::warn!("{warning}")),
@@ -104,7 +105,7 @@ fn optional<T>(feature: &'static str, result: Result<T>) -> Option<T> {
     result.inspect_err(|error| liveness().set_feature_error(feature, Some(format!("{error:#}")))).ok()
 }
 
-/// Returns the timeout for systemd, or `None` if it must not restart the agent.
+/// Starts the agent's watchdog thread. Returns the watchdog timeout to give systemd, or `None` if systemd must not restart a stalled agent.
 fn start_watchdog(node: &Node, args: &Agent, systemd: Option<Arc<Systemd>>) -> Option<Duration> {
     let default_timeout = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
     let setting = args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));

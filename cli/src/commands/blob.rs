@@ -106,7 +106,7 @@ fn create_secret_or_config(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Resu
     Ok(0)
 }
 
-/// Switches to another version, and waits for the affected services to converge.
+/// Switches a secret or config to another version, and waits for the affected services to converge.
 fn change_version_and_wait(
     node: &Node,
     name: &str,

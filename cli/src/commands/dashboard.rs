@@ -18,7 +18,7 @@ use crate::parse::listen::Address;
 struct DashboardListener {
     listening: Listening,
     tcp: TcpClients,
-    /// `None` for a Unix socket, whose file mode controls access.
+    /// The token that clients must present. It is `None` for a Unix socket, whose file mode controls access.
     token: Option<Token>,
     /// Connection instructions to print for the user.
     instructions: String,

@@ -80,7 +80,8 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     Ok(0)
 }
 
-/// Returns whether the units of an earlier installation were in another directory.
+/// Installs skep's files unless a package provides them, and removes leftovers of an earlier installation. Returns whether that
+/// installation's systemd units were in another directory.
 fn install_files(layout: &Layout, args: &Install) -> Result<bool> {
     let mut units_moved = false;
     if layout.is_packaged() {
@@ -105,8 +106,8 @@ fn restart_outdated_servers(layout: &Layout) {
     );
 }
 
-/// Never restarts `skep.service`, whose stop halts all containers, nor a manager's agent: unattended upgrades could restart all
-/// managers at the same time.
+/// Starts skep's systemd units. It never restarts `skep.service`, because stopping that unit halts all containers. It never restarts a
+/// manager's agent, because unattended upgrades could restart all managers at the same time.
 fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
     let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(state) };
     let device_and_inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
@@ -183,7 +184,7 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     Ok(0)
 }
 
-/// Notifies the managers, if they are reachable. The node's state is deleted either way.
+/// Leaves the swarm, and notifies the managers if they are reachable. The node's state is deleted either way.
 fn leave_swarm(node: &Node) {
     let leave_result =
         context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_launch_settings(node)?).await?) });

@@ -42,7 +42,7 @@ pub(crate) fn print_version_details(args: &Version) -> Result<i32> {
     Ok(0)
 }
 
-/// `compose version`. Tools choose their flags by it, so it prints the version of Docker Compose that skep follows.
+/// Runs `compose version`. It prints the version of Docker Compose that skep follows, because tools choose their flags by that version.
 pub(crate) fn run_compose_version(args: &compose::Version) -> Result<i32> {
     output::print_line(match args.format.as_str() {
         _ if args.short => COMPOSE_VERSION.to_owned(),

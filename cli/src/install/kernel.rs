@@ -17,7 +17,7 @@ const BRIDGE_SYSCTLS: &str = include_str!("data/bridge-sysctl.conf");
 const BRIDGE_FILES: [(&str, &str); 2] =
     [("/etc/modules-load.d/skep-bridge.conf", "br_netfilter\n"), ("/etc/sysctl.d/90-skep-bridge.conf", BRIDGE_SYSCTLS)];
 
-/// Containers can run without any of these steps, so a failure is only a warning.
+/// Loads the kernel modules and applies the other kernel settings. Containers can run without them, so a failure is only a warning.
 pub(crate) fn apply_settings() {
     // Check this before loading `br_netfilter`, because loading the module turns bridge filtering on.
     let was_filtered = is_bridged_traffic_filtered();

@@ -101,7 +101,7 @@ impl Layout {
         )?;
         self.write_entries(&entries)?;
         new_manifest.retain(|path| self.path_under_root(path).symlink_metadata().is_ok());
-        // One sync for some hundred small files.
+        // Call `syncfs` once instead of syncing each of some hundred small files.
         let prefix = fs::File::open(self.path_under_root(&self.prefix));
         prefix
             .and_then(|prefix| Ok(rustix::fs::syncfs(prefix)?))
@@ -160,7 +160,7 @@ impl Layout {
         Ok(if is_docker_socket_ours() { files::remove_file(Path::new(DOCKER_SOCKET)) } else { Ok(()) }?)
     }
 
-    /// Everything but the binary, by its path on the installed host.
+    /// All files to install except the binary, keyed by their path on the installed host.
     fn files_to_install(&self, docker: bool) -> Result<BTreeMap<PathBuf, Entry>> {
         let mut entries = BTreeMap::new();
         let mut file =

@@ -24,15 +24,15 @@ pub(crate) struct State {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
-    /// The units were enabled once.
+    /// Whether the installer has already enabled the systemd units.
     pub units_enabled: bool,
-    /// The units were started once.
+    /// Whether the installer has already started the systemd units.
     pub units_started: bool,
-    /// `--no-firewall` was given once.
+    /// Whether `--no-firewall` was ever given to the installer.
     pub no_firewall: bool,
-    /// Version 0.2.0 has opened the swarm's ports.
+    /// Whether skep 0.2.0 opened the swarm's ports in the host firewall.
     pub firewall_opened: bool,
-    /// The rules that version 0.2.0 has added. The engine reads them.
+    /// The firewall rules that skep 0.2.0 added. The engine reads them.
     pub firewall_rules: Vec<serde_json::Value>,
     /// The binary for which an SELinux file context was added.
     pub selinux_binary: Option<String>,
@@ -62,7 +62,7 @@ impl State {
         Ok(())
     }
 
-    /// Removes the record except for `--no-firewall`, and with `purge` all of the operator's settings.
+    /// Removes the installation record, except for the `--no-firewall` choice. With `purge`, also removes all of the operator's settings.
     pub(crate) fn remove_install_record(mut self, purge: bool) -> Result<()> {
         if purge {
             return Ok(files::remove_tree(Path::new(SETTINGS_DIRECTORY))?);

@@ -16,7 +16,7 @@ const CONTAINERS: &str = "skep.service";
 const ENABLED: [&str; 3] = [CONTAINERS, AGENT, API_SOCKET];
 pub(super) const SERVICES: [&str; 3] = [CONTAINERS, AGENT, API];
 
-/// Names and contents; `@BINARY@` stands for the binary's path.
+/// The names and contents of the systemd units; `@BINARY@` stands for the binary's path.
 pub(super) const UNITS: [(&str, &str); 4] = [
     (CONTAINERS, include_str!("data/skep.service")),
     (AGENT, include_str!("data/skep-agent.service")),
@@ -121,7 +121,8 @@ fn stop_units(systemctl: &Tool) -> Result<()> {
 
 pub(crate) fn stop_and_disable_units(state: &mut State) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
-    // If the removal fails, dpkg runs the installer, which then restores the units. A full disk must not prevent the removal.
+    // Reset the installation record first: if the removal fails, dpkg runs the installer, which then restores the units. A failure to save
+    // it is only a warning, because a full disk must not prevent the removal.
     (state.record.units_enabled, state.record.units_started) = (false, false);
     warn_if_step_failed("record the removal", state.save());
     stop_units(&systemctl)?;

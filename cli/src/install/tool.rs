@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// Searched after `PATH`, which lacks them under `su` and in package scripts.
+/// Directories searched after `PATH`, which lacks them under `su` and in package scripts.
 const DIRECTORIES: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/lib/systemd", "/lib/systemd"];
 
 /// A program that is installed.

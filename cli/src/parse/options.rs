@@ -113,7 +113,7 @@ pub(crate) fn parse_extra_host(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), address.to_owned()))
 }
 
-/// `--dns`.
+/// Parses an IP address, as `--dns` takes it.
 pub(crate) fn parse_ip_address(text: &str) -> Result<std::net::IpAddr, String> {
     text.trim().parse().map_err(|_| format!("{text} is not an ip address"))
 }

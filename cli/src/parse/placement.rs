@@ -39,7 +39,7 @@ impl AdvertisedFlags {
     }
 }
 
-/// `KIND=NUMBER` or `KIND=ID`
+/// Parses a node's generic resource: `KIND=NUMBER` or `KIND=ID`.
 fn parse_node_resource(text: &str) -> Result<GenericResource, String> {
     let (kind, value) = split_kind_and_value(text)?;
     let kind = Some(kind.to_owned());

@@ -26,7 +26,7 @@ pub(crate) struct PortSpec {
     pub protocol: PortProtocol,
 }
 
-/// `80` or `8000-8010`.
+/// A port or port range, such as `80` or `8000-8010`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Range(u16, u16);
 

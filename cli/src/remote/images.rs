@@ -18,7 +18,7 @@ use crate::format::{human, output};
 
 /// An image in this node's store. It is protected from pruning until this value is dropped.
 pub(crate) struct ReceivedImage {
-    /// Its names with their digest, each with the keys of the Compose services that it was built for.
+    /// The image's names with their digest, each with the keys of the Compose services that it was built for.
     pub names: Vec<(Reference, Vec<String>)>,
     pub platform: Platform,
     _lease: Lease,
@@ -116,7 +116,7 @@ fn receive_image(
     Ok((ReceivedImage { names, platform, _lease: lease }, traffic))
 }
 
-/// Parses a name, which the signature policy must allow for an unsigned image.
+/// Parses an image name, and checks that the signature policy allows an unsigned image under that name.
 fn parse_allowed_tag(name: &str) -> Result<Reference> {
     let tag: Reference = name.parse()?;
     ensure!(tag.digest().is_none(), "cannot push a digest reference");

@@ -108,7 +108,7 @@ pub(crate) fn set_raw_terminal(is_raw: bool) -> io::Result<()> {
     if is_active() { call(&Request::RawTerminal(is_raw)) } else { Ok(()) }
 }
 
-/// Has the client listen on an address, and returns the bound one.
+/// Asks the remote client to listen on an address, and returns the address that it bound.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<SocketAddr> {
     call(&Request::Listen(address))
 }

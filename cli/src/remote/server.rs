@@ -179,7 +179,7 @@ fn relay_requests(
     connection: &Connection,
     events: &Sender<Event>,
 ) -> io::Result<()> {
-    // Any process can connect to an abstract socket.
+    // Accept only connections from the command's PID, because any process can connect to an abstract socket.
     let accept = || loop {
         let (socket, _) = listener.accept()?;
         if getsockopt(&socket, sockopt::PeerCredentials)?.pid() == command.as_raw() {

@@ -18,13 +18,13 @@ const DEFAULT_SIZE: (u16, u16) = (24, 80);
 pub(super) struct Canvas {
     pub(super) bytes: Vec<u8>,
     is_coloured: bool,
-    /// The current colour and modifiers.
+    /// The terminal's current colour and text modifiers.
     worn: (Color, Modifier),
     cursor: Option<Position>,
 }
 
 impl Canvas {
-    /// Assumes that the terminal's cursor is hidden.
+    /// Creates a canvas, assuming that the terminal's cursor is hidden.
     pub(super) fn new(is_coloured: bool) -> Self {
         Self { bytes: Vec::new(), is_coloured, worn: (Color::Reset, Modifier::empty()), cursor: None }
     }

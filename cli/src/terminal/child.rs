@@ -24,7 +24,7 @@ const WRITE_FAILED: &str = "cannot write the process's output";
 /// Waits for a process to exit, forwarding signals and terminal input to it. Returns its exit code.
 ///
 /// # Errors
-/// The terminal fails.
+/// Terminal I/O fails.
 pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
     let stdin = io::stdin();
     let raw_terminal = match &terminal {

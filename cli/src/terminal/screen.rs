@@ -61,7 +61,7 @@ pub(crate) struct Screen {
 #[derive(Debug)]
 pub(crate) struct ChildOutcome {
     pub status: ExitStatus,
-    /// What it wrote to stderr.
+    /// What the child process wrote to stderr.
     pub stderr: String,
 }
 
@@ -123,7 +123,7 @@ impl Screen {
     /// Waits for input, for `bell` to become readable, or until another frame can be drawn.
     ///
     /// # Errors
-    /// The terminal fails.
+    /// Terminal I/O fails.
     pub(crate) fn wait_for_input(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut poll_fds = vec![
@@ -152,7 +152,7 @@ impl Screen {
             match (Signal::try_from(signal), default_action(signal)) {
                 (Ok(Signal::SIGCHLD), _) => {}
                 (Ok(Signal::SIGCONT), _) => {
-                    // The shell has used the terminal meanwhile.
+                    // Set up the screen again, because the shell used the terminal while this process was stopped.
                     self.enter_alternate_screen()?;
                     input_events.push(InputEvent::Window);
                 }
@@ -246,7 +246,7 @@ impl Screen {
             }
             while let Some(signal) = self.signals.next_pending_signal() {
                 if let Ok(signal @ (Signal::SIGTERM | Signal::SIGHUP)) = Signal::try_from(signal) {
-                    // Interactive shells ignore SIGTERM.
+                    // Send SIGHUP, because interactive shells ignore SIGTERM.
                     kill(child_pid, Signal::SIGHUP).ok();
                     termination_signal = Some(signal);
                 }

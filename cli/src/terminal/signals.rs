@@ -35,7 +35,7 @@ impl Signals {
     /// that arrive during its start are already meant for it.
     ///
     /// # Errors
-    /// The kernel has no descriptor left.
+    /// No file descriptor is available for the signalfd.
     pub(crate) fn block() -> io::Result<Self> {
         Self::block_all_except(&[Signal::SIGCHLD])
     }
@@ -63,7 +63,7 @@ impl Signals {
             match self.next_pending_signal() {
                 Some(signal) if default_action(signal) == DefaultAction::End => return signal,
                 Some(_) => {}
-                // Polled, because tokio's way to wait for a descriptor is not a safe one.
+                // Poll on a timer, because tokio has no safe API for waiting on this descriptor.
                 None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }

@@ -44,8 +44,8 @@ pub(super) async fn create_exec(
     Ok((StatusCode::CREATED, Json(json!({ "Id": execs.register_exec(container, request, options)? }))))
 }
 
-/// `POST /exec/ID/start`: hijacks the connection first, then reports over it if the process cannot run or was already
-/// started.
+/// `POST /exec/ID/start`. Unless the exec is detached, the connection is hijacked first, so a process that cannot run or was already
+/// started is reported over the hijacked connection.
 pub(super) async fn start_exec(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,

@@ -275,7 +275,7 @@ async fn forward_output(mut session: AsyncSession, output_tx: &mpsc::Sender<Outp
     });
     let mut is_client_connected = true;
     loop {
-        // Cancel safe: `next` loses nothing.
+        // Cancel safe: cancelling `next` loses no output.
         let output = tokio::select! {
             output = session.next() => output,
             () = &mut client_gone, if is_client_connected => {

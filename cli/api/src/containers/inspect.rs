@@ -105,7 +105,7 @@ pub(super) struct InspectParams {
     size: Flag,
 }
 
-/// `GET /containers/NAME/ALIAS/json`: the target of a link.
+/// `GET /containers/NAME/ALIAS/json`: inspects the container that a legacy link points to.
 pub(super) async fn inspect_link(
     node: State<Node>,
     execs: Extension<Execs>,

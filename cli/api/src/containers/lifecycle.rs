@@ -128,7 +128,7 @@ pub(super) struct ResizeParams {
 }
 
 impl ResizeParams {
-    /// Rows and columns. Docker accepts 32 bits; a terminal has 16.
+    /// Parses the size as rows and columns. Docker accepts 32-bit values, but a terminal's dimensions have only 16 bits.
     pub(super) fn parse_terminal_size(&self) -> Result<(u16, u16)> {
         let parse_dimension = |name: &str, text: &str| {
             let invalid_error = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));

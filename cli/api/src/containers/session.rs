@@ -29,7 +29,7 @@ pub(super) fn parse_detach_keys(names: &str) -> Result<Option<Vec<u8>>> {
 /// What to do when the client's input reaches EOF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StdinEofAction {
-    /// Nothing: stdin is not attached.
+    /// Do nothing, because stdin is not attached.
     Nothing,
     /// Close the process's stdin.
     EndsInput,
@@ -50,7 +50,7 @@ impl StdinEofAction {
 /// Forwards a client's input to a process.
 pub(super) struct StdinForwarder {
     pub(super) typed: ClientReader,
-    /// Detach keys apply only with a terminal.
+    /// The key sequence that detaches the client. It applies only if the process has a terminal.
     pub(super) keys: Option<DetachKeys>,
     pub(super) silence: StdinEofAction,
 }

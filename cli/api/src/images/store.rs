@@ -150,8 +150,8 @@ fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
             flag.get_or_insert_default();
         }
     }
-    // Docker omits this from API 1.45 on. Compose 1 uses the newest version and needs it to recreate a container: it
-    // reads the image's volumes from there.
+    // Docker omits `ContainerConfig` from API 1.45 on. skep keeps it because Compose 1 uses the newest API version and reads the image's
+    // volumes from this field when it recreates a container.
     image.container_config = Some(image.config.clone());
     if version < Version(45) {
         image.container = Some(String::new());
@@ -237,7 +237,7 @@ pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters)
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
 
-/// `POST /build/prune`. Removes the whole build cache, with or without `query_pairs`.
+/// `POST /build/prune`. Removes the whole build cache, with or without the `all` parameter.
 pub(super) async fn prune_build_cache(
     State(node): State<Node>,
     FiltersParam(filters): FiltersParam,

@@ -63,7 +63,8 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// The kernel resets a socket that is closed with unread data, and the client may then lose the last response.
+    /// Drains the socket in the background before closing it. The kernel resets a socket that is closed with unread data, and the client
+    /// may then lose the last response.
     fn drop(&mut self) {
         let (Some(permit), Ok(runtime)) = (self.permit.take(), Handle::try_current()) else { return };
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));

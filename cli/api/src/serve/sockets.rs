@@ -30,7 +30,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A listening socket.
 pub(super) enum ListeningSocket {
-    /// The socket file is dropped first: its inode number cannot be reused while the socket is open.
+    /// A Unix socket. Its file is dropped before the listener, because the file's inode number cannot be reused while the socket is open.
     Unix {
         _name: Option<SocketFile>,
         listener: UnixListener,
@@ -208,7 +208,7 @@ async fn bind_unix_socket(
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
     let name = SocketFile::from_path(path)?;
-    // No client can connect before `listen`.
+    // Setting the group and mode after `bind` is not a race, because no client can connect before `listen`.
     chown(path, None, terms.group)?;
     fs::set_permissions(path, Permissions::from_mode(terms.mode))?;
     Ok((socket.listen(LISTEN_BACKLOG)?, name))

@@ -148,7 +148,7 @@ impl LogFormatter {
         if let Some(details) = cache.get(&line.task_id) {
             return details.clone();
         }
-        // A removed task no longer has details of its own.
+        // If the task has been removed, the lookup fails and the details contain only the node, service and task IDs.
         let mut details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
         let ids = [("node", &line.node_id), ("service", &line.service_id), ("task", &line.task_id)];
         details.extend(ids.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.clone())));

@@ -64,7 +64,8 @@ struct UpdateParams {
     version: ObjectVersionParam,
 }
 
-/// Docker updates only labels. skep also updates the content: a client that redeploys a stack sends both.
+/// Updates a secret or config. Docker updates only its labels. skep also updates the content, because a client that redeploys a stack sends
+/// both.
 async fn update_blob(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,

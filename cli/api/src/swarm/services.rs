@@ -74,7 +74,7 @@ async fn inspect_service(
     Query(params): Query<InspectParams>,
 ) -> Result<Json<Service>> {
     let mut service = node.engine.swarm().await?.service(&id).await?;
-    // In Docker, even a no-op update sets `PreviousSpec`; shepherd exits if it is missing.
+    // In Docker, even a no-op update sets `PreviousSpec`. The service updater Shepherd exits if that field is missing.
     if service.previous_spec.is_none() && service.update_status.is_none() && service.updated_at != service.created_at {
         service.previous_spec = Some(service.spec.clone());
     }

@@ -32,7 +32,7 @@ use crate::failure::{Failure, Result};
 use crate::query::{Flag, QueryPairs};
 use crate::transfer::{self, STALL_TIMEOUT};
 
-/// Clients before Docker 23 reach BuildKit through this route instead of `/grpc`.
+/// The error for a BuildKit request to `/build`. Clients before Docker 23 reach BuildKit through this route instead of `/grpc`.
 const NO_BUILDKIT: &str = "skep has no BuildKit for this client, and builds with buildah: set DOCKER_BUILDKIT=0, or build with \
                            docker buildx";
 /// Prefixes of a remote context URL. Anything else would name a file on this host.
@@ -82,7 +82,7 @@ pub(super) async fn handle_build_request(
     Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
 }
 
-/// Runs the build, writing its output to one pipe. EOF on the other pipe cancels it.
+/// Runs the build, writing its output to `output_pipe`. EOF on the `client` pipe cancels the build.
 fn run_buildah_build(
     engine: &Engine,
     request: &BuildImage,

@@ -45,8 +45,8 @@ pub(super) async fn stream_events(
     Ok(([(header::CONTENT_TYPE, json_format.content_type())], Body::from_stream(messages)).into_response())
 }
 
-/// Notices are only logged: the protocol cannot carry them. Events keep the legacy action and ID fields in every
-/// version, although Docker drops them from 1.52: Python clients use the newest version and still read those fields.
+/// Converts an event to an API message. Notices are only logged, because the protocol cannot carry them. Docker drops the legacy action and
+/// ID fields from API 1.52 on, but skep keeps them because Python clients use the newest version and still read them.
 fn to_event_message(item: EventItem) -> Option<Message> {
     match item {
         EventItem::Event(event) => Some(event),

@@ -14,7 +14,7 @@ pub(super) const BATCH: usize = 256;
 /// The byte limit of a batch, which stays in memory until the client reads it.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// The entries, oldest first. An idle follower holds no thread.
+/// Streams the reader's entries, oldest first. The stream holds no thread while it waits for new entries.
 pub(super) fn stream_reader_entries<R: Follow<Entry: Send> + Send + 'static>(
     reader: R,
 ) -> impl Stream<Item = Result<R::Entry>> + Send + use<R> {
@@ -60,7 +60,7 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
 async fn wait_for_change(changes: Option<&Receiver>) {
     let Some(changes) = changes else { return std::future::pending().await };
     while changes.readable().await.is_ok() {
-        // Declared after the await, so that it is not part of every waiting future.
+        // The buffer is declared after the await, so that it is not stored in every waiting future.
         let mut events = [0; 4096];
         // If no inotify event is available, the previous read already consumed it, so keep waiting.
         if changes.try_read(&mut events).is_ok() {

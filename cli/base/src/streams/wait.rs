@@ -29,7 +29,8 @@ pub async fn wait(
     until: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
     let mut observed = match observe_container_state(&runtime, container.clone(), until).await {
-        // The container was removed on exit: clients call wait only after reading its last output.
+        // The container may already have been removed on exit, because clients call wait only after reading its last output. Look up its
+        // exit code in the event journal.
         Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
             run_blocking(move || {

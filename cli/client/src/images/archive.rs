@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::protocol::{ClientMessage, send_content};
 use crate::message;
 
-/// The limit for a configuration or `manifest.json`.
+/// The size limit for an image configuration or `manifest.json`.
 pub const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 const FILES_MAX: usize = 10_000;
 const BUFFER_BYTES: usize = 256 << 10;
@@ -84,7 +84,7 @@ fn send_layer(stream: &mut impl Write, diff_id: &str, mut layer: impl Read) -> i
 /// The files of an archive that are not identified yet.
 struct Spool {
     file: File,
-    /// Offset and size by name.
+    /// Each file's offset and size in the temporary file, by its name in the archive.
     files: BTreeMap<String, (u64, u64)>,
 }
 

@@ -24,7 +24,7 @@ pub(super) enum Builder<'a> {
 /// An image in a builder's store.
 #[derive(Debug)]
 pub(super) struct LocalImage {
-    /// The ID under which the builder exports it.
+    /// The image ID to pass to the builder when exporting the image.
     pub(super) id: String,
     /// The digest that the image's configuration must have. Set if the image could be found only by a tag.
     pub(super) expected_config: Option<String>,

@@ -77,7 +77,7 @@ fn build_image(builder: Builder<'_>, build: &PlannedBuild<'_>, quiet: bool) -> R
 
 fn send_named_image(stream: &mut (impl Read + Write), name: &str, skep: Option<&[OsString]>) -> Result<()> {
     ensure!(!name.starts_with("sha256:"), "cannot push an image by its ID: tag it first");
-    // With a tag, the name cannot be taken for the beginning of an ID.
+    // A name with a tag cannot be mistaken for an image ID prefix.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     let (builder, image) = Builder::find_image(skep, &name)?;

@@ -11,7 +11,7 @@ use super::flags::{build_context_path, build_flags};
 /// One run of the builder.
 #[derive(Debug)]
 pub(super) struct PlannedBuild<'a> {
-    /// The image's names, each with the keys of its services.
+    /// The image's names, each with the keys of the Compose services that use that name.
     pub(super) names: BTreeMap<String, Vec<String>>,
     pub(super) platform: String,
     pub(super) flags: Vec<String>,

@@ -35,7 +35,7 @@ pub struct Request {
 /// A message of the client.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ClientMessage {
-    /// Begins an image.
+    /// Begins the transfer of an image.
     Offer(Offer),
     /// The layer with this diff ID follows as content.
     Layer(String),

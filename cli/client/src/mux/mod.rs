@@ -30,9 +30,9 @@ const OPEN: u8 = 1;
 const DATA: u8 = 2;
 /// A flow control frame. The header's number is how many more bytes the peer may send.
 const CREDIT: u8 = 3;
-/// The sender writes no more.
+/// The frame kind that says that its sender will write no more to the stream.
 const FINISH: u8 = 4;
-/// The sender neither writes nor reads any more.
+/// The frame kind that says that its sender will neither write to nor read from the stream any more.
 const CLOSE: u8 = 5;
 
 /// One end of a connection.

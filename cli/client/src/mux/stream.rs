@@ -81,7 +81,7 @@ impl Write for Stream {
 /// Like [`io::copy`], in pieces of a frame's size.
 ///
 /// # Errors
-/// Either side fails.
+/// Reading from `from` or writing to `to` fails.
 pub fn copy(from: impl Read, mut to: impl Write) -> io::Result<()> {
     io::copy(&mut io::BufReader::with_capacity(FRAME_BYTES_MAX, from), &mut to).map(drop)
 }

@@ -102,7 +102,7 @@ pub struct Autoscale {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "x-skep")]
 pub struct Cron {
-    /// Five cron fields.
+    /// When the job runs, as a five-field cron expression.
     pub schedule: String,
     /// The time zone of the schedule; UTC by default.
     pub time_zone: Option<String>,
@@ -144,7 +144,7 @@ pub struct VolumeExtensions {
 pub struct Backup {
     /// The name of a backup target.
     pub target: String,
-    /// Five cron fields.
+    /// When the backup runs, as a five-field cron expression.
     pub schedule: String,
     /// The time zone of the schedule; UTC by default.
     pub time_zone: Option<String>,

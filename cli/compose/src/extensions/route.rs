@@ -13,7 +13,7 @@ use crate::node::Node;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Route {
-    /// In the syntax of `--route`.
+    /// A route written as one string, in the syntax of `--route`.
     Short(String),
     /// The long syntax, a mapping. A mapping with an option that [`RouteOptions`] lacks is converted to `Short`.
     Long(Box<RouteOptions>),

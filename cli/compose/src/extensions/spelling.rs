@@ -23,7 +23,7 @@ const KEYS: &[&str] = &[
     "update_progress_deadline",
     "volume_affinity",
     "volume_on_drain",
-    // Route options have the names of `--route`.
+    // Route options are spelled as in `--route`, with hyphens.
     "basic-auth",
     "error-page",
     "error-status",

@@ -66,7 +66,7 @@ impl Engine {
     }
 }
 
-/// The findings of the agent that runs in this process.
+/// Diagnoses the agent that runs in this process, and returns the problems found.
 pub(crate) fn diagnose_this_agent() -> Vec<Finding> {
     diagnose_report(&Report::of_this_process())
 }

@@ -19,7 +19,7 @@ use crate::error::{Result, chain_of};
 
 /// The file name of the diagnostic bundle that the agent writes on SIGUSR1.
 pub(super) const SIGNAL_FILE: &str = "dump.json";
-/// The bundle that the watchdog writes before it lets the agent be restarted.
+/// The file name of the diagnostic dump that the watchdog writes before it lets the agent be restarted.
 pub(super) const HANG_FILE: &str = "hang.json";
 
 impl Engine {
@@ -88,7 +88,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
     })
 }
 
-/// Writes this agent's bundle to its run directory, and logs the outcome. Blocks.
+/// Writes this agent's diagnostic dump to its run directory, and logs the outcome. Blocks the calling thread.
 pub(super) fn save(engine: &Engine, name: &str) {
     let (path, pid) = (run_file(engine, name), std::process::id().cast_signed());
     let text = format!("{:#}\n", build(Some(pid), Some(&Report::of_this_process())));

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{dump, liveness, process, report};
 use crate::engine::Engine;
 
-/// How often the loops are checked within the timeout.
+/// How many times the watchdog checks the agent's loops within one stall timeout.
 const CHECKS_PER_TIMEOUT: u32 = 12;
 /// A thread that is in uninterruptible sleep at this many consecutive checks is considered blocked on a disk or the kernel.
 const BLOCKED_CHECKS: u32 = 3;
@@ -50,7 +50,7 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
     let mut previous_verdict = Verdict::Healthy;
     loop {
         sleep(interval).await;
-        // Advance by the interval, not by the measured time, which would include a suspension.
+        // Advance the liveness clock by the interval, because the measured time would include any time spent suspended.
         liveness().advance(interval, timeout);
         let stalls = liveness().stalls();
         let verdict = policy.decide(interval, (!stalls.is_empty()).then(|| Stall::observe(pid)));

@@ -38,7 +38,7 @@ pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Servi
     warnings
 }
 
-/// Labels of containers get no warning if the project runs Traefik itself, which reads them.
+/// Warns that a service's Traefik labels are ignored. Container labels get no warning if the project runs Traefik itself, which reads them.
 fn traefik_label_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
     const UNREAD: &str =
         "skep's proxy ignores Traefik's labels outside a swarm: run Traefik itself, or see `skep stack deploy`";

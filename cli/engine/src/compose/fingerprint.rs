@@ -21,7 +21,7 @@ pub(super) struct Fingerprint {
     service: String,
     /// A hash that covers the IDs of the images and containers that this container uses.
     instance: String,
-    /// The only hash that skep 0.2.0 stored. An upgrade must not recreate its containers.
+    /// The only hash that skep 0.2.0 stored. It is still computed so that an upgrade does not recreate the containers that 0.2.0 created.
     legacy: String,
     networks: Vec<String>,
 }

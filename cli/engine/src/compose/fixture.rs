@@ -102,7 +102,7 @@ pub(crate) fn dropped(convert: impl Fn(&Project) -> Result<RecordedCall>) -> Vec
     silent.difference(&handled).cloned().collect()
 }
 
-/// The line that a message names.
+/// The line number that an error message refers to.
 fn line_in(message: &str) -> usize {
     let line = message.strip_prefix("/p/compose.yaml:").and_then(|rest| rest.split(':').next()?.parse().ok());
     line.unwrap_or_else(|| panic!("no line is named: {message}"))

@@ -14,7 +14,8 @@ use crate::error::Result;
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if a label has an invalid service name.
 pub fn project_from_containers(name: &str, members: &[Member]) -> Result<Project> {
-    // The labels may be damaged, or come from versions of the file whose dependencies form a cycle together.
+    // Retry without dependencies, because the labels may be damaged, or come from versions of the Compose file whose dependencies together
+    // form a cycle.
     load(name, members, true).or_else(|_| load(name, members, false)).map_err(invalid_project_error)
 }
 
@@ -27,7 +28,7 @@ fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose
         let dependencies = label.into_iter().flat_map(|label| label.split(',')).map(parse_dependency);
         let depends_on: Map<_, _> = dependencies.filter(|(other, _)| newest.contains_key(other.as_str())).collect();
         let image = &member.container.image;
-        // `down --rmi local` removes the images that the file did not name.
+        // Treat an image with the default name as built, because `down --rmi local` removes the images that the Compose file did not name.
         let source = if *image == format!("{name}-{key}") { "build" } else { "image" };
         ((*key).to_owned(), json!({source: image, "depends_on": depends_on}))
     };

@@ -103,7 +103,7 @@ impl Engine {
         Ok(())
     }
 
-    /// On failure, the old network is restored.
+    /// Replaces network `old` with one created from `request`. On failure, the old network is restored.
     async fn replace_network(&self, old: Network, request: &CreateRequest) -> Result<()> {
         self.remove_network(&old.id).await?;
         let Err(error) = self.create_network(request).await else { return Ok(()) };

@@ -138,7 +138,7 @@ impl Engine {
         report_progress(progress, "Container", name, "Started");
         let hook_result = self.run_container_hooks(name, "post_start", hooks).await;
         if hook_result.is_err() {
-            // Otherwise the next command would assume that the hooks have run.
+            // Stop the container, or the next Compose command would assume that its hooks have run.
             let (engine, failed_name) = (self.clone(), name.to_owned());
             run_blocking(move || engine.stop_container(&failed_name, &StopOptions::default())).await.ok();
         }

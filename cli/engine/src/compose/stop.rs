@@ -137,7 +137,8 @@ impl Engine {
         progress: Tell<'_>,
     ) -> Result<()> {
         let inherited = member.container.labels.get(INHERITED).filter(|_| options.volumes);
-        // The label is not enough: a committed image inherits its container's labels, and the Compose file may have named the volume since.
+        // The inherited-volumes label alone does not make a volume removable. A committed image inherits its container's labels, and the
+        // Compose file may have since declared the volume by name.
         let is_removable = |name: &&str| {
             member.container.mounts.iter().any(|mount| mount.name == *name)
                 && project.volumes.values().all(|declared| declared.name != *name)
@@ -191,7 +192,7 @@ impl Engine {
     }
 }
 
-/// A resource that is still in use is kept, and does not stop the removal of the rest.
+/// Reports the result of removing a resource. A resource that is still in use is kept, and does not stop the removal of the rest.
 fn report_resource_removal(result: Result<()>, kind: &'static str, name: &str, progress: Tell<'_>) -> Result<()> {
     let state = match result {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",

@@ -310,7 +310,8 @@ impl Engine {
         Ok(name)
     }
 
-    /// Adds the old container's anonymous volumes to the request, where the new one would get such volumes.
+    /// Adds the old container's anonymous volumes to the request, at the paths where the new container would otherwise get new anonymous
+    /// volumes.
     fn with_inherited_volumes(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
         let old_mounts = self.inspect_container(old, false)?.mounts;
         let image = self.runtime()?.images().resolve(&request.body.config.image)?;
@@ -354,7 +355,8 @@ impl Engine {
         if requests_static_address(&request)
             && !run_blocking(move || engine.container_address_leases(&id)).await?.is_empty()
         {
-            // An overlay leases the address to one container at a time, until that container is removed.
+            // Remove the old container first, because an overlay network leases an address to one container at a time, until that container
+            // is removed.
             self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, progress).await?;
             return self.create_with_inline_files(request, files).await.map(drop);
         }

@@ -21,8 +21,8 @@ impl Engine {
     /// Connects a container, running or not, to a network. On a swarm overlay it leases an address.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] if already connected, or the network cannot be
-    /// joined.
+    /// [`crate::ErrorKind::NotFound`] for a missing container or network, [`crate::ErrorKind::Conflict`] if they are already connected.
+    /// Also fails if the network cannot be joined.
     pub async fn connect_network(&self, network: &str, request: &ConnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         match run_blocking(move || engine.begin_connection(&network, &request)).await? {

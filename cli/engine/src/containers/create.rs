@@ -26,7 +26,7 @@ pub struct CreateContainer {
     pub platform: Option<String>,
     /// Submounts of read-only bind mounts stay writable, as in Docker before API 1.44.
     pub binds_writable_below: bool,
-    /// The container is started right away, so it need not survive a power cut before then.
+    /// The container will be started right away, so it need not survive a power cut between creation and start.
     pub starts: bool,
     /// The request body.
     pub body: CreateRequest,
@@ -52,7 +52,7 @@ impl Engine {
     /// Validates a request without regard to which images, networks and containers exist.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+    /// [`ErrorKind::BadArgument`] for an invalid request, [`ErrorKind::NotSupported`] for an unsupported one.
     pub fn check_container(&self, request: &CreateContainer) -> Result<()> {
         parse_container_request(&self.runtime()?, request).map(drop)
     }
@@ -119,7 +119,7 @@ impl Engine {
     /// A container's address leases from the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`].
+    /// [`ErrorKind::NotFound`] if the container does not exist.
     pub fn container_address_leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
         Ok(leases::container_leases(&self.runtime()?.record(name_or_id)?.0))
     }

@@ -11,8 +11,8 @@ impl Engine {
     /// Validates an exec request and converts it to runtime options. Also returns the container's ID.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`],
-    /// [`crate::ErrorKind::Conflict`] for a container that does not run.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist, [`crate::ErrorKind::Conflict`] if it is not running,
+    /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotSupported`] for an invalid or unsupported request.
     pub fn prepare_exec(&self, name_or_id: &str, request: &ExecRequest) -> Result<(String, ExecOptions)> {
         reject_unknown_fields(&request.other)?;
         let args = request.cmd.clone().unwrap_or_default();
@@ -43,7 +43,7 @@ impl Engine {
     /// Fails if the container cannot run an exec process now.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist, [`crate::ErrorKind::Conflict`] if its state does not allow an exec.
     pub fn check_ready_for_exec(&self, name_or_id: &str) -> Result<()> {
         Ok(self.runtime()?.resolve_exec_target(name_or_id).map(drop)?)
     }

@@ -15,7 +15,7 @@ impl Engine {
     /// The metadata of a path in a container. A symbolic link is not followed.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container or the path does not exist.
     pub fn stat_in_container(&self, name: &str, path: &str) -> Result<PathStat> {
         let status = self.runtime()?.path_status(name, path)?;
         Ok(PathStat {
@@ -30,7 +30,8 @@ impl Engine {
     /// Writes a container path to `archive`, with the path itself as the first entry. A symbolic link is not followed.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.
+    /// [`crate::ErrorKind::NotFound`] if the container or the path does not exist. Also fails if a file cannot be read or the archive
+    /// cannot be written.
     pub fn copy_from_container(&self, name: &str, path: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
         Ok(self.runtime()?.copy_out(name, path, false, archive)?)
     }
@@ -39,7 +40,8 @@ impl Engine {
     /// replace a directory, or the reverse.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; a file cannot be written.
+    /// [`crate::ErrorKind::NotFound`] if the container or the directory does not exist, [`crate::ErrorKind::BadArgument`] for invalid input
+    /// such as an unreadable archive. Also fails if a file cannot be written.
     pub fn copy_into_container(
         &self,
         name: &str,
@@ -77,7 +79,7 @@ impl Engine {
     /// Calls `on_change` for each file that differs from the container's image, directories before their contents.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or `on_change` fails.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist. Also fails if a file cannot be read or `on_change` fails.
     pub fn container_changes(
         &self,
         name: &str,
@@ -97,7 +99,8 @@ impl Engine {
     /// Writes a container's files to `archive`, excluding its mounts.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist. Also fails if a file cannot be read or the archive cannot be
+    /// written.
     pub fn export_container(&self, name: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
         Ok(self.runtime()?.export(name, archive)?)
     }

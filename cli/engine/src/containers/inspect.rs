@@ -35,7 +35,7 @@ impl Engine {
     /// Inspects a container. Computing its size is slow.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub fn inspect_container(&self, name_or_id: &str, size: bool) -> Result<Container> {
         let runtime = self.runtime()?;
         let mut details = runtime.details(runtime.link_target(name_or_id).as_deref().unwrap_or(name_or_id))?;

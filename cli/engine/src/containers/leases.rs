@@ -30,7 +30,7 @@ use crate::networks::ResolvedNetwork;
 
 /// How long a network may take to be set up on this node.
 const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// After this delay, check whether this node supports an encrypted network at all.
+/// How long to wait for a network before checking whether this node supports encrypted networks at all.
 const ENCRYPTION_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// How long the agent has to retry a failure, or to report the outcome of a network that it is setting up.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(4);
@@ -140,8 +140,8 @@ impl Engine {
         let response = match client.create_attachment(request).await {
             Ok(response) => response,
             Err(error) => {
-                // Rejected, so nothing was leased. After a broken connection the marker stays, and the janitor checks
-                // again.
+                // The swarm rejected the request, so nothing was leased and the lease marker file can be removed. After a broken connection
+                // the file stays, so that `janitor` checks the lease again.
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
                     std::fs::remove_file(&marker).ok();
                 }
@@ -259,7 +259,7 @@ async fn wait_for_overlay(
     wait_for_network(net, network, is_lease_recorded).await
 }
 
-/// Waits for a network that is created from this host's config-only network `settings`, and stays even without
+/// Waits until `network` has been created from this host's config-only network `settings`. Such a network stays on the host even without
 /// containers.
 async fn wait_for_node_local_network(net: &Net, network: &str, settings: &str) -> Result<()> {
     let remedy = || format!("it needs a config-only network on this host (network create --config-only {settings})");

@@ -22,7 +22,7 @@ impl Engine {
     /// The SELinux warnings that starting this container will return, for clients that cannot receive warnings when they start it.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub fn expected_selinux_denials(&self, name_or_id: &str) -> Result<Vec<String>> {
         if !skep_runtime::kernel::selinux::is_enabled() {
             return Ok(Vec::new());
@@ -34,7 +34,7 @@ impl Engine {
     /// Stops a container gracefully, and kills it if it does not exit.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid signal.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist, [`crate::ErrorKind::BadArgument`] for an invalid signal.
     pub fn stop_container(&self, name_or_id: &str, options: &StopOptions) -> Result<()> {
         Ok(self.runtime()?.stop(name_or_id, options)?)
     }
@@ -83,7 +83,7 @@ impl Engine {
     /// Renames a container.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for a name that is taken.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist, [`crate::ErrorKind::Conflict`] if the new name is taken.
     pub fn rename_container(&self, name_or_id: &str, name: &str) -> Result<()> {
         Ok(self.runtime()?.rename(name_or_id, name)?)
     }
@@ -91,7 +91,7 @@ impl Engine {
     /// Waits for a container's final exit and returns its exit code.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub fn wait_container(&self, name_or_id: &str) -> Result<i32> {
         Ok(self.runtime()?.wait(name_or_id)?)
     }
@@ -99,7 +99,7 @@ impl Engine {
     /// A container's status.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub fn container_status(&self, name_or_id: &str) -> Result<Status> {
         Ok(self.runtime()?.record(name_or_id)?.1.status)
     }
@@ -115,7 +115,7 @@ impl Engine {
     /// The ports that a container has published.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub fn container_ports(&self, name_or_id: &str) -> Result<Vec<Port>> {
         let sandbox = self.runtime()?.details(name_or_id)?.sandbox;
         Ok(sandbox.iter().flat_map(|sandbox| to_docker_ports(&sandbox.ports)).collect())

@@ -15,9 +15,9 @@ use crate::error::{Error, Result};
 #[allow(deprecated)]
 pub use crate::compat::in_full;
 
-/// `ps -ef`
+/// The columns that `ps -ef` shows.
 const PS_EF_COLUMNS: [&str; 8] = ["uid", "pid", "ppid", "c", "stime", "tname", "time", "cmd"];
-/// `ps aux`
+/// The columns that `ps aux` shows.
 const PS_AUX_COLUMNS: [&str; 11] =
     ["user", "pid", "%cpu", "%mem", "vsz", "rss", "tname", "stat", "bsdstart", "bsdtime", "args"];
 
@@ -126,7 +126,7 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
     Ok(if selected_columns.is_empty() { columns_by_name(layout) } else { selected_columns })
 }
 
-/// `NAME[:WIDTH][=TITLE]`
+/// Parses a ps column specification, `NAME[:WIDTH][=TITLE]`.
 fn parse_column_spec(text: &str) -> Result<Column> {
     let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
     let name = name.split(':').next().unwrap_or_default();
@@ -188,7 +188,7 @@ fn format_hms(seconds: u64) -> String {
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-/// `[[DAYS-]HOURS:]MINUTES:SECONDS`
+/// Formats a duration as `[[DAYS-]HOURS:]MINUTES:SECONDS`.
 fn format_elapsed_time(seconds: u64) -> String {
     match seconds {
         0..3_600 => format!("{:02}:{:02}", seconds / 60, seconds % 60),

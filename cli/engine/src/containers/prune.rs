@@ -16,7 +16,7 @@ use crate::time::parse_time_arg;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneContainers {
-    /// `until`, `label`, `label!`.
+    /// Filters that select the containers. The supported keys are `until`, `label` and `label!`.
     pub filters: Filters,
 }
 
@@ -34,7 +34,7 @@ impl PruneContainers {
     /// Validates the filters, before the user is asked to confirm.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["until", "label", "label!"])
     }

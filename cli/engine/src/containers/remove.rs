@@ -23,7 +23,8 @@ impl Engine {
     /// Removes a link by its name, `CONTAINER/ALIAS`. Both containers stay.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for the name of a container.
+    /// [`crate::ErrorKind::NotFound`] if the link does not exist, [`crate::ErrorKind::BadArgument`] if `name` names a container instead of
+    /// a link.
     pub fn remove_link(&self, name: &str) -> Result<()> {
         Ok(self.runtime()?.remove_link(name)?)
     }

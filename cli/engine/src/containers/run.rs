@@ -18,7 +18,7 @@ pub struct NewContainer {
     auto_remove: bool,
     /// The new container's ID.
     pub id: String,
-    /// Warnings of the creation.
+    /// Warnings for the user from creating the container.
     pub warnings: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl Engine {
     /// [`Self::release_address_leases`] for a caller outside an async runtime.
     ///
     /// # Errors
-    /// The runtime cannot be started.
+    /// The async runtime cannot be started.
     pub fn release_address_leases_blocking(&self, leases: &[Lease]) -> Result<()> {
         if leases.is_empty() { Ok(()) } else { block_on_new_runtime(self.release_address_leases(leases)) }
     }

@@ -16,7 +16,7 @@ impl UpdateContainer {
     /// Parses an update request.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid setting, [`crate::ErrorKind::NotSupported`] for an unsupported one.
     pub fn read(request: &UpdateRequest) -> Result<Self> {
         // Docker's API reference lists `Init` among the resources, but dockerd ignores it.
         let mut unknown_fields = request.other.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Init"));
@@ -37,7 +37,7 @@ impl Engine {
     /// Changes a container's limits and restart policy.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], or the kernel refuses a limit.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist. Also fails if the kernel refuses a limit.
     pub fn update_container(&self, name_or_id: &str, change: &UpdateContainer) -> Result<()> {
         Ok(self.runtime()?.update(name_or_id, &change.0)?)
     }

@@ -20,7 +20,7 @@ pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
     }
 }
 
-/// Docker's `TLSInfo` for a node's trust state. A root that is no longer the swarm's is shown by its digest.
+/// Converts a node's trust state to Docker's `TLSInfo`. A root certificate that the swarm no longer uses is shown by its digest.
 pub(crate) fn to_docker_tls_info(root: &RootCa, authority: &NodeAuthority) -> TlsInfo {
     let find_root =
         |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);

@@ -141,10 +141,10 @@ words! {
     }
 }
 
-/// `active`, `pause` or `drain`.
+/// Parses a node's availability: `active`, `pause` or `drain`.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for an unknown availability.
 pub(crate) fn parse_availability(text: &str) -> Result<NodeAvailability> {
     NodeAvailability::of_word(&text.to_ascii_lowercase()).ok_or_else(|| {
         Error::bad_argument(format!("invalid availability {text:?}, only active, pause, and drain are supported"))

@@ -93,7 +93,8 @@ fn has_container_started(task: &TaskFacts) -> bool {
     }
 }
 
-/// A state in which the container runs or has run becomes a container event; any other becomes a task event.
+/// Converts a task's state change to Docker events. A state in which the container runs or has run becomes a container event, and any other
+/// becomes a task event.
 fn task_change_to_events(
     event: &SwarmEvent,
     name: &str,

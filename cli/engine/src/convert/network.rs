@@ -55,7 +55,7 @@ pub(crate) fn network_definition_to_docker(definition: &NetworkDefinition) -> Ne
         attachable: definition.attachable,
         config_only: definition.config_only,
         config_from: ConfigReference { network: definition.config_from.clone().unwrap_or_default() },
-        // Clients expect the key even in a list, where Docker leaves it empty.
+        // Clients expect the `Containers` key even in the network list, where Docker leaves it empty.
         containers: Some(Named::default()),
         options: Some(options),
         labels: Some(definition.labels.clone()),

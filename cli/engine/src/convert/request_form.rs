@@ -28,7 +28,8 @@ enum Part {
     EndpointSpec,
 }
 
-/// In this order, a parent is checked after its children have been removed.
+/// The parts of a service spec that a client may omit. Nested parts come first, so that a parent is checked after its children have been
+/// removed.
 const PARTS: [Part; 10] = [
     Part::Init,
     Part::DnsConfig,

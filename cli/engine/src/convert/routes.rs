@@ -15,7 +15,7 @@ const CHALLENGES: [(AcmeChallenge, &str); 3] =
 /// Validates routes and spells them canonically, so that another spelling is not a change.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], also for two routes with the same host and path.
+/// [`crate::ErrorKind::BadArgument`] for an invalid route, or for two routes with the same host and path.
 pub(crate) fn to_canonical_routes(routes: &[String]) -> Result<Vec<String>> {
     let mut names = BTreeSet::new();
     let canonicalize = |text: &String| {
@@ -37,7 +37,7 @@ pub(crate) fn route_name(route: &str) -> String {
     skep_routes::route_name(route).unwrap_or_else(|_| route.to_owned())
 }
 
-/// The routes that a service would have if it were the only one.
+/// The proxy routes that a service would have if the swarm had no other services.
 pub(crate) fn resolve_own_routes(spec: &ServiceSpec, traefik_labels: bool) -> Resolved {
     let (name, no_labels) = (spec.name.as_deref().unwrap_or_default(), BTreeMap::new());
     let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten();

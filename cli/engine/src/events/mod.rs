@@ -148,8 +148,8 @@ impl Swarm {
     /// Events of services (all, if none is named), their tasks, and those tasks' nodes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid filter, or the managers reject
-    /// the request.
+    /// [`crate::ErrorKind::NotFound`] if a named service does not exist, [`crate::ErrorKind::BadArgument`] for an invalid filter. Also
+    /// fails if the managers reject the request.
     pub async fn service_events(&self, services: &[String], request: ReadEvents) -> Result<Events> {
         self.events(EventScope::Services, services, request).await
     }

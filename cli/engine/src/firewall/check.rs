@@ -129,7 +129,8 @@ fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule])
     denials.filter_map(describe).take(LISTED_MAX).collect()
 }
 
-/// The parts of `flow` whose sources `entry` lists. A rule for any source lists none.
+/// Returns a copy of `flow` for each source subnet of the firewall rule `entry` that lies within the flow's source. Returns nothing if the
+/// rule applies to any source, or does not match the flow's other fields.
 fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
     match &entry.source {
         Addresses::In(sources) if entry.matches_except_source(scope, flow) => {

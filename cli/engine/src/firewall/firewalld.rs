@@ -248,7 +248,8 @@ fn with_port(entry: &Entry, ports: &str, protocol: &str) -> Option<Entry> {
     Some(Entry { ports, protocol: Some(protocol.to_owned()), ..entry.clone() })
 }
 
-/// Maps each `ELEMENT ATTRIBUTE` to its value, and each `ELEMENT` and `ELEMENT not` to an empty one.
+/// Parses a firewalld rich rule into a map. Each `ELEMENT ATTRIBUTE` key maps to its value, and each `ELEMENT` and `ELEMENT not` key maps
+/// to an empty string.
 pub(super) fn parse_rich_rule(text: &str) -> BTreeMap<String, &str> {
     let mut is_quoted = false;
     let tokens = text.split(|character| {

@@ -19,7 +19,7 @@ pub(super) struct Member {
     pub manager: Option<SocketAddr>,
     pub node_port: u16,
     pub control_peers: BTreeSet<IpAddr>,
-    /// `None` until the node has its network tables.
+    /// The VXLAN port and peers; `None` until the node has received the swarm's network tables.
     pub tunnels: Option<Tunnels>,
     /// All peers are known, so that the rules for other addresses may be removed.
     pub is_complete: bool,

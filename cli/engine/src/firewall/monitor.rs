@@ -121,7 +121,8 @@ fn run_round(engine: &Engine, member: Option<&Member>) -> Result<Duration> {
 }
 
 impl Engine {
-    /// Waits until the agent of a new member has tried to open its ports. [`Self::diagnose_firewall`] has the outcome.
+    /// Waits until the agent of a new swarm member has tried to open its firewall ports. [`Self::diagnose_firewall`] reports whether it
+    /// succeeded.
     pub(crate) async fn wait_for_firewall(&self) {
         if !run_blocking(Firewall::list_active).await.is_ok_and(|firewalls| !firewalls.is_empty()) {
             return;

@@ -45,7 +45,7 @@ impl fmt::Display for Port {
     }
 }
 
-/// An accept rule of skep's.
+/// An accept rule that skep adds to firewalld or ufw.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rule {
     pub firewall: Firewall,

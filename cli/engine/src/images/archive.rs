@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SaveImages {
-    /// Names or ids; a name without a tag is all tags of its repository.
+    /// Image names or IDs. A name without a tag selects all tags of its repository.
     pub names: Vec<String>,
     /// The required platform.
     pub platform: Option<String>,
@@ -34,7 +34,7 @@ impl Engine {
     /// Writes images into a tar archive, an OCI layout that docker loads, too. Blocks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; the archive cannot be written.
+    /// [`crate::ErrorKind::NotFound`] if an image does not exist. Also fails if the archive cannot be written.
     pub fn save_images(&self, request: &SaveImages, output: impl Write) -> Result<()> {
         self.save_images_without_layers(request, &[], output)
     }

@@ -63,7 +63,7 @@ const OPTIONS: [&str; 23] = [
     "target",
     "ulimit",
 ];
-/// Names without a registry are Docker Hub's, as everywhere in skep.
+/// The registry configuration that makes buildah resolve image names without a registry to Docker Hub, as the rest of skep does.
 const SHORT_NAMES: &str = "unqualified-search-registries = [\"docker.io\"]\nshort-name-mode = \"disabled\"\n";
 const REGISTRIES_CONF_DIR: &str = "/etc/containers/registries.conf.d";
 
@@ -84,8 +84,8 @@ impl Engine {
     /// Builds an image. Blocks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotSupported`] without buildah, [`ErrorKind::BadArgument`] for a flag that it does not support; the
-    /// build fails, with the reason written to `errors`.
+    /// [`ErrorKind::NotSupported`] if buildah is not installed, or [`ErrorKind::BadArgument`] for a flag that buildah does not support. If
+    /// the build itself fails, the reason is written to `errors`.
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
         let build_dir = BuildDir::create(self.roots())?;
@@ -322,7 +322,8 @@ fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<Strin
     // Docker's format, as OCI's has no health checks.
     // `bud` is the command's name before buildah 1.23, and an alias since.
     let mut arguments: Vec<String> = ["bud", "--format=docker", "--force-rm"].map(str::to_owned).into();
-    // With a layer for each step, buildah gives labels to the last stage, whatever the target is.
+    // With `--layers`, buildah applies `--label` to the last stage even if `--target` selects another, so `--layers` is turned off when
+    // both flags are given.
     let goes_astray = ["label", "target"].iter().all(|name| request.values(name).next().is_some());
     arguments.push(format!("--layers={}", !request.squash && !goes_astray));
     if request.no_cache {

@@ -60,7 +60,8 @@ impl Engine {
     /// Creates an image from a container's file changes and configuration. Returns its id.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; its files cannot be read or stored.
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist, or [`crate::ErrorKind::BadArgument`] if the request is invalid or
+    /// the image has too many layers. Also fails if the container's files cannot be read or stored.
     pub fn commit_container(&self, request: &CommitContainer) -> Result<String> {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
@@ -107,7 +108,8 @@ impl Engine {
     /// Imports a plain or compressed filesystem archive as an image. Returns its ID.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read or stored.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid name, Dockerfile instruction or platform. Also fails if the archive cannot be read
+    /// or stored.
     pub fn import_image(&self, request: &ImportImage, archive: &mut dyn Read) -> Result<String> {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
@@ -118,7 +120,7 @@ impl Engine {
         }
         let mut draft = Draft::new(runtime.images(), None)?;
         draft.add_layer(decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
-        // The host's CPU variant does not indicate what the files need.
+        // Omit the host's CPU variant, because it says nothing about which variant the imported binaries need.
         let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
         let mut document = Map::new();
         document.insert("architecture".to_owned(), platform.architecture.into());

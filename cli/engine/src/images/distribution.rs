@@ -11,7 +11,7 @@ use crate::error::Result;
 pub struct Distribution {
     /// The image reference that the services use.
     pub image: String,
-    /// The digest of its manifest or index.
+    /// The digest of the image's manifest or index.
     pub digest: String,
     /// Host names of the nodes that have the image.
     pub nodes: Vec<String>,
@@ -23,7 +23,7 @@ impl Swarm {
     /// The images of services, each with the nodes that have it. The data lags by a few seconds.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a swarm manager.
     pub async fn image_distribution(&self) -> Result<Vec<Distribution>> {
         let images = self.client().list_images().await?.into_iter();
         let to_distribution = |image: skep_cluster::api::ImagePlaces| Distribution {

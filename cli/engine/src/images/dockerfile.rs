@@ -26,7 +26,7 @@ impl EditedConfig {
     /// Applies the instructions, one after the other.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], with Docker's message.
+    /// [`crate::ErrorKind::BadArgument`], with Docker's message, if an instruction is invalid.
     pub(super) fn apply_instructions(&mut self, changes: &[String]) -> Result<()> {
         let has_command = self.config.cmd.clone();
         let mut sets_command = false;

@@ -15,7 +15,7 @@ impl Engine {
     /// How an image was built, the last step first.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform.
+    /// [`crate::ErrorKind::NotFound`] if the image does not exist or is for another platform.
     pub fn image_history(&self, name: &str, platform: &PlatformChoice) -> Result<Vec<HistoryItem>> {
         let image = self.runtime()?.images().resolve(name)?;
         platform.require_requested_platform(name, &image)?;

@@ -13,7 +13,7 @@ impl Engine {
     /// The manifests of an image.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the image does not exist.
     pub fn image_manifests(&self, name: &str) -> Result<Vec<docker::Manifest>> {
         let runtime = self.runtime()?;
         let image = runtime.images().resolve(name)?;

@@ -30,7 +30,7 @@ impl Engine {
     /// Pushes the image with this tag and reports each layer to `progress`.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], or a registry error.
+    /// [`crate::ErrorKind::NotFound`] if no local image has this tag, or an error from the registry.
     pub async fn push_image(
         &self,
         reference: &Reference,

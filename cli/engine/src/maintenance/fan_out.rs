@@ -32,7 +32,7 @@ pub struct NodeResult<T> {
     pub node_id: String,
     /// The node's host name, or its ID if it has reported none.
     pub hostname: String,
-    /// The error does not repeat the node's name.
+    /// The outcome of the request on this node. An error does not repeat the node's name.
     pub result: Result<T>,
 }
 

@@ -21,13 +21,13 @@ use crate::volumes::PruneVolumes;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Request {
-    /// Answered with a [`NodeDiskUsage`].
+    /// Requests the node's disk usage. The response is a [`NodeDiskUsage`].
     DiskUsage { verbose: bool },
-    /// Answered with a [`super::LogArchiveReport`].
+    /// Requests an operation on the node's log archive. The response is a [`super::LogArchiveReport`].
     LogArchive(super::LogArchiveRequest),
-    /// Answered with the matching volumes and their sizes.
+    /// Requests the node's volumes that match the filters, with their sizes.
     VolumeUsage { filters: Filters },
-    /// Answered with a [`NodePrune`].
+    /// Prunes the selected objects on the node, except for `spared_volumes`. The response is a [`NodePrune`].
     Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
     /// Removes a volume if its creation time is still `created_at`. The response is `null`.
     RemoveVolume { name: String, created_at: String },
@@ -38,7 +38,7 @@ pub(crate) enum Request {
 /// The disk usage of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeDiskUsage {
-    /// In the order of [`crate::usage::Kind::ALL`].
+    /// The totals for each kind of object, in the order of [`crate::usage::Kind::ALL`].
     pub totals: [Totals; 4],
     /// The usage of each object. Empty unless details were requested.
     pub details: DiskUsage,
@@ -64,7 +64,7 @@ impl PruneSelection {
     /// Validates all filters, and makes `until` absolute, so that it means the same time on every node.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if a filter is invalid.
     pub fn normalize(mut self) -> Result<Self> {
         PruneContainers { filters: self.containers.clone().unwrap_or_default() }.check()?;
         PruneNetworks { filters: self.networks.clone().unwrap_or_default() }.check()?;

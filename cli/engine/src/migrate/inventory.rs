@@ -32,7 +32,7 @@ pub(super) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 /// An image in Docker or in skep.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Image {
-    /// The digests of its configuration and manifests. Which one Docker uses as the ID depends on its image store.
+    /// The digests of the image's configuration and manifests. Which one Docker uses as the ID depends on its image store.
     pub(super) ids: Vec<String>,
     /// The image's tagged references.
     pub(super) names: Vec<Reference>,

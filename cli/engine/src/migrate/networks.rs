@@ -81,7 +81,8 @@ pub(super) fn to_create_request(network: &Network, local: &LocalInventory) -> Cr
     }
 }
 
-/// On an overlay, IPv6 addresses are derived from the IPv4 ones, so only the IPv6 subnet is kept.
+/// Converts a Docker network's address pool. For an overlay's IPv6 pool only the subnet is kept, because skep derives the IPv6 addresses
+/// from the IPv4 ones.
 fn to_ipam_config(network: &Network, pool: &IpamConfig) -> IpamConfig {
     let is_ipv6 = pool.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
     match is_ipv6 && network.driver == "overlay" {

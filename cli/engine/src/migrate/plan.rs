@@ -45,7 +45,7 @@ impl Part {
     /// Parses a category name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if the name is not a known category.
     pub fn read(name: &str) -> Result<Self> {
         Ok(match name {
             "images" => Self::Images,
@@ -76,7 +76,7 @@ impl VolumeMode {
     /// Parses a mode name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] if the name is not a known mode.
     pub fn read(name: &str) -> Result<Self> {
         match name {
             "copy" => Ok(Self::Copy),

@@ -205,7 +205,8 @@ fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
     )
 }
 
-/// The commands that migrate a global service: Docker stops its tasks, and it is migrated with none.
+/// The commands that the user runs to migrate a global service. They add a constraint that no node meets, so that Docker stops the tasks
+/// and the service is migrated without any.
 fn global_service_hint(name: &str) -> String {
     const NOWHERE: &str = "node.role==none";
     format!(

@@ -65,7 +65,7 @@ impl Engine {
 }
 
 impl Swarm {
-    /// Diagnoses all nodes, sorted by name. A node that cannot be diagnosed is itself a finding.
+    /// Diagnoses the networking of all nodes, sorted by name. A failure to diagnose a node is reported as a problem of that node.
     ///
     /// # Errors
     /// The node list cannot be fetched from the managers.

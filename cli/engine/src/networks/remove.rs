@@ -19,7 +19,7 @@ use crate::time::parse_time_arg;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneNetworks {
-    /// `until`, `label`, `label!`.
+    /// The supported filter keys are `until`, `label` and `label!`.
     pub filters: Filters,
 }
 
@@ -28,7 +28,7 @@ pub struct PruneNetworks {
 pub struct PrunedNetworks {
     /// Names of the removed networks.
     pub networks_deleted: Vec<String>,
-    /// The error, if swarm networks were skipped.
+    /// The error that kept the swarm's networks from being pruned, if any.
     pub missing: Option<Error>,
 }
 
@@ -36,7 +36,7 @@ impl PruneNetworks {
     /// Validates the filters, before the user is asked for confirmation.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an unknown filter key.
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["until", "label", "label!"])
     }
@@ -63,7 +63,8 @@ impl Engine {
     /// Removes a network.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or the swarm's error.
+    /// [`crate::ErrorKind::NotFound`] if the network does not exist, [`crate::ErrorKind::InUse`] if it is still in use, or the swarm's
+    /// error for a swarm network.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
         let (engine, network) = (self.clone(), name.to_owned());
         match run_blocking(move || engine.remove_network_blocking(&network)).await? {
@@ -100,7 +101,7 @@ impl Engine {
     /// Removes a swarm network, or else the local network whose ID starts with `name`.
     ///
     /// # Errors
-    /// The swarm's error.
+    /// The network cannot be found, or the swarm is unreachable or rejects the removal.
     pub async fn remove_overlay(&self, name: &str) -> Result<()> {
         let id = match self.resolve_network(name).await? {
             ResolvedNetwork::Swarms(response) => response.network.unwrap_or_default().id,

@@ -68,7 +68,7 @@ impl ReleaseKey {
         Ok(Some(Self { path: path.to_owned(), content, keyring }))
     }
 
-    /// The file as one line, to send it to another host.
+    /// Encodes the key file as one line of Base64, to send it to another host.
     pub fn to_base64(&self) -> String {
         STANDARD.encode(&self.content)
     }
@@ -84,7 +84,7 @@ impl ReleaseKey {
         };
         let content = read_small_file(signature)
             .map_err(|error| signature_error(&format!("{error}. Download the signature with the release")))?;
-        // Private copies, so that gpgv sees the bytes that the caller parses, and no other keyring.
+        // Give gpgv copies in a private directory, so that it verifies the same bytes that the caller parses and sees no other keyring.
         let home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
         let home = home.map_err(|error| signature_error(&error.to_string()))?;
         for (name, content) in [("keyring.gpg", &self.keyring[..]), ("signature", &content), ("data", data)] {

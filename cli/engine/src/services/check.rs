@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 /// Validates a service's specification. The name may be missing, since one can be assigned later.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] if the specification is invalid.
 pub(super) fn validate_service_spec(spec: &ServiceSpec) -> Result<()> {
     let name = spec.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
     if !name.is_empty() {
@@ -70,7 +70,7 @@ pub(super) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
         .then(|| format!("start-first is not possible with {reason}: old tasks are stopped first"))
 }
 
-/// The warning for nodes without IPVS: the nftables rules used instead do not count connections.
+/// The warning that least-connections balancing does not work on nodes without IPVS, because their nftables rules do not count connections.
 pub(super) fn least_connections_warning(nodes: &[Node]) -> Option<String> {
     let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
     let nftables_nodes = descriptions.filter(|description| description.load_balancer == "nftables");

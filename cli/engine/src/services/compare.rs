@@ -28,7 +28,7 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid specification, or [`crate::ErrorKind::NotSupported`] for an unsupported setting.
     pub(crate) fn new(inspected: &docker::ServiceSpec, requested: &docker::ServiceSpec) -> Result<Self> {
         let current = service_from_docker::to_proto_spec(inspected)?;
         let desired = merge_replacement_spec(&current, requested)?;
@@ -47,7 +47,7 @@ impl Comparison {
 /// The create or update request that gives a service this specification; `id` is set if it already exists.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid specification, or [`crate::ErrorKind::NotSupported`] for an unsupported setting.
 pub(crate) fn to_service_change(id: Option<&str>, desired: &docker::ServiceSpec) -> Result<Change> {
     let spec = service_from_docker::to_proto_spec(desired)?;
     check::validate_service_spec(&spec)?;
@@ -129,7 +129,7 @@ impl Swarm {
     /// in update order.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub(crate) async fn tasks_replaced_by(
         &self,
         desired: &BTreeMap<String, docker::ServiceSpec>,

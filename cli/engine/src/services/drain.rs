@@ -16,7 +16,8 @@ use crate::reconnect::retry_request;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long all remaining work of a drain must be blocked before the wait fails.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
-/// Without a timeout, the wait fails if no task arrives and no volume moves for this long.
+/// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
+/// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// After this many failures in a row, a slot counts as blocked.
 const FAILURES_MAX: u32 = 3;
@@ -51,10 +52,10 @@ struct Remaining {
 }
 
 impl Swarm {
-    /// Notes the tasks of a node. Call it before draining the node.
+    /// Records which tasks are on a node. Must be called before the node is drained.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], or the managers are unreachable.
+    /// [`ErrorKind::NotFound`] if there is no such node. Also fails if the managers are unreachable.
     pub async fn watch_drain(&self, node: &str) -> Result<DrainWatch> {
         let mut watch = DrainWatch { node_id: self.node(node).await?.id, ..DrainWatch::default() };
         let snapshot = self.read_drain_snapshot(&watch.node_id).await?;
@@ -66,7 +67,8 @@ impl Swarm {
     /// each new reason for waiting.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the remaining tasks cannot move, or the node is no longer drained; [`ErrorKind::Timeout`].
+    /// [`ErrorKind::Conflict`] if the remaining tasks cannot move or the node is no longer drained, or [`ErrorKind::Timeout`] if the wait
+    /// times out.
     pub async fn wait_for_drain(
         &self,
         mut watch: DrainWatch,
@@ -143,7 +145,7 @@ impl DrainWatch {
             tasks.sort_by_key(|task| task.made_at_version);
             self.assess_service(service, &tasks, &mut remaining);
         }
-        // A node that is down reports nothing, and the swarm has given its tasks up.
+        // Do not wait for tasks to stop on a node that is down, because it reports nothing and the swarm has given up on its tasks.
         for task in snapshot.tasks.iter().filter(|task| self.is_here(task) && !snapshot.node.is_down()) {
             let is_tracked = self.slots.get(task.service_id.as_str()).is_some_and(|slots| slots.contains(&task.slot));
             if task.is_on_its_node() && !(is_tracked && task.is_desired_to_run()) {
@@ -180,7 +182,7 @@ impl DrainWatch {
         let is_filled = |tasks: &[&Task]| tasks.iter().any(|task| task.is_desired_to_run());
         let mut tracked_slots = self.slots.remove(service.id.as_str()).unwrap_or_default();
         for (slot, tasks) in slots.iter().filter(|(_, tasks)| is_filled(tasks)) {
-            // After an earlier drain, only the history and the volumes show where the slot was.
+            // If the node was already drained, only the task history and the volume locations show that the slot was on it.
             let is_failing = |task: &Task| task.failures > 0 || task.state() == TaskState::Failed;
             let mut started_tasks = tasks.iter().filter(|task| task.status.running_at_ns != 0);
             let ran_here =
@@ -216,7 +218,8 @@ impl DrainWatch {
     }
 }
 
-/// Whether a task has no node, keeps failing, or has to stay. Volume operations end by themselves.
+/// Whether a task blocks the drain because it cannot be scheduled, keeps failing, or has to stay on its node. Waiting for a volume
+/// operation does not count, because that ends by itself.
 fn is_blocked(task: &Task) -> bool {
     task.is_desired_to_run()
         && match task.state() {

@@ -73,7 +73,7 @@ pub struct Edit {
     pub networks: Change<String, docker::NetworkAttachmentConfig>,
     /// Labels of the containers, by key.
     pub container_labels: Change<String, (String, String)>,
-    /// `NAME=VALUE`, by name.
+    /// Environment variables, added as `NAME=VALUE` and removed by name.
     pub env: Change<String, String>,
     /// Additional groups.
     pub groups: Change<String, String>,
@@ -89,9 +89,9 @@ pub struct Edit {
     pub sysctls: Change<String, (String, String)>,
     /// Ulimits, by name.
     pub ulimits: Change<String, docker::Ulimit>,
-    /// Capabilities to add; a dropped one is only removed from the drop list.
+    /// Capabilities to add. One that is currently on the drop list is only removed from that list.
     pub cap_add: Vec<String>,
-    /// Capabilities to drop; an added one is only removed from the add list.
+    /// Capabilities to drop. One that is currently on the add list is only removed from that list.
     pub cap_drop: Vec<String>,
     /// Devices, by their paths in the container.
     pub devices: Change<String, DeviceMapping>,
@@ -172,7 +172,8 @@ impl Edit {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()
     }
 
-    /// A port to remove may be given by the number that the swarm allocated, as shown in lists.
+    /// Fills in the swarm-allocated number of each port that is to be removed, because the user may name a port by that number, as shown in
+    /// lists.
     fn resolve_removed_ports(&self, requested: &mut [PortConfig], allocated: &[PortConfig]) -> Result<()> {
         for removed in &self.ports.removed {
             let removed = service_from_docker::to_proto_port(removed)?;
@@ -185,7 +186,8 @@ impl Edit {
         Ok(())
     }
 
-    /// Returns descriptions of the removals that matched nothing, except networks, which have both names and ids.
+    /// Applies this edit to `spec` and describes the removals that matched nothing. Networks are not reported, because they have both names
+    /// and IDs.
     fn apply_edit(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         let mut editor = Editor::default();
         editor.edit_map("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);

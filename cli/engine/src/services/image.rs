@@ -147,7 +147,7 @@ impl Swarm {
     /// whichever image has that tag here or at a registry.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; the leader cannot be reached.
+    /// [`crate::ErrorKind::NotFound`] if this node lacks the image. Also fails if the leader cannot be reached.
     pub async fn share_image(&self, id: ImageId, tags: Vec<Reference>) -> Result<Vec<Reference>> {
         let engine = self.engine().clone();
         let pinned: Vec<Reference> = run_blocking(move || {

@@ -17,7 +17,7 @@ use crate::time::timestamp;
 
 /// A message shorter than this is a complete line even without a newline. The log splits long lines at 16 KiB, on a character boundary.
 const PART_BYTES_MIN: usize = (16 << 10) - 4;
-/// Longer lines are split.
+/// The maximum length of a log line. Longer lines are split.
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The length of the IDs that lists show.
 const SHORT_ID_LENGTH: usize = 12;
@@ -55,13 +55,13 @@ pub struct SearchLogs {
     pub tail: Option<u64>,
     /// Omit lines older than this.
     pub since: Option<Timestamp>,
-    /// Omit lines newer than this. Excludes `follow`.
+    /// Omit lines newer than this. Cannot be combined with `follow`.
     pub until: Option<Timestamp>,
     /// Only lines that match this regular expression.
     pub grep: Option<String>,
-    /// `grep` matches either case.
+    /// Match `grep` case-insensitively.
     pub ignore_case: bool,
-    /// `grep` is plain text.
+    /// Treat `grep` as plain text instead of a regular expression.
     pub fixed_strings: bool,
 }
 
@@ -71,7 +71,7 @@ pub struct SearchLogs {
 pub struct FoundLog {
     /// A line or a notice.
     pub item: ServiceLog,
-    /// Always present for a line of a removed task.
+    /// The service name and slot of the line's task. Always present if the task has been removed.
     pub origin: Option<LogOrigin>,
 }
 
@@ -79,9 +79,9 @@ pub struct FoundLog {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogOrigin {
-    /// The name of its service.
+    /// The name of the task's service.
     pub service_name: String,
-    /// 0 for a global service.
+    /// The task's slot, or 0 for a global service.
     pub slot: u64,
 }
 
@@ -119,7 +119,7 @@ impl Swarm {
     /// Continues across leader changes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; the stream yields an error if the logs end up incomplete.
+    /// [`crate::ErrorKind::NotFound`] if there is no such service or task. The stream yields an error if the logs end up incomplete.
     pub async fn service_logs(&self, name: &str, options: &ReadServiceLogs) -> Result<ServiceLogs> {
         Ok(self.read_logs(to_request(name, options)).await?.map_ok(|found| found.item).boxed())
     }
@@ -127,7 +127,8 @@ impl Swarm {
     /// Streams logs like [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`]. The stream yields an error if the logs end up incomplete, or if no node knows the target.
+    /// [`ErrorKind::BadArgument`] for invalid search options. The stream yields an error if the logs end up incomplete, or if no node knows
+    /// the target.
     pub async fn search_logs(
         &self,
         target: LogTarget<'_>,
@@ -268,7 +269,8 @@ impl ServiceLogReader {
         }
     }
 
-    /// The name of a removed service, such as `db`, may also be the start of another service's or task's ID.
+    /// Queues a notice if the requested name was matched as an ID prefix. The name of a removed service, such as `db`, may also be the
+    /// start of another service's or task's ID.
     fn report_short_id_match(&mut self, message: &LogMessage) {
         let reference = self.request.r#ref.as_str();
         if let Some(origin) = &message.origin

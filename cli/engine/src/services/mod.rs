@@ -61,7 +61,7 @@ pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListServices {
-    /// `id`, `label`, `mode`, `name`, `runtime`.
+    /// The supported filter keys are `id`, `label`, `mode`, `name` and `runtime`.
     pub filters: Filters,
 }
 
@@ -69,7 +69,7 @@ impl ListServices {
     /// Validates the filters without contacting the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`].
+    /// [`ErrorKind::BadArgument`] for an invalid filter.
     pub fn check(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "label", "mode", "name", "runtime"])
     }
@@ -108,7 +108,7 @@ pub enum Step {
 /// Validates a create request before any registry or manager is contacted.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+/// [`ErrorKind::BadArgument`] for an invalid specification, or [`ErrorKind::NotSupported`] for an unsupported setting.
 pub fn check(request: &docker::ServiceSpec) -> Result<()> {
     ValidatedSpec::new(request).map(drop)
 }
@@ -121,7 +121,7 @@ impl ValidatedSpec {
     /// Converts and validates a request, without contacting a registry or a manager.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+    /// [`ErrorKind::BadArgument`] for an invalid specification, or [`ErrorKind::NotSupported`] for an unsupported setting.
     pub fn new(request: &docker::ServiceSpec) -> Result<Self> {
         let spec = service_from_docker::to_proto_spec(request)?;
         check::validate_service_spec(&spec)?;
@@ -143,7 +143,8 @@ impl Swarm {
     /// Creates a service: validates it, pins its image, and generates a name if it has none.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken.
+    /// [`ErrorKind::BadArgument`] for an invalid specification, [`ErrorKind::NotSupported`] for an unsupported setting, or
+    /// [`ErrorKind::Conflict`] if the name is taken.
     pub async fn create_service(
         &self,
         request: &docker::ServiceSpec,
@@ -194,7 +195,7 @@ impl Swarm {
         Ok(created)
     }
 
-    /// [`Self::create_validated_service`] for a stack, whose plan already has the warnings about volumes.
+    /// Like [`Self::create_validated_service`], but omits the warnings about volumes, which a stack's deployment plan already contains.
     pub(crate) async fn create_without_volume_warnings(
         &self,
         spec: ValidatedSpec,
@@ -257,7 +258,7 @@ impl Swarm {
     /// Inspects a service.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`].
+    /// [`ErrorKind::NotFound`] if there is no such service.
     pub async fn service(&self, name: &str) -> Result<docker::Service> {
         let response = self.get_service(name).await?;
         let mut service = service_to_docker::to_docker_service(&response.service.unwrap_or_default(), None);
@@ -402,7 +403,7 @@ impl Swarm {
     /// Sets a service's number of tasks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service.
+    /// [`ErrorKind::NotFound`] if there is no such service, or [`ErrorKind::BadArgument`] for a global service.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
         let scaled = self.update_service_with_retry(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
@@ -430,8 +431,8 @@ impl Swarm {
     /// Promotes, aborts or rolls back a service's last update.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] if it was never changed, [`ErrorKind::Conflict`] if there is no
-    /// canary to promote, or no update to abort.
+    /// [`ErrorKind::NotFound`] if there is no such service, [`ErrorKind::BadArgument`] if it was never changed, or [`ErrorKind::Conflict`]
+    /// if there is no canary to promote or no update to abort.
     pub async fn step_service(&self, name: &str, step: Step) -> Result<Changed> {
         let service = self.find_service(name).await?;
         let mut warnings = Vec::new();
@@ -452,8 +453,8 @@ impl Swarm {
     /// time.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service, [`ErrorKind::Conflict`] while its
-    /// update is paused.
+    /// [`ErrorKind::NotFound`] if there is no such service, [`ErrorKind::BadArgument`] for a global service, or [`ErrorKind::Conflict`]
+    /// while the service's update is paused.
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
         let response = self.client().rebalance_service(request).await;
@@ -508,7 +509,7 @@ impl Swarm {
     /// Removes a service; its tasks stop in the background.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`].
+    /// [`ErrorKind::NotFound`] if there is no such service.
     pub async fn remove_service(&self, name: &str) -> Result<()> {
         let request = RemoveServiceRequest { r#ref: name.to_owned() };
         let result = self.client().remove_service(request).await;

@@ -17,7 +17,7 @@ use crate::client::Swarm;
 use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a task may report that it cannot start.
+/// How long a one-off task may be unable to start before the client gives up.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a one-off task may do with its service's named volumes and bind mounts.
@@ -55,7 +55,7 @@ pub struct OneOffOptions {
     pub stdin: bool,
     /// Access to the service's data.
     pub volumes: VolumeAccess,
-    /// The limit for scheduling the task and pulling its image.
+    /// The time limit for scheduling the task and pulling its image.
     pub start_timeout: Option<Duration>,
 }
 
@@ -73,8 +73,8 @@ impl Swarm {
     /// Creates the job. Its command runs only after [`Self::start_one_off_task`].
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] if the service's volumes cannot be mounted safely;
-    /// [`ErrorKind::NotSupported`] if a manager, or the node with the data, is too old.
+    /// [`ErrorKind::NotFound`] if there is no such service, [`ErrorKind::Conflict`] if its volumes cannot be mounted safely, or
+    /// [`ErrorKind::NotSupported`] if a manager or the node with the data runs too old a version of skep.
     pub async fn create_one_off_job(&self, options: &OneOffOptions) -> Result<OneOffJob> {
         let client = self.client();
         let nodes: Vec<Node> =

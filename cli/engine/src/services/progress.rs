@@ -103,7 +103,7 @@ pub struct Progress {
     pub place: String,
     /// The name of the task's node, if the task is identified by node.
     pub node: Option<String>,
-    /// Docker's name for its state; `None` if it is neither in nor approaching its desired state.
+    /// Docker's name for the task's state. `None` if the task is neither in nor approaching its desired state.
     pub state: Option<String>,
     /// The task's progress step, out of [`Tasks::steps`].
     pub step: usize,
@@ -118,8 +118,8 @@ impl Swarm {
     /// Follows a service until every task runs and has done so for the update's monitor time, or a job until it is done.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]. The stream ends with an error when the update is paused, a job has failed for good, the
-    /// service is removed or the managers go away.
+    /// [`ErrorKind::NotFound`] if there is no such service. The stream ends with an error when the update is paused, a job has failed
+    /// permanently, the service is removed or the managers become unreachable.
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
         let follower = ProgressStream {
             swarm: Some(self.clone()),
@@ -140,10 +140,10 @@ impl Swarm {
         .boxed())
     }
 
-    /// Streams a service's full state, then changes; the full state again after a leader change.
+    /// Streams a service's full state, followed by its changes. The full state is sent again after a leader change.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]; as the last item, if there is no leader for a long time.
+    /// [`ErrorKind::NotFound`] if there is no such service. The stream ends with an error if there is no leader for a long time.
     pub(super) async fn watch_service_changes(
         &self,
         service: &str,
@@ -175,7 +175,7 @@ impl Swarm {
     /// already run for their monitor period.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotFound`] if a service does not exist, or [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn unsettled_services(&self, services: &[String]) -> Result<Vec<String>> {
         let mut unsettled = Vec::new();
         for service in services {
@@ -256,7 +256,7 @@ struct ProgressStream {
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
     newest: ServiceSnapshot,
-    /// Whether a message has been received.
+    /// Whether the first watch message, with the service's full state, has been received.
     has_snapshot: bool,
     tick: Interval,
     convergence: Convergence,
@@ -283,7 +283,8 @@ impl ProgressStream {
         }
     }
 
-    /// Only the leader knows whether a global job has no tasks yet, or gets none because a rollback has restored its spec.
+    /// Asks the leader whether a global job's run is skipped. Only the leader knows whether the job has no tasks yet, or will get none
+    /// because a rollback has restored its spec.
     async fn is_global_run_skipped(&mut self) -> Result<bool> {
         let Some(service) = self.newest.service.as_ref().filter(|it| it.spec.mode == Mode::GlobalJob) else {
             return Ok(false);

@@ -21,8 +21,8 @@ impl Swarm {
     /// Replaces a service's specification, if the service is still at `version`.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`],
-    /// [`crate::ErrorKind::OutOfSequence`] for an older version.
+    /// [`crate::ErrorKind::NotFound`] if there is no such service, [`crate::ErrorKind::BadArgument`] for an invalid specification,
+    /// [`crate::ErrorKind::NotSupported`] for an unsupported setting, or [`crate::ErrorKind::OutOfSequence`] if `version` is outdated.
     pub async fn update_service(
         &self,
         name: &str,
@@ -87,8 +87,8 @@ impl Swarm {
     /// Rolls a service back to its previous specification, if it is still at `version`.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed,
-    /// [`crate::ErrorKind::OutOfSequence`] for an older version.
+    /// [`crate::ErrorKind::NotFound`] if there is no such service, [`crate::ErrorKind::BadArgument`] if it was never changed, or
+    /// [`crate::ErrorKind::OutOfSequence`] if `version` is outdated.
     pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<()> {
         self.roll_back_service_with_warnings(name, version).await.map(drop)
     }

@@ -48,7 +48,8 @@ impl Swarm {
         }))
     }
 
-    /// A warning for each of these services' routers that will be refused, and for each label that works differently.
+    /// Warns about each Traefik router in these services' labels that skep will not serve, and each label that works differently than in
+    /// Traefik.
     pub(crate) async fn label_warnings(&self, specs: &[&docker::ServiceSpec], pruned: &[&str]) -> Result<Vec<String>> {
         let differences = self.preview_labels(specs, pruned).await?.unwrap_or_default().differences;
         let is_requested = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));

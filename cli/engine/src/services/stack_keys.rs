@@ -13,12 +13,13 @@ use crate::docker::service as docker;
 /// The service label that lists the keys, separated by commas. If a request omits the label, it is preserved. An empty value removes it.
 pub(crate) const LABEL: &str = "skep.stack.keys";
 
-/// The keys that these labels list.
+/// The `x-skep` keys listed in the `skep.stack.keys` label.
 pub(crate) fn listed_keys(labels: Option<&BTreeMap<String, String>>) -> impl Iterator<Item = &str> {
     labels.and_then(|labels| labels.get(LABEL)).into_iter().flat_map(|keys| keys.split(','))
 }
 
-/// The current spec without the settings whose keys `request` no longer lists. Normalizes the request's label.
+/// Returns the current spec after resetting each setting whose key is no longer in the `skep.stack.keys` label of `request`. Also
+/// normalizes that label.
 pub(super) fn reset_removed_keys(current: &ServiceSpec, request: &mut docker::ServiceSpec) -> ServiceSpec {
     let mut spec = current.clone();
     let Some(old_keys) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };

@@ -26,7 +26,7 @@ pub struct ListTasks {
     pub service_ids: Vec<String>,
     /// Only tasks on these node IDs.
     pub node_ids: Vec<String>,
-    /// `desired-state`, `id`, `label`, `name`, `node`, `runtime`, `service`.
+    /// The supported filter keys are `desired-state`, `id`, `label`, `name`, `node`, `runtime` and `service`.
     pub filters: Filters,
 }
 
@@ -37,7 +37,7 @@ pub struct ListedTask {
     pub task: Task,
     /// The name of the task's service, even if the service was removed.
     pub service: String,
-    /// The host name of its node; empty before it has one.
+    /// The hostname of the task's node. Empty until the task is assigned to one.
     pub node: String,
 }
 
@@ -45,7 +45,7 @@ impl ListTasks {
     /// Rejects invalid filters.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     fn validate_filters(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
         let states = ["running", "ready", "shutdown", "accepted"];
@@ -84,10 +84,10 @@ impl ListTasks {
 }
 
 impl Swarm {
-    /// One task.
+    /// Inspects a task.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if there is no such task.
     pub async fn task(&self, name: &str) -> Result<Task> {
         let response = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
         let response =
@@ -101,8 +101,8 @@ impl Swarm {
     /// follows an update uses the `_up-to-date` filter to get only the tasks that need no replacement.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`],
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotFound`] if a named service or node does not exist,
+    /// or [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn tasks(&self, mut filters: Filters) -> Result<Vec<Task>> {
         let only_current = !filters.take("_up-to-date").is_empty();
         let (mut services, mut node_ids) = (Vec::new(), Vec::new());
@@ -178,7 +178,7 @@ impl Swarm {
     /// Lists the matching tasks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter, or [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_tasks(&self, request: &ListTasks) -> Result<Vec<ListedTask>> {
         request.validate_filters()?;
         let mut request = request.clone();
@@ -200,7 +200,7 @@ impl Swarm {
     }
 }
 
-/// Names by id.
+/// Service and node names by ID.
 #[derive(Default)]
 struct NamesById {
     services: BTreeMap<String, String>,

@@ -151,7 +151,7 @@ struct SlotVolume {
 struct DataLocations {
     default_affinity: bool,
     nodes: BTreeMap<String, Node>,
-    /// By service name, including removed services.
+    /// The volumes that each service's slots used, by service name. Includes removed services.
     slots: BTreeMap<String, Vec<SlotVolume>>,
 }
 

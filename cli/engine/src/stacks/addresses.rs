@@ -18,7 +18,7 @@ use crate::error::Result;
 /// Rejects an address that is used by two services or lies outside its network.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line.
+/// [`crate::ErrorKind::BadArgument`] for such an address, with its line in the Compose file.
 pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
     let mut owners = BTreeMap::new();
     for (key, service) in &project.services {

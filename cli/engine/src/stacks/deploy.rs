@@ -26,7 +26,7 @@ const TOO_LARGE: &str = "the stack's services, secrets and configs exceed the 7 
 /// How long the tasks of a stack that was removed may take to leave its networks.
 pub(super) const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A progress message about a step, worded like Docker's.
+/// A progress message about one step of a stack deployment, worded like Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepNotice {
     verb: &'static str,
@@ -61,7 +61,8 @@ pub struct Deployed {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StartedRelease {
-    /// `None`, with a warning, if the swarm cannot store a release and all changes were made directly.
+    /// The stack release that the leader carries out. `None`, with a warning, if the swarm cannot store a release and all changes were made
+    /// directly.
     pub release: Option<Release>,
     /// The deployment's services and warnings.
     pub deployed: Deployed,
@@ -82,8 +83,8 @@ impl Swarm {
         Ok(self.release_stack(plan, deploy_options, &ReleaseOptions::default(), registries, report).await?.deployed)
     }
 
-    /// Starts the release of a plan, and calls `report` for each step. The leader updates each service once its
-    /// dependencies are met. The plan, not `options`, determines whether it is a rollback.
+    /// Submits a deployment plan to the leader as a stack release, and calls `report` for each step. The leader updates each service once
+    /// its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] if the swarm rejects a step, [`ErrorKind::OutOfSequence`] if the stack has changed
@@ -122,7 +123,7 @@ impl Swarm {
         Ok(StartedRelease { release: None, deployed })
     }
 
-    /// The inner error says why the swarm cannot store this release.
+    /// Tries to start the deployment plan as a stack release. The inner error says why the swarm cannot store the release.
     async fn try_release(
         &self,
         plan: &Plan,

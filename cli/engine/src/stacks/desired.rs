@@ -25,7 +25,7 @@ pub(super) struct DesiredStack {
     pub(super) warnings: Vec<String>,
 }
 
-/// Only resources that a service uses are created.
+/// Builds the desired state of a stack from a Compose project. It includes only the resources that a service uses.
 ///
 /// # Errors
 /// As [`spec::to_service_spec`]; the content of a secret or config cannot be read.
@@ -72,7 +72,7 @@ fn add_networks(project: &Project, desired: &mut DesiredStack) {
             desired.external_networks.push(definition.name.clone());
         }
     }
-    // Explicit subnets first, or an automatic allocation could take one of them.
+    // Create networks with explicit subnets first, because an automatic allocation could otherwise take one of those subnets.
     desired
         .networks
         .sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());

@@ -9,7 +9,7 @@ use crate::compose::shared::{self, invalid_project_error};
 use crate::docker::create::DeviceMapping;
 use crate::error::Result;
 
-/// More GPUs than any node has.
+/// The cap on a requested GPU count. No node has this many GPUs.
 const GPU_COUNT_MAX: i64 = 1024;
 
 /// Warns about the parts of a request other than device names, which tasks do not support.
@@ -35,7 +35,7 @@ pub(super) fn warn_unsupported_device_options(
 /// The service's devices. GPUs are ordinary devices, named as in their vendor's CDI files.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line, for a request that no node can satisfy.
+/// [`crate::ErrorKind::BadArgument`], with the line in the Compose file, for a device request that no node can satisfy.
 pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
     let mut devices = shared::to_device_mappings(service);
     for (path, requests) in device_requests(key, service) {

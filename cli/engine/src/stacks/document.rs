@@ -17,7 +17,8 @@ use crate::docker::service::{ContainerSpec, ServiceSpec};
 use crate::error::{Error, Result};
 use crate::services::drop_ignored_settings;
 
-/// Documents outlive upgrades, so every later version of skep must read this format.
+/// The format version of a release's stack description. Descriptions outlive upgrades, so every later version of skep must read this
+/// format.
 const FORMAT: u32 = 1;
 
 /// The limit on the total size of config contents in a document. Configs that do not fit are restored from their stored versions.
@@ -70,7 +71,7 @@ impl Document {
             .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the release: {error}")))
     }
 
-    /// The desired state, in which secrets and large configs have no content.
+    /// Decodes a release's stored stack description into the desired stack. Secrets and large configs have no content in it.
     pub(super) fn decode(bytes: &[u8]) -> Result<DesiredStack> {
         let decode_error = |error| Error::new(ErrorKind::Internal, format!("its description is damaged: {error}"));
         if serde_json::from_slice::<FormatHeader>(bytes).map_err(decode_error)?.format != FORMAT {
@@ -88,8 +89,8 @@ impl Document {
     }
 }
 
-/// A stored spec as a Compose file would request it. An update preserves the skep-specific settings that it omits, so
-/// those that a file always sets are made explicit.
+/// Converts a stored spec to the form in which a Compose file would request it. The skep-specific settings that a Compose file always sets
+/// are made explicit, because an update preserves those that it omits.
 fn to_file_form(mut spec: ServiceSpec, network_names: &BTreeMap<&str, &str>) -> ServiceSpec {
     drop_ignored_settings(&mut spec);
     spec.after.get_or_insert_default();

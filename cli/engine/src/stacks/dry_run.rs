@@ -25,7 +25,7 @@ impl Swarm {
     /// Records why each step would be rejected, and the effects of changed secrets and configs.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub(super) async fn dry_run_plan(&self, plan: &mut Plan) -> Result<()> {
         let changed_specs = plan
             .changed
@@ -116,7 +116,7 @@ impl Swarm {
 /// The update request for a secret or config that existed at planning time.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`].
+/// [`ErrorKind::BadArgument`] for empty content, an invalid template or a changed template driver.
 pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
     let request = blobs::to_update_request(kind, present, present.version.index, spec)?;
     // Empty data would mean "keep the current content", which only a rollback requests.

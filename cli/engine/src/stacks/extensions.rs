@@ -134,8 +134,8 @@ fn apply_settings(extensions: &ServiceExtensions, spec: &mut ServiceSpec) {
     }
 }
 
-/// If one entry of `ports`, `secrets` or `configs` has `x-skep`, the file decides for all entries of that list.
-/// Returns those lists.
+/// Applies the `x-skep` settings of the entries of `ports`, `secrets` and `configs`. If one entry has `x-skep`, the Compose file determines
+/// these settings for all entries of that list. Returns the names of those lists.
 fn apply_entry_settings(service: &Service, spec: &mut ServiceSpec) -> Vec<&'static str> {
     let mut list_names = Vec::new();
     let ports = spec.endpoint_spec.get_or_insert_default().ports.get_or_insert_default();

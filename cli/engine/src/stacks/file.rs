@@ -91,7 +91,7 @@ impl Prepared {
         text.map_err(|error| Error::bad_argument(format!("the plan cannot be written: {error}")))
     }
 
-    /// Parses a plan file; also returns the index of the plan that was shown.
+    /// Parses a plan file. Also returns the hash (`index`) of the plan that was shown to the user.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the file is corrupt, or from a release with another plan format.

@@ -50,7 +50,7 @@ impl Swarm {
     /// The names of the services that something other than a release has updated, created or removed since `latest`.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn services_changed_since(&self, latest: &Release) -> Result<Vec<String>> {
         Ok(find_changed_services(latest, &self.list_stored_services(&latest.stack).await?))
     }
@@ -110,7 +110,7 @@ pub fn describe_release_failures(release: &Release) -> String {
     Vec::from_iter(texts).join("; ")
 }
 
-/// Whether the leader still changes services for a release.
+/// Whether the release is still in progress: the leader is still changing services for it.
 fn is_unfinished(release: &Release) -> bool {
     matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
 }
@@ -122,7 +122,7 @@ fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>)
     let mut changed_names = Vec::new();
     for entry in latest.services.iter().filter(|entry| !entry.is_external) {
         let is_changed = match services.get(&entry.name) {
-            // The swarm itself rolls back a failed update.
+            // A failed service does not count as changed, because the swarm itself rolls back a failed update.
             Some(_) if entry.stage() == ReleaseStage::Failed => false,
             Some(service) => service.id != entry.service_id || service.spec_version != entry.spec_version,
             None => match entry.action() {

@@ -99,7 +99,7 @@ impl ResolveImage {
     /// Parses Docker's name for the mode.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`] for an unknown mode.
     pub fn read(text: &str) -> Result<Self> {
         match text {
             "always" => Ok(Self::Always),
@@ -153,14 +153,14 @@ impl BuiltImage {
 pub struct Stack {
     /// The stack's name.
     pub name: String,
-    /// How many services it has.
+    /// The number of services in the stack.
     pub services: usize,
 }
 
 /// Rejects an invalid stack name.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] if the name is invalid.
 pub fn check_name(name: &str) -> Result<()> {
     let is_allowed_char = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
     match name.chars().all(is_allowed_char) && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
@@ -182,7 +182,7 @@ impl Swarm {
     /// The stacks, by name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_stacks(&self) -> Result<Vec<Stack>> {
         let mut stacks = BTreeMap::new();
         for service in self.list_services(&ListServices::default()).await? {
@@ -207,8 +207,8 @@ impl Swarm {
         self.prepare_stack_with_images(project, options, registries, &BTreeMap::new()).await
     }
 
-    /// As [`Self::prepare_stack`], but uses `images`, which are keyed by the services' names in the file, as they are.
-    /// Other services that name the same image get it too.
+    /// Like [`Self::prepare_stack`], but uses the entries of `images` without resolving them. They are keyed by the service's name in the
+    /// Compose file. Other services that name the same image get the same entry.
     ///
     /// # Errors
     /// As [`Self::prepare_stack`].

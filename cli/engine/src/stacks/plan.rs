@@ -237,7 +237,7 @@ impl Plan {
                     self.steps.push(new_step(Kind::Service, name, Action::Update, request));
                 }
             }
-            // Treat it as a forced update: no task has the new content yet.
+            // Treat the change as a forced service update, because no task has the new content yet.
             self.changed.entry(service.id).or_insert(service.spec).task_template.force_update += 1;
         }
         self.unchanged.retain(|name| !planned.contains_key(name));
@@ -296,7 +296,7 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
 }
 
-/// Plans a deploy or a rollback, with the document of its release.
+/// Plans a deploy or a rollback, including the stack description that its release will store.
 pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Result<Plan> {
     let restore_steps = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
     let mut plan = build_stack_plan(&prepared.stack, prepared.desired.clone(), state, prepared.prune)?;

@@ -30,7 +30,7 @@ fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
     host_privileges
         .extend(container.devices.iter().flatten().map(|device| format!("devices: {}", device.path_on_host)));
     for mount in container.mounts.iter().flatten().filter(|mount| mount.kind == "bind") {
-        // A socket can be used through a read-only mount.
+        // The Docker socket gives full control even through a read-only mount.
         let access = match mount.read_only {
             _ if mount.source.ends_with("/docker.sock") => "full control of the node",
             Some(true) => "read-only",

@@ -21,7 +21,7 @@ use crate::services::image::Pinning;
 use crate::{blobs, networks};
 
 impl Swarm {
-    /// The request without its documents, and the warnings about its services.
+    /// Builds the request that starts a release, without the stack descriptions. Also returns the warnings about the release's services.
     pub(super) async fn build_release_request(
         &self,
         plan: &Plan,

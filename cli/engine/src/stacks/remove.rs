@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct RemovedStack {
     /// How many objects the stack had.
     pub count: usize,
-    /// Ids of its services.
+    /// The IDs of the stack's services.
     pub services: Vec<String>,
     /// The errors for objects that could not be removed.
     pub failures: Vec<Error>,
@@ -38,7 +38,7 @@ impl Swarm {
     /// the background.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn remove_stack(&self, stack: &str, report: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed = RemovedStack::default();
         // Remove the releases first, because a running release could recreate services.
@@ -51,7 +51,7 @@ impl Swarm {
             removed.record_result(self.remove_service(&service.id).await);
             removed.services.push(service.id);
         }
-        // The tasks of `service run` hold their service's secrets and networks.
+        // Remove the jobs of `service run` too, because their tasks keep their service's secrets and networks in use.
         let one_off_jobs = self.remove_one_off_jobs(&removed.services).await?;
         removed.services.extend(one_off_jobs);
         for (kind, step_kind) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
@@ -84,7 +84,7 @@ impl Swarm {
     /// Waits until the removed services' tasks have stopped, except those on down nodes.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn wait_for_tasks_to_stop(&self, services: &[String]) -> Result<()> {
         let request = ListTasksRequest { service_ids: services.to_vec(), ..ListTasksRequest::default() };
         while !services.is_empty() {

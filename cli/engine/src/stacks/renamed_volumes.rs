@@ -107,7 +107,8 @@ fn compare_mounts(project: Option<&Project>, before: &[Mount<'_>], after: &[Moun
                 ));
             }
             let Some(project) = project else { continue };
-            // For the same mount, `shop_prod_data` may be the key `data` of the directory `shop_prod`.
+            // If the service and target are unchanged, do not assume that only the volume's Compose key changed: `shop_prod_data` may be
+            // the key `data` of the directory `shop_prod`.
             let is_other_key = !(same_service && same_target) && differ_only_in_key(project, old.source, new.source);
             if !(same_service || same_target) || is_other_key {
                 continue;

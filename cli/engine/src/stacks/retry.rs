@@ -16,7 +16,7 @@ impl Swarm {
     pub(super) async fn plan_retries(&self, plan: &mut Plan) -> Result<()> {
         let mut names = BTreeMap::new();
         for (name, request) in &plan.dormant {
-            // The next run of a cron job is its retry.
+            // Skip cron jobs, because their next scheduled run serves as the retry.
             if let StepRequest::Service(_, Some(service)) = request
                 && service.spec.schedule.is_none()
             {
@@ -45,7 +45,7 @@ impl Swarm {
 impl Plan {
     fn retry(&mut self, name: &str, cause: &str) {
         let Some(StepRequest::Service(mut spec, Some(service))) = self.dormant.remove(name) else { return };
-        // Any update runs a job again.
+        // A job needs no forced update, because any update runs it again.
         let force_update = spec.task_template.force_update.wrapping_add(u64::from(!is_job(&spec)));
         spec.task_template.force_update = force_update;
         self.changed.entry(service.id.clone()).or_insert_with(|| service.spec.clone()).task_template.force_update =

@@ -23,7 +23,7 @@ pub struct RollBackStack {
     /// The release to return to. The default is the last successful release that differs from the running stack. After a
     /// failed deploy, it is the last successful release even if that is already running.
     pub to: Option<u64>,
-    /// Run the jobs that change.
+    /// Run the jobs that the rollback changes.
     pub run_jobs: bool,
     /// Also restore the values of the stack's secrets.
     pub with_secrets: bool,
@@ -36,7 +36,7 @@ pub(super) struct Rollback {
     pub(super) run_jobs: bool,
     /// The stored versions of secrets and configs that become current again.
     pub(super) versions: Vec<ReleaseBlob>,
-    /// The services of later releases. No others are removed.
+    /// The services of releases after the rollback's target. The rollback may remove only these.
     pub(super) removable: BTreeSet<String>,
 }
 

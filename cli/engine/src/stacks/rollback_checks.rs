@@ -14,7 +14,7 @@ use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result, chain_of};
 use crate::time::timestamp;
 
-/// A slow backup repository must not delay a rollback.
+/// The timeout for looking up backups, so that a slow backup repository does not delay a rollback.
 const BACKUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum Availability {

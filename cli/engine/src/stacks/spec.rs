@@ -459,8 +459,8 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     })
 }
 
-/// A service's `platform` becomes a constraint: the image's own platform comes from the registry and changes with the
-/// image.
+/// Converts a service's placement rules. The Compose `platform` becomes a constraint, because the image's own platform comes from the
+/// registry and changes with the image.
 fn to_placement(project: &Project, key: &str, service: &Service, placement: &model::Placement) -> Result<Placement> {
     let mut constraints = placement.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {

@@ -25,7 +25,7 @@ pub(super) struct State {
     pub(super) services: BTreeMap<String, Service>,
     /// All networks, by name.
     pub(super) networks: BTreeMap<String, Network>,
-    /// All secrets and configs.
+    /// All secrets; the next field holds all configs.
     pub(super) secrets: BTreeMap<String, Blob>,
     pub(super) configs: BTreeMap<String, Blob>,
 }
@@ -38,7 +38,7 @@ impl State {
     /// Fails if an object declared as external does not exist.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a network of this machine.
+    /// [`crate::ErrorKind::NotFound`] for a missing object, [`crate::ErrorKind::BadArgument`] for a network that is local to this host.
     pub(super) fn require_external_objects_exist(&self, desired: &DesiredStack) -> Result<()> {
         for name in &desired.external_networks {
             match self.networks.get(name) {
@@ -75,12 +75,12 @@ impl State {
             }
         }
         let existing_service = spec.name.as_ref().and_then(|name| self.services.get(name));
-        // A file has no force-update counter, and a different value would force another update.
+        // Keep the existing force-update counter. A Compose file has none, and a different value would force another update.
         spec.task_template.force_update =
             existing_service.map(|it| it.spec.task_template.force_update).unwrap_or_default();
         let labels = existing_service.and_then(|it| it.spec.labels.as_ref());
         if stack_keys::listed_keys(labels).next().is_some() {
-            // An empty list resets the settings of all keys.
+            // Always send the label that lists the `x-skep` keys in use, because an empty list resets the settings of all keys.
             spec.labels.get_or_insert_default().entry(stack_keys::LABEL.to_owned()).or_default();
         }
         // Affinities set by `service update` are preserved, unless the Compose file sets affinities or previously did.
@@ -124,7 +124,7 @@ impl Swarm {
     /// Fetches the stack's current state.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub(super) async fn fetch_stack_state(&self, stack: &str) -> Result<State> {
         let services = self.list_services(&ListServices { filters: super::stack_filters(stack) }).await?;
         let networks = self.engine().list_networks(&ListNetworks::default()).await?;

@@ -149,7 +149,8 @@ impl Swarm {
             let version = expected_service_version(planned, Some(&to_docker_service(&service, None)));
             let (spec, warnings) = self.prepare_replacement(&service, &desired, registries, pinning).await?;
             match self.submit_replacement(&service, version, spec).await {
-                // The managers write to a service after an earlier step has changed a route to it.
+                // Retry on a version conflict, because the managers write to a service after an earlier plan step has changed a route to
+                // it.
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 result => return result.map(|()| (Some(service.id), warnings)),
             }

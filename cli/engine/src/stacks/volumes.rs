@@ -58,7 +58,7 @@ impl Swarm {
     /// Asks every node for the volumes of these stacks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
         let external = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
@@ -112,7 +112,7 @@ impl Swarm {
 
     async fn fetch_volume_usage(&self) -> Result<VolumeUsage> {
         let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
-        // The job of a `service run` ends with its service, and mounts nothing else.
+        // Ignore the jobs of `service run`. Each ends with its service, and mounts nothing that the service does not.
         services.retain(|service| {
             !service.spec.iter().flat_map(|spec| &spec.annotations).any(|it| it.labels.contains_key(one_off::LABEL))
         });
@@ -131,7 +131,7 @@ struct VolumeUsage {
 impl VolumeUsage {
     /// Why a volume stays when these stacks are removed.
     fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
-        // The records also cover names that a template has produced.
+        // The managers' volume records also cover volume names that were expanded from a template.
         let copies = self.records.volumes.iter().filter(|it| it.copy.as_ref().is_some_and(|it| it.name == volume.name));
         let users: Vec<&str> = copies.flat_map(|copy| &copy.users).map(|user| user.service.as_str()).collect();
         let is_removed = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));

@@ -13,7 +13,7 @@ pub struct DetachKeys {
 }
 
 impl DetachKeys {
-    /// `None` means Ctrl-P Ctrl-Q; an empty sequence disables detaching.
+    /// Creates a detector for `keys`. `None` means Ctrl-P Ctrl-Q; an empty sequence disables detaching.
     pub fn new(keys: Option<&[u8]>) -> Self {
         Self { keys: keys.unwrap_or(&DEFAULT_KEYS).to_vec(), matched: 0 }
     }
@@ -43,7 +43,7 @@ impl DetachKeys {
 /// Converts key names such as `ctrl-p,ctrl-q` to the bytes that terminals send.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid key name.
 pub fn parse_detach_keys(names: &str) -> Result<Vec<u8>> {
     let parse_key = |name: &str| match (name.strip_prefix("ctrl-").map(str::as_bytes), name.as_bytes()) {
         (Some([byte @ (b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_')]), _) => {

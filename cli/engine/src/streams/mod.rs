@@ -77,7 +77,7 @@ impl Engine {
     /// Whether a container's process has a terminal, and so a single output stream.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub async fn has_terminal(&self, container: &str) -> Result<bool> {
         let container = container.to_owned();
         self.read_with_runtime(move |runtime| Ok(runtime.record(&container)?.0.config.tty)).await
@@ -101,7 +101,7 @@ impl Engine {
     /// Waits for a container, as [`wait`].
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`].
+    /// [`crate::ErrorKind::NotFound`] if the container does not exist.
     pub async fn wait(
         &self,
         container: &str,

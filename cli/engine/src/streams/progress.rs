@@ -34,7 +34,7 @@ where
 
 struct ProgressStream<E> {
     reporter: Arc<ProgressReporter>,
-    /// `None` once the work has finished.
+    /// The operation whose progress is streamed; `None` once it has finished.
     work: Option<BoxFuture<'static, Result<(), E>>>,
     failure: Option<E>,
 }

@@ -10,7 +10,7 @@ use crate::client::Swarm;
 use crate::error::Result;
 
 impl Swarm {
-    /// The targets, the active silences and the settings.
+    /// Fetches the alert targets, the active silences and the alert settings.
     ///
     /// # Errors
     /// The leader is unreachable, or its release has no alerts.

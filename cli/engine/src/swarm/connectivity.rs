@@ -18,7 +18,8 @@ use crate::client::Role;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 
-/// How long a join waits by default. Slow hosts need much of it to set up their tunnels and firewall rules.
+/// How long `swarm join` waits for the connectivity check by default. Slow hosts need much of this time to set up their tunnels and
+/// firewall rules.
 pub const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long warnings may take to clear, once nothing else is wrong.
 const WARNING_GRACE: Duration = Duration::from_secs(3);

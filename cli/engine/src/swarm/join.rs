@@ -134,8 +134,8 @@ impl Engine {
         Ok(new_swarm)
     }
 
-    /// The first heartbeat stores the node's network report, which changes its version. A client that reads the node right after
-    /// `swarm init` and then updates it would be rejected as out of sequence.
+    /// Waits for the node's first heartbeat, which stores its network report and so changes the node's version. Otherwise a client that
+    /// reads the node right after `swarm init` and then updates it would be rejected as out of sequence.
     async fn wait_for_first_heartbeat(&self, node_id: &str) {
         let first_heartbeat = async {
             let swarm = self.swarm().await.ok()?;

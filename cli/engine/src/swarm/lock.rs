@@ -59,7 +59,7 @@ impl Swarm {
     /// Like [`Swarm::unlock_key`], but returns `None` if there is no key.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn own_unlock_key(&self) -> Result<Option<String>> {
         let key = self.client().get_unlock_key(GetUnlockKeyRequest {}).await?.unlock_key;
         Ok((!key.is_empty()).then_some(key))

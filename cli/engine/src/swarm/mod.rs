@@ -56,7 +56,7 @@ pub struct SwarmChange {
     pub dispatcher_heartbeat_ns: Option<i64>,
     /// How many finished tasks are retained per slot.
     pub task_history_limit: Option<i64>,
-    /// How many snapshots are kept in addition to the latest.
+    /// How many Raft snapshots are kept in addition to the latest.
     pub max_snapshots: Option<u64>,
     /// The number of Raft log entries between snapshots.
     pub snapshot_interval: Option<u64>,
@@ -140,7 +140,7 @@ impl Swarm {
     /// The swarm's networks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn networks(&self) -> Result<Vec<Network>> {
         let response = self.client().list_networks(ListNetworksRequest {}).await?;
         Ok(response.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
@@ -204,7 +204,7 @@ impl Swarm {
     /// The join token and manager address. `rotate` invalidates the tokens issued so far.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn join_info(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
         let for_managers = role == Role::Manager;
         let mut cluster = self.fetch_cluster_object().await?;

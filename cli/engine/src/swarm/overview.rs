@@ -50,7 +50,7 @@ pub struct NodeLine {
     pub availability: &'static str,
     /// The node's address.
     pub address: String,
-    /// Whether it is the Raft leader.
+    /// Whether the node is the Raft leader.
     pub leads: bool,
     /// The node's error or status message; empty if there is none.
     pub trouble: String,
@@ -84,15 +84,15 @@ pub struct ServiceLine {
     pub autoscaled: bool,
     /// Published ports.
     pub ports: Vec<PortLine>,
-    /// Ids of its networks.
+    /// The IDs of the service's networks.
     pub networks: Vec<String>,
     /// The spec version of the last update; tasks with a lower one predate it.
     pub version: u64,
     /// Whether there is a previous specification to roll back to.
     pub has_previous: bool,
-    /// The state of its last update; empty if there was none.
+    /// The state of the service's last update; empty if there was none.
     pub update: &'static str,
-    /// The managers' status message for that update.
+    /// The managers' status message for the service's last update.
     pub update_message: String,
     /// The service's allocation error; empty if there is none.
     pub trouble: String,
@@ -118,7 +118,7 @@ pub struct PortLine {
 pub struct TaskLine {
     /// The task's ID.
     pub id: String,
-    /// The id of its service.
+    /// The ID of the task's service.
     pub service: String,
     /// The task's slot; 0 for a global service.
     pub slot: u64,
@@ -128,7 +128,7 @@ pub struct TaskLine {
     pub state: &'static str,
     /// The task's desired state.
     pub desired: &'static str,
-    /// When it entered its current state, in milliseconds since 1970.
+    /// When the task entered its current state, in milliseconds since 1970.
     pub since: i64,
     /// The image as requested, without its digest.
     pub image: String,
@@ -156,11 +156,11 @@ pub struct NetworkLine {
     pub name: String,
     /// The network's stack; empty if it has none.
     pub stack: String,
-    /// `overlay`, …
+    /// The network's driver, such as `overlay`.
     pub driver: String,
     /// The network's subnets.
     pub subnets: Vec<String>,
-    /// Standalone containers may attach to it.
+    /// Whether standalone containers may attach to the network.
     pub attachable: bool,
     /// Whether the network has no external connectivity.
     pub internal: bool,

@@ -13,7 +13,7 @@ impl Swarm {
     /// The proxy's options. [`Swarm::change_with_proxy_options`] sets them.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
         match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
             // No option can be set while a manager runs a release without proxy options, so the defaults apply.

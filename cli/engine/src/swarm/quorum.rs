@@ -25,11 +25,11 @@ pub struct Manager {
     pub node_id: String,
     /// The node's host name, or its id where that is not known.
     pub name: String,
-    /// `HOST:PORT`.
+    /// The manager's address, as `HOST:PORT`.
     pub address: String,
     /// Why the manager does not respond; `None` if it does.
     pub silence: Option<String>,
-    /// Whether it is the Raft leader.
+    /// Whether the manager is the Raft leader.
     pub leads: bool,
     /// The manager's latest Raft log entry; `None` if not reported.
     pub newest: Option<Entry>,

@@ -129,7 +129,7 @@ impl Swarm {
     /// The TLS info that every node should have under the swarm's CA.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn wanted_tls_info(&self) -> Result<TlsInfo> {
         let root = self.root_ca().await?;
         Ok(to_docker_tls_info(&root, &root.desired_node_authority()))
@@ -138,7 +138,7 @@ impl Swarm {
     /// The root certificate (PEM) that the join tokens refer to.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn root_certificate(&self) -> Result<String> {
         let root = self.root_ca().await?;
         String::from_utf8(root.cert_pem).map_err(|_| Error::new(ErrorKind::Internal, "No CA information available"))

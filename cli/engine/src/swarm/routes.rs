@@ -19,7 +19,7 @@ use crate::error::Result;
 use crate::filters::Filters;
 use crate::time::timestamp;
 
-/// How long a listing waits for the probes of its ports.
+/// How long a route listing waits for the probes of the routes' ports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of [`Swarm::list_routes`].
@@ -38,7 +38,7 @@ pub struct ListedRoutes {
 pub struct ListedRoute {
     /// The host and path.
     pub name: String,
-    /// The host.
+    /// The host name that the route matches.
     pub host: String,
     /// The service's ID.
     #[serde(rename = "ServiceID")]
@@ -140,7 +140,7 @@ impl Swarm {
     /// The root certificate of the internal CA, in PEM.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn route_ca(&self) -> Result<String> {
         Ok(self.client().route_ca().await?)
     }
@@ -148,7 +148,8 @@ impl Swarm {
     /// Ends the back-off after a failed order of a host's certificate.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotFound`] if no route with `tls=acme` or `tls=internal` has this host, [`crate::ErrorKind::NotAManager`] if
+    /// this node is not a manager.
     pub async fn retry_certificate(&self, host: &str) -> Result<()> {
         self.client().retry_certificate(host).await?;
         Ok(())

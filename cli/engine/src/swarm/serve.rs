@@ -224,7 +224,7 @@ async fn repair_networks_periodically(engine: Engine) {
         }
         let engine = engine.clone();
         let check = move || {
-            // Opening the runtime runs the same check as every command.
+            // Opening the runtime checks and restores the network rules, as it does for every command.
             let runtime = engine.runtime()?;
             if iteration == 0 {
                 runtime.restore_namespaces();

@@ -47,7 +47,7 @@ impl Swarm {
     /// The swarm, with its join tokens.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn inspect(&self) -> Result<docker::Swarm> {
         Ok(to_docker_swarm(self.fetch_cluster_object().await?))
     }
@@ -56,7 +56,8 @@ impl Swarm {
     /// certificate, or a request for one, starts a CA rotation.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
+    /// [`ErrorKind::BadArgument`] for an invalid setting, [`ErrorKind::NotSupported`] for an unsupported one, [`ErrorKind::OutOfSequence`]
+    /// if `version` is out of date.
     pub async fn replace_spec(&self, version: u64, requested: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
         validate_swarm_spec(requested)?;
         let current_spec = self.fetch_cluster_object().await?.spec.unwrap_or_default();
@@ -102,7 +103,7 @@ impl Engine {
 /// Rejects invalid or unsupported swarm settings.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
+/// [`ErrorKind::BadArgument`] for an invalid setting, [`ErrorKind::NotSupported`] for an unsupported one.
 pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
     reject_unknown_fields(&requested.other)?;
     if !["", NAME].contains(&requested.name.as_deref().unwrap_or_default()) {

@@ -38,11 +38,11 @@ pub struct Restore {
     pub key: PathBuf,
     /// Leave the swarm that this node is in.
     pub force: bool,
-    /// As for `swarm init`; chosen automatically if empty.
+    /// The manager's listen address, as for `swarm init`; chosen automatically if empty.
     pub listen_addr: String,
-    /// As for `swarm init`; chosen automatically if empty.
+    /// The address advertised to other nodes, as for `swarm init`; chosen automatically if empty.
     pub advertise_addr: String,
-    /// As for `swarm init`; chosen automatically if empty.
+    /// The address for overlay traffic, as for `swarm init`; chosen automatically if empty.
     pub data_path_addr: String,
 }
 
@@ -116,7 +116,7 @@ impl Swarm {
     /// snapshots may be encrypted with it.
     ///
     /// # Errors
-    /// The manager's error, or a file cannot be written, in which case an earlier snapshot and its key are left intact.
+    /// The manager returns an error, or a file cannot be written. A failed write leaves an earlier snapshot and its key intact.
     pub async fn save_snapshot(&self, path: &Path, key_path: &Path) -> Result<Description> {
         if canonical_path(path) == canonical_path(key_path) {
             return Err(Error::bad_argument("the snapshot and its key must be saved to different files"));
@@ -141,7 +141,7 @@ impl Swarm {
     /// swarm, its key is encrypted with the unlock key.
     ///
     /// # Errors
-    /// The manager's error, or a file cannot be written.
+    /// The manager returns an error, or a file cannot be written.
     pub async fn save_upgrade_snapshot(&self, root: &Path) -> Result<PathBuf> {
         let (snapshots, key) = (backup::UpgradeSnapshots::new(root), backup::new_key());
         let (content, _) = self.download_snapshot(&key).await?;
@@ -159,7 +159,7 @@ impl Swarm {
         }
     }
 
-    /// The current state, encrypted with `key` and verified.
+    /// Downloads a snapshot of the swarm's current state, encrypted with `key`, and verifies it.
     async fn download_snapshot(&self, key: &[u8]) -> Result<(Vec<u8>, Description)> {
         let chunks = self.client().save_snapshot(SaveSnapshotRequest { key: key.to_vec() }).await?;
         let chunks: Vec<_> = chunks.map_ok(|chunk| chunk.data).try_collect().await?;
@@ -211,7 +211,7 @@ impl Engine {
                      with the saved one.",
                 ));
             }
-            // Unlike `swarm_leave`, this keeps the upgrade snapshots: the file may be one of them.
+            // Unlike `swarm_leave`, this keeps the upgrade snapshots, because the file being restored may be one of them.
             Agent::connect_or_spawn(self, program).await?.client.leave(LeaveRequest { force: true }).await?;
             self.wait_for_agent_exit().await;
         }

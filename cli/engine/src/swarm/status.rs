@@ -11,7 +11,7 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// How long [`Engine::list_problems`] waits for reports that the leader expects.
+/// How long [`Engine::list_problems`] keeps polling while the leader reports no problems but still has checks pending.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(12);
 const PENDING_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -32,8 +32,8 @@ impl Engine {
     /// missing leader is the only problem reported, and `time_ns` is 0.
     ///
     /// # Errors
-    /// [`ErrorKind::NotInSwarm`], [`ErrorKind::NotAManager`], [`ErrorKind::Unavailable`] if the agent does not answer, and
-    /// [`ErrorKind::NotSupported`] if the leader runs an older release.
+    /// [`ErrorKind::NotInSwarm`] outside a swarm, [`ErrorKind::NotAManager`] on a worker, [`ErrorKind::Unavailable`] if the agent does not
+    /// answer, and [`ErrorKind::NotSupported`] if the leader runs an older release.
     pub async fn swarm_status(&self, with_details: bool) -> Result<GetStatusResponse> {
         match self.swarm().await?.client().get_status(GetStatusRequest { with_details }).await {
             Err(error) if error.kind() == ErrorKind::NoQuorum => Ok(GetStatusResponse {

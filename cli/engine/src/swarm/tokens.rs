@@ -12,7 +12,7 @@ use crate::time::{rfc3339, timestamp};
 pub struct TokenLimits {
     /// The time until expiry, in nanoseconds.
     pub expires_ns: Option<i64>,
-    /// The maximum number of nodes that may join with it.
+    /// The maximum number of nodes that may join with the token.
     pub uses: Option<u32>,
 }
 
@@ -21,7 +21,7 @@ pub struct TokenLimits {
 pub struct Token {
     /// The token's ID.
     pub id: String,
-    /// The role that it grants.
+    /// The role of nodes that join with this token.
     pub role: Role,
     /// The join token.
     pub token: String,
@@ -47,7 +47,7 @@ impl Swarm {
     /// Creates a limited token and returns it with a manager's address. Other tokens stay valid.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] without a limit, [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::BadArgument`] if `limits` sets no limit, [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn create_limited_token(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
@@ -58,7 +58,7 @@ impl Swarm {
     /// The tokens with limits, the oldest first.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn limited_tokens(&self) -> Result<Vec<Token>> {
         Ok(self.fetch_cluster_object().await?.limited_tokens.iter().map(Token::from).collect())
     }
@@ -66,8 +66,8 @@ impl Swarm {
     /// Revokes a limited token, by its id or an id prefix.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an ambiguous prefix,
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotFound`] if no token matches, [`crate::ErrorKind::BadArgument`] for an ambiguous prefix,
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn remove_limited_token(&self, id: &str) -> Result<()> {
         self.client().remove_join_token(RemoveJoinTokenRequest { id: id.to_owned() }).await?;
         Ok(())

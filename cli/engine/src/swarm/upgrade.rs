@@ -52,7 +52,7 @@ pub enum Action {
     Skip(String),
 }
 
-/// One node of a plan.
+/// One node's entry in an upgrade plan.
 #[derive(Debug, Clone)]
 pub struct Step {
     /// The node's id.
@@ -61,7 +61,7 @@ pub struct Step {
     pub hostname: String,
     /// The node's position in the upgrade order.
     pub rank: Rank,
-    /// The version that it runs.
+    /// The skep version that the node runs.
     pub version: String,
     /// The upgrade action for the node.
     pub action: Action,
@@ -137,8 +137,8 @@ impl Swarm {
         Ok(plan)
     }
 
-    /// Carries out one step, and waits until the node is Ready with the new binary. `limit` bounds the transfer and the restart;
-    /// a rollback gets 90 seconds more.
+    /// Upgrades the node that `step` names, and waits until it is Ready with the new binary. `limit` bounds the transfer and the restart. A
+    /// rollback gets 90 seconds more.
     ///
     /// # Errors
     /// The node refuses the binary, a manager's restart would cost the quorum, or the node returns to its old binary or does
@@ -203,7 +203,7 @@ impl Swarm {
         Err(Error::conflict(format!("an earlier upgrade of node {name} is still in progress; try again later")))
     }
 
-    /// Returns the outcome, or the node's last state after `limit`.
+    /// Waits for the node's agent to restart and returns the outcome, or the node's last known state once `limit` has passed.
     async fn wait_for_restart(&self, step: &Step, binary: &Binary, limit: Duration) -> Progress {
         let start = Instant::now();
         loop {

@@ -76,7 +76,7 @@ impl Swarm {
     /// Streams the task usage of these services or nodes (all, if none is named; `self` is this node).
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotFound`] for an unknown service or node, [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn watch_usage(&self, subject: UsageOf, names: &[String]) -> Result<Usages> {
         let (scope, refs) = match subject {
             UsageOf::Services => (UsageScope::Services, names.to_vec()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_cluster::api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation, VolumePhase};
 
-/// When a copy's last good backup started, and the problems of its backups in all targets.
+/// When the last successful backup of this copy of a volume started, and the problems of its backups in all backup targets.
 pub(super) fn backups_of_copy(state: &ListVolumesResponse, copy: &VolumeCopy) -> (Option<i64>, Vec<String>) {
     if reports_health(state) {
         let health = state.health.iter().filter(|health| health.copy_id == copy.id);
@@ -21,7 +21,7 @@ pub(super) fn backups_of_copy(state: &ListVolumesResponse, copy: &VolumeCopy) ->
     )
 }
 
-/// The current problems, by the ID of the operation that shows each.
+/// The current backup problems, each keyed by the ID of the volume operation with which it is shown.
 pub(super) fn problems_by_operation(state: &ListVolumesResponse) -> BTreeMap<&str, &str> {
     if !reports_health(state) {
         return last_failures(&state.operations).map(|run| (&*run.id, &*run.error)).collect();

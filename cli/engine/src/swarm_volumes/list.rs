@@ -36,9 +36,9 @@ pub struct NodeVolume {
     pub size: Option<u64>,
     /// The slots that store their data in this volume, such as `db.1`.
     pub slots: Vec<String>,
-    /// When its last successful backup started.
+    /// When the volume's last successful backup started.
     pub last_backup: Option<Timestamp>,
-    /// Why its data is unavailable, and why its backup counts as failed; empty if neither.
+    /// Why the volume's data is unavailable, and why its backup counts as failed; empty if neither applies.
     pub problem: String,
     /// The volume's labels.
     pub labels: BTreeMap<String, String>,

@@ -30,21 +30,21 @@ pub struct Operation {
     pub id: String,
     /// `move`, `backup`, `restore`, `swarm backup`, `check`, `verify` or `prune`.
     pub kind: String,
-    /// The names of its volumes, separated by commas.
+    /// The names of the operation's volumes, separated by commas.
     pub volume: String,
     /// Where the data comes from: a host name, or the backup target of a restore or a verification.
     pub node: String,
     /// Where the data goes: a host name, or a backup target.
     pub destination: String,
-    /// Its phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
+    /// The operation's phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
     pub state: String,
     /// The operation's error and notes.
     pub message: String,
     /// Bytes processed.
     pub bytes: u64,
-    /// When it is due, started or ended, depending on its state.
+    /// When the operation is due, started or ended, depending on its state.
     pub time: Timestamp,
-    /// The snapshot that it has saved or restored.
+    /// The snapshot that the operation has saved or restored.
     pub snapshot: String,
     /// Whether the operation's message explains why a backup currently counts as failed: the backup, a check, a verification or a prune has
     /// failed, or the backup cannot run.

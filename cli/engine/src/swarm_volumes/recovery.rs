@@ -13,7 +13,7 @@ impl Swarm {
     /// snapshots.
     ///
     /// # Errors
-    /// No snapshot matches, several origins could be meant, or the managers refuse the request.
+    /// No snapshot matches, the request matches several origins (chains of snapshots), or the managers refuse the request.
     pub async fn start_restore(&self, request: StartRestoreRequest) -> Result<StartRestoreResponse> {
         let has_new_options = request.is_dry_run || request.is_single_volume || !request.origin.is_empty();
         match self.client().start_restore(request.clone()).await {
@@ -43,7 +43,7 @@ impl Swarm {
         Ok(self.client().start_verification(request).await?.ids.concat())
     }
 
-    /// Lets a restored swarm write to its repositories, as a drill or in place of the original.
+    /// Lets a restored swarm write to its backup repositories, either as a recovery drill or as the replacement for the original swarm.
     ///
     /// # Errors
     /// The swarm was neither restored from a snapshot nor recovered.

@@ -6,7 +6,7 @@ use crate::Result;
 use crate::client::Swarm;
 
 impl Swarm {
-    /// The warning for saving the swarm's state to a target, if volumes are backed up with its password.
+    /// The warning to show when saving the swarm's state to `target`, if volume backups use the same repository password.
     ///
     /// # Errors
     /// The managers are unreachable.
@@ -14,7 +14,7 @@ impl Swarm {
         Ok(warning_for_state(&self.client().list_volumes(ListVolumesRequest {}).await?, target))
     }
 
-    /// The warning for the first backup of a volume to a target, if the swarm's state is saved with its password.
+    /// The warning to show for a volume's first backup to `target`, if backups of the swarm's state use the same repository password.
     ///
     /// # Errors
     /// The managers are unreachable.

@@ -24,21 +24,21 @@ pub struct SnapshotSummary {
     pub volume: String,
     /// The host that created the snapshot.
     pub hostname: String,
-    /// The size of its files.
+    /// The total size of the snapshot's files.
     pub bytes: u64,
-    /// The chain of snapshots that it belongs to.
+    /// The chain of snapshots that this snapshot belongs to.
     pub origin: String,
-    /// The slots that used the volume, as `db.1`.
+    /// The service slots that used the volume, such as `db.1`.
     pub slots: Vec<String>,
     /// The ID of the volume's data.
     pub data_id: String,
-    /// The ID that it shares with the other snapshots of the same backup.
+    /// The ID shared by all snapshots of the same backup.
     pub set: String,
     /// Whether a recovery drill created the snapshot.
     pub is_drill: bool,
-    /// A check has found that it cannot be restored.
+    /// A repository check has found that this snapshot cannot be restored.
     pub is_damaged: bool,
-    /// Another volume of its set has no snapshot.
+    /// Another volume in the same backup set has no snapshot.
     pub is_incomplete: bool,
 }
 

@@ -16,7 +16,8 @@ pub enum NodeDeparture {
 }
 
 impl Swarm {
-    /// One warning for each slot and volume on the node. Call it before the change, which moves the slots.
+    /// Returns one warning for each service slot and volume whose data is on the node. Call this before draining or removing the node,
+    /// because that moves the slots.
     ///
     /// # Errors
     /// The managers are unreachable.

@@ -23,7 +23,7 @@ use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::maintenance::{Request, await_unless_down};
 
-/// The time between two samples, and between two points.
+/// The time between two recorded usage samples, and between two points of the returned history.
 const STEP_MS: i64 = 60_000;
 const POINT_COUNT: u16 = 24 * 60;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ pub enum HistoryOf<'a> {
     Service(&'a str),
 }
 
-/// The last 24 hours.
+/// The CPU and memory use of a node or service over the last 24 hours.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -47,7 +47,7 @@ pub struct UsageHistory {
     pub start_ms: i64,
     /// The time between two points.
     pub step_ms: i64,
-    /// The oldest first; `None` where nothing was measured.
+    /// The usage points, oldest first; `None` where nothing was measured.
     pub points: Vec<Option<UsagePoint>>,
     /// The nodes that did not respond. Their usage may be missing from any point.
     pub missing_nodes: Vec<MissingNode>,
@@ -58,7 +58,7 @@ pub struct UsageHistory {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct UsagePoint {
-    /// The mean over a step, in billionths of a CPU.
+    /// Mean CPU use over the interval between two points, in billionths of a CPU.
     pub nano_cpus: u64,
     /// Memory that cannot be reclaimed.
     pub memory_bytes: u64,
@@ -83,7 +83,8 @@ impl Engine {
     /// Fetches a day of CPU and memory use from the nodes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`]. A node that fails is named in the result.
+    /// [`crate::ErrorKind::NotFound`] for an unknown node or service, [`crate::ErrorKind::NotAManager`] if this node is not a manager. A
+    /// node that fails to answer is named in the result instead of causing an error.
     pub async fn usage_history(&self, subject: HistoryOf<'_>) -> Result<UsageHistory> {
         let swarm = &self.swarm().await?;
         let (node, service_id) = match subject {

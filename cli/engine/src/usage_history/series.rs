@@ -79,7 +79,7 @@ fn read_intervals(ring: &Ring, service_id: Option<&str>, now: &Moment) -> io::Re
             true => (now.uptime_ms.saturating_sub(last_moment.uptime_ms), i64::MIN),
             false => (now.wall_ms.saturating_sub(last_moment.wall_ms), now.uptime_ms),
         };
-        // A boot cannot have ended after the next one began, so its clock was wrong.
+        // Skip a boot that appears to have ended after the next one began, because its wall clock must have been wrong.
         if last_age_ms.saturating_add(STEP_MS)
             < intervals.last().map_or(0, |interval| interval.start_age_ms).max(age_min_ms)
         {

@@ -55,7 +55,7 @@ pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
 fn run_api_process(program: &Path, child_args: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
     let mut command = Command::new(program);
     command.args(child_args).stdin(Stdio::null());
-    // The agent reports a log that cannot be opened, and uses its standard error too.
+    // If the log cannot be opened, the child inherits standard error. The agent falls back to it too, and reports the failure.
     if let Some(Ok(log)) = log.map(|log| File::options().create(true).append(true).open(log)) {
         command.stderr(log);
     }

@@ -80,7 +80,8 @@ pub(super) fn unit_watchdog_timeout() -> Option<Duration> {
     Some(Duration::from_micros(microseconds).min(NEVER))
 }
 
-/// False if the variables were inherited from another service, whose watchdog this process must not touch.
+/// False if `WATCHDOG_PID` or `SYSTEMD_EXEC_PID` names another process. The variables were then inherited from another service, whose
+/// watchdog this process must not touch.
 fn is_main_process() -> bool {
     let mut pids = ["WATCHDOG_PID", "SYSTEMD_EXEC_PID"].into_iter().filter_map(number_from_env);
     pids.all(|pid| pid == u64::from(std::process::id()))

@@ -15,7 +15,7 @@ pub(in crate::commands) fn short_snapshot_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
-/// `snapshot 1a2b3c4d of data (2026-03-01T03:00:00Z, origin 0f3c9e71b2aa, node2, db.1, 48MB)`
+/// Describes a snapshot in one line: `snapshot 1a2b3c4d of data (2026-03-01T03:00:00Z, origin 0f3c9e71b2aa, node2, db.1, 48MB)`.
 pub(in crate::commands) fn describe_snapshot(entry: &CatalogEntry) -> String {
     let SnapshotSummary { id, time, volume, hostname, bytes, origin, slots, .. } = entry.into();
     let subject = if volume.is_empty() { "the swarm" } else { &volume };

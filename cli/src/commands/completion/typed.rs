@@ -92,7 +92,7 @@ impl CandidateSources {
 pub(super) struct PartialWord {
     /// The prefix typed so far; for `--flag=value`, only the value.
     pub prefix: String,
-    /// The sources of its candidates.
+    /// Where the completion candidates for this word come from.
     pub sources: CandidateSources,
     /// The preceding global flags, which select the node.
     pub node: Vec<String>,

@@ -170,7 +170,7 @@ fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Res
     let members = list_service_containers(node, &project, services)?;
     let is_service_container = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
     let service_containers: Vec<&Member> = members.iter().filter(is_service_container).collect();
-    // A service that was not named may have no container: it was scaled to zero or never started.
+    // Only the services named on the command line must have a container. Others may have been scaled to zero or never started.
     if let Some(service) =
         services.iter().find(|service| !service_containers.iter().any(|member| member.service == **service))
     {

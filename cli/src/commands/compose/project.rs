@@ -84,7 +84,7 @@ pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[Str
 /// files say which volumes are external.
 ///
 /// # Errors
-/// A file was found, and cannot be loaded.
+/// A Compose file was found but cannot be loaded.
 pub(super) fn check_files_for_volume_removal(flags: &ProjectFlags) -> Result<()> {
     let mut local_project = LocalProject::default();
     match apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?)) {
@@ -154,7 +154,7 @@ fn locate_project(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Re
     Ok(local_project)
 }
 
-/// Finds the files, variables and name. After a failure, `local` has those that were found.
+/// Finds the project's Compose files, variables and name, and stores them in `local`. After a failure, `local` keeps what was found so far.
 fn apply_flags(local: &mut LocalProject, flags: &ProjectFlags) -> Result<()> {
     local.environment = process_environment();
     local.profiles.clone_from(&flags.profile);

@@ -66,7 +66,7 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
 pub(crate) enum Direction {
     /// Copies to this host, or to standard output (`-`).
     Out {
-        /// A container or a task.
+        /// The container or task to copy from.
         from: String,
         /// The path in the container.
         path: String,
@@ -77,7 +77,7 @@ pub(crate) enum Direction {
     In {
         /// The path on the host.
         from: String,
-        /// A container or a task.
+        /// The container or task to copy into.
         to: String,
         /// The path in the container.
         path: String,

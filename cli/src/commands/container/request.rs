@@ -200,7 +200,7 @@ fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
     let (mut binds, mut volumes) = (Vec::new(), Named::default());
     for spec in &volume_specs {
         match format_as_bind_string(spec) {
-            // Only a target: an anonymous volume, which another mount may override.
+            // A `-v` value with only a target path is an anonymous volume, which another mount may override.
             Some(text) if text == spec.target => volumes.set(&text, Empty {}),
             Some(text) => binds.push(text),
             // The `-v` syntax cannot express the mount if the working directory's name has a colon.

@@ -58,7 +58,7 @@ fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<
     Ok(0)
 }
 
-/// Signatures and similar artifacts have tags too, but are not images.
+/// Whether a pull failed because the tag is not an image. Signatures and similar artifacts have tags too.
 fn is_not_an_image(error: &anyhow::Error) -> bool {
     error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::Error::is_no_image)
 }

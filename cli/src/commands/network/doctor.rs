@@ -32,7 +32,8 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
     Ok(report)
 }
 
-/// Puts the agent's problems first. They are also shown if the examination has failed, since a hung agent may hold its locks.
+/// Adds the agent's problems at the start of the report. They are shown even if the host could not be examined, because a hung agent may
+/// hold the locks that the examination needs.
 fn add_agent_findings(node: &Node, report: Result<Examined>) -> Result<Examined> {
     let mut findings = context::block_on_current_thread(async { Ok(node.engine().diagnose_agent().await) })?;
     match report {

@@ -32,8 +32,9 @@ const PROBE_SCRIPT: &[&str] = &[
     r#"echo "skep-error=$(skep info --format "{{.Swarm.Error}}")"; fi"#,
 ];
 
-/// `$1` is the binary's checksum, or empty where a package is installed. `$2` and `$3` are an optional flag each, for the
-/// installer and for the connectivity check. `$4` is the path of the release key. The rest is for `swarm join`.
+/// The script that installs skep on a host and joins it to the swarm. `$1` is the binary's checksum, or empty if a package is installed.
+/// `$2` is an optional flag for the installer, and `$3` one for the connectivity check. `$4` is the path of the release key. The remaining
+/// arguments go to `swarm join`.
 const INSTALL_AND_JOIN: &[&str] = &[
     "set -eu",
     "read -r token",
@@ -75,8 +76,8 @@ const SAVE_KEY: &str = concat!(
 /// A shell test for a skep release with `--token-file`. The same release added the connectivity check.
 const IF_CURRENT_RELEASE: &str = "if $skep swarm join --help | grep -e --token-file >/dev/null";
 
-/// For a host that is a member already. `$1` is an optional flag for the installer; `$2` is the check's timeout, or empty.
-/// `$3` is the path of the release key.
+/// The script for a host that is already a swarm member. `$1` is an optional flag for the installer. `$2` is the timeout of the
+/// connectivity check, or empty to skip it. `$3` is the path of the release key.
 const CHECK_MEMBER: &[&str] = &[
     "set -eu",
     "read -r key",

@@ -26,7 +26,7 @@ use crate::args::usage;
 use crate::failure;
 use crate::format::{output, table};
 
-/// The width of runc's columns.
+/// The minimum width of a table column, as in runc.
 const WIDTH_MIN: usize = 12;
 
 /// Binary names that select the OCI runtime's command line.

@@ -30,7 +30,7 @@ pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
         ("memory", "limit", json!(args.memory)),
         ("memory", "reservation", json!(args.memory_reservation)),
         ("memory", "swap", json!(args.memory_swap)),
-        // With a limit of 0, the existing process would already exceed it.
+        // A pids limit of 0 becomes 1, because the existing process would already exceed 0.
         ("pids", "limit", json!(args.pids_limit.map(|limit| if limit == 0 { 1 } else { limit }))),
     ] {
         if !value.is_null() {

@@ -23,7 +23,7 @@ pub(crate) const PROGRESS_TIMEOUT_DEFAULT: Duration = Duration::from_nanos(PROGR
 const BARS_MAX: usize = 20;
 const STATE_WIDTH: usize = 9;
 
-/// How a command waits.
+/// How a command waits for services to converge.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WaitOptions {
     pub quiet: bool,

@@ -100,7 +100,7 @@ fn new_host_entry(name: &str, address: &str) -> Host {
     Host { name: name.to_owned(), address: address.to_owned() }
 }
 
-/// `HOST`, `HOST:ADDRESS` or `HOST=ADDRESS`
+/// Parses a hosts entry to remove: `HOST`, `HOST:ADDRESS` or `HOST=ADDRESS`.
 fn parse_host_to_remove(text: &str) -> Host {
     let (name, address) = text.split_once([':', '=']).unwrap_or((text, ""));
     new_host_entry(name, address)

@@ -13,7 +13,7 @@ use crate::format::human;
 use crate::format::output::List;
 use crate::parse::filter;
 
-/// The order of a service's ports.
+/// The protocols, in the order in which a service's ports are listed.
 const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 
 /// Implements `skep service ls`.
@@ -89,7 +89,7 @@ fn protocol_of(port: &PortConfig) -> &str {
     port.protocol.as_deref().unwrap_or("tcp")
 }
 
-/// `*:8080->80/tcp`; consecutive ports are merged into a range.
+/// Formats ports as in `*:8080->80/tcp`. Consecutive ports are merged into a range.
 pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> String {
     let port_numbers =
         |port: &PortConfig| (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());

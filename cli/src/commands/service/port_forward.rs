@@ -87,7 +87,7 @@ async fn forward_client_connections(address: SocketAddr, target: Target) -> Resu
     }
 }
 
-/// A failed connection does not affect the others.
+/// Forwards one connection to the task. Its failure does not affect other connections.
 async fn forward_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send, target: Target) {
     let forward = async {
         // A separate connection to the agent, so that a client that stops reading does not block others.

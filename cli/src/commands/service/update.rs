@@ -43,7 +43,7 @@ pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
     })
 }
 
-/// `service rollback`, `service promote` and `service abort`
+/// Implements `skep service rollback`, `skep service promote` and `skep service abort`.
 pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, step: Step) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

@@ -16,7 +16,7 @@ use crate::remote::images::{ReceivedImage, receive_images};
 /// The images that were built for a stack. They are protected from pruning until this value is dropped.
 #[derive(Default)]
 pub(super) struct BuiltImages {
-    /// By the key of the Compose service.
+    /// The built images, by the key of their Compose service.
     pub(super) images: BTreeMap<String, BuiltImage>,
     _received: Vec<ReceivedImage>,
 }
@@ -41,7 +41,8 @@ pub(super) fn build_images(node: &Node, project: &Project, quiet: bool) -> Resul
     Ok(BuiltImages { images, _received: received })
 }
 
-/// Runs both sides of the transfer. An image that skep builds is in the store already, so only Docker's are copied.
+/// Builds the images on this node, and runs both the sender and the receiver of the image transfer. Only images that Docker builds are
+/// copied, because those that skep builds are already in the store.
 fn build_on_this_node(node: &Node, project: &Project, quiet: bool) -> Result<Vec<ReceivedImage>> {
     let skep_command = [vec![context::current_binary()?.into()], node.child_process_flags()].concat();
     let (client, manager) = UnixStream::pair().context("cannot create a socket pair")?;

@@ -107,7 +107,8 @@ pub(super) fn release_options(message: Option<&str>, waiting: WaitOptions) -> Re
     }
 }
 
-/// Starts the release and prints its steps. An earlier release may change the stack until then, which needs a new plan.
+/// Starts the stack release and prints its steps. If an earlier release has changed the stack since `plan` was computed, it calls `replan`
+/// and tries again.
 pub(super) async fn start_release(
     swarm: &Swarm,
     mut plan: Plan,

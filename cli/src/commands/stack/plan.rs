@@ -18,7 +18,7 @@ use crate::remote;
 /// The human-readable format.
 pub(crate) const PRETTY: &str = "pretty";
 
-/// Owner-only, because a saved plan contains secret values.
+/// The file mode of a saved deployment plan. It is owner-only, because the plan contains secret values.
 const PLAN_FILE_MODE: u32 = 0o600;
 
 /// Implements `skep stack plan`.

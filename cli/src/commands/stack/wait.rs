@@ -16,7 +16,8 @@ use crate::format::{output, printable};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the client fetches the reasons why services have not converged yet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A slow check must not delay the log of a failed task, which a rollback may remove.
+/// The timeout for asking why services have not converged. A slow answer must not delay fetching the log of a failed task, which a rollback
+/// may remove.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long after `--timeout` the client ends the wait if the leader has not.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ struct Follower<'a> {
     swarm: &'a Swarm,
     release: Release,
     screen: StatusLines,
-    /// The latest checks of the services that are converging.
+    /// The latest convergence status of each service that is still converging.
     checks: Vec<ServiceCheck>,
     checked_at: Instant,
     /// The failed task's log, fetched as soon as the failure is known.
@@ -255,7 +256,8 @@ fn describe_aftermath(release: &Release) -> String {
     let stack = &release.stack;
     let conclusion = match (release.state(), release.previous_good) {
         (ReleaseState::RolledBack, 0) => "The services are as they were before this release.".to_owned(),
-        // Other commands may have changed the stack since that release, so it need not be what runs.
+        // Other commands may have changed the stack since the last good release, so the message does not claim that this release is
+        // running.
         (ReleaseState::RolledBack, last_good) => {
             format!("The release was undone. The last good release is {last_good}.")
         }

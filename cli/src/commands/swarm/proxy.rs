@@ -6,7 +6,7 @@ use skep_engine::swarm::proxy_options::{ProxyOptionList, ProxyOptions, ProxyOpti
 
 use crate::args::route::ProxyFlags;
 
-/// The settings that the flags change; `None` without such a flag.
+/// The proxy settings that the flags change; `None` if no such flag was given.
 pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<ProxyConfig>> {
     let non_empty_values = |values: &[String]| {
         (!values.is_empty()).then(|| values.iter().filter(|value| !value.is_empty()).cloned().collect())
@@ -39,7 +39,7 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
     Ok((config != ProxyConfig::default()).then_some(config))
 }
 
-/// The options that the flags change; `None` without such a flag.
+/// The proxy options that the flags change; `None` if no such flag was given.
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
     // CDNs publish their networks one per line, and Traefik separates them with commas.
     let list = |values: &[String]| {
@@ -88,7 +88,7 @@ fn read_acme_ca(path: &str) -> Result<String> {
     let bytes = crate::remote::read_file(path, usize::MAX).with_context(|| format!("--acme-ca: cannot read {path}"))?;
     let text = skep_compose::decode(&bytes);
     ensure!(text.contains("-----BEGIN CERTIFICATE-----"), "--acme-ca: {path} has no certificate in PEM format");
-    // The swarm's settings are shown to every client of the API.
+    // Refuse a private key, because the swarm's settings are shown to every client of the API.
     ensure!(!text.contains("PRIVATE KEY-----"), "--acme-ca: {path} has a private key: pass the certificate alone");
     Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
 }

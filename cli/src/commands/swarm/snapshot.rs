@@ -28,7 +28,7 @@ pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
 
 /// Reads the unlock key from the terminal or standard input, if the key file needs it.
 fn unlock_key_for(key_file: &Path) -> Result<Option<String>> {
-    // A pipe can be read only once.
+    // Inspect only a regular file, because a pipe can be read only once.
     (key_file.is_file() && snapshot::is_key_locked(key_file)?).then(super::lock::read_unlock_key).transpose()
 }
 

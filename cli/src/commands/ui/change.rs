@@ -14,7 +14,7 @@ use skep_runtime::StopOptions;
 use super::view::{Object, View};
 use crate::context::{self, Node};
 
-/// An operation on an object.
+/// An operation that the user can apply to an object in the terminal UI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     /// Scale to this many replicas.
@@ -77,7 +77,7 @@ impl Change {
     /// Applies the change, and returns its warnings.
     ///
     /// # Errors
-    /// The managers or the local engine reject it.
+    /// The managers or the local engine reject the change.
     pub(super) async fn apply(&self, node: &Node) -> Result<Vec<String>> {
         match self.object.view {
             View::Containers | View::Images | View::Volumes => self.apply_locally(node).await.map(|()| Vec::new()),

@@ -98,7 +98,7 @@ fn draw_list_page(canvas: &mut Canvas<'_>, model: &Model) {
     draw_table(canvas, page.view, &rows, page.chosen);
 }
 
-/// `Tasks of service web (3): updating: update in progress`
+/// Formats a page title, such as `Tasks of service web (3): updating: update in progress`.
 fn format_page_title(page: &Page, count: usize, remark: &str) -> String {
     let mut title = page.view.title().to_owned();
     if let Some(object) = &page.parent {

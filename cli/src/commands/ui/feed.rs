@@ -64,7 +64,7 @@ impl UpdateSender {
     }
 }
 
-/// Fetches data for as long as it is polled.
+/// Fetches the data that the terminal UI shows, for as long as it is polled.
 pub(super) struct Feed {
     pub node: Node,
     pub scope: Scope,
@@ -150,7 +150,7 @@ impl Feed {
         unreported_result
     }
 
-    /// Problems also begin and end without a change in the store, so they are polled.
+    /// Polls the swarm's problems, because they can begin and end without a change in the managers' store.
     async fn poll_problems(&self) {
         let mut previous = None;
         loop {

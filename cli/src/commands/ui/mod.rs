@@ -37,7 +37,7 @@ use crate::{docker_host, failure};
 
 /// Capacity of the queue of updates for the UI thread.
 const UPDATES_MAX: usize = 64;
-/// Capacity of the queue of changes waiting behind a slow one.
+/// Capacity of the queue of user-requested changes, which wait while an earlier one is applied.
 const CHANGES_MAX: usize = 16;
 /// Starts bash if the image has it, otherwise sh.
 const SHELL_SCRIPT: &str = "command -v bash >/dev/null 2>&1 && exec bash; exec sh";
@@ -156,7 +156,8 @@ impl UiThread {
     fn drain_updates(&mut self) -> bool {
         let mut wakeup_bytes = [0; UPDATES_MAX];
         while matches!((&self.rung).read(&mut wakeup_bytes), Ok(1..)) {}
-        // At most this many were queued before the wakeups were drained; later ones wake the loop again.
+        // Take at most one queue's worth of updates, because no more can have been queued before the wakeups were drained. Later updates
+        // wake the loop again.
         let updates: Vec<FeedUpdate> =
             std::iter::from_fn(|| self.update_rx.try_recv().ok()).take(UPDATES_MAX).collect();
         let has_updates = !updates.is_empty();

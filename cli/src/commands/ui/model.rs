@@ -316,7 +316,7 @@ impl Model {
     fn open_text_view(&mut self, topic: TextViewKind) {
         let is_supported = match topic {
             TextViewKind::Logs => self.page.view.has_processes(),
-            // These have nothing to inspect.
+            // Stacks, events and problems have no inspect output.
             TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events | View::Problems),
         };
         self.text = self.page.selected_object().filter(|_| is_supported).map(|object| Text::new(topic, object));

@@ -83,7 +83,7 @@ impl Problems {
         problems.chain(unchecked).collect()
     }
 
-    /// The whole text of a row.
+    /// The full text of a row in the problems view, including the problem's cause and remedy.
     pub(super) fn explain(&self, id: &str) -> Option<String> {
         let problem = self.list.iter().find(|problem| row_id(problem) == id);
         let text = problem.map(|it| format!("{}: {}. What to do: {}", it.object, it.cause, it.remedy));

@@ -26,14 +26,14 @@ const UNKNOWN: &str = "--";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     cpu: String,
-    /// Usage and limit.
+    /// Memory usage and limit.
     memory: String,
 }
 
 /// Resource usage by object ID.
 pub(super) type Usages = BTreeMap<String, Usage>;
 
-/// The latest known state.
+/// The latest known state of the swarm or this host.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub problems: Problems,
@@ -344,7 +344,7 @@ fn event_row(number: u64, event: &Message) -> Row {
     Row { id: number.to_string(), name, tone: if is_bad { Tone::Bad } else { Tone::Usual }, cells }
 }
 
-/// An absolute time, as in `ls -l`: an age would need constant redrawing.
+/// Formats an absolute time, as in `ls -l`, because a relative age would need constant redrawing.
 fn format_time(time: Timestamp) -> String {
     time.to_zoned(local_time_zone()).strftime("%b %e %H:%M:%S").to_string()
 }

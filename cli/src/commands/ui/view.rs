@@ -96,7 +96,7 @@ impl View {
         }
     }
 
-    /// Whether its objects have logs and can run a shell.
+    /// Whether this view's objects have logs and can run a shell.
     pub(super) fn has_processes(self) -> bool {
         matches!(self, Self::Services | Self::Tasks | Self::Containers)
     }

@@ -70,7 +70,8 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
     Follower::new(&args.operation).run(node, request, |outcome| print_saved(outcome, volume, args.operation.quiet))
 }
 
-/// Only the snapshot of the named volume goes to standard output, so that scripts can pass it to `--at`.
+/// Prints the snapshots that a backup saved. Only the snapshot ID of `volume` goes to standard output, so that scripts can pass it to
+/// `--at`.
 fn print_saved(outcome: &Outcome, volume: &str, is_quiet: bool) -> Result<()> {
     let saved = &outcome.details.saved;
     if !is_quiet {

@@ -25,7 +25,7 @@ pub(super) struct PlainRenderer {
 
 #[derive(Debug, Default)]
 struct PrintedStep {
-    /// 0 until the step is first printed.
+    /// The step's number in the output; 0 until the step is first printed.
     number: usize,
     lines: usize,
     counts: Vec<StepCount>,

@@ -112,7 +112,8 @@ impl TemplateContext {
     }
 }
 
-/// Names the target only if it is a literal in the template: a computed one may be derived from a secret.
+/// The message for a template lookup that found nothing. It names the target only if that is a literal in the template, because a computed
+/// target may be derived from a secret.
 fn target_not_found_message(kind: &str, target: &str, template: &str) -> String {
     match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
         true => format!("{kind} target {target} not found"),

@@ -33,10 +33,10 @@ pub(super) fn client(settings: ClientSettings) -> Arc<dyn AcmeClient> {
 
 struct Client {
     settings: ClientSettings,
-    /// The last account used, with its directory and connections.
+    /// The last ACME account used, with its cached ACME directory and connections.
     session: Mutex<Option<(AcmeAccount, Account)>>,
     pacer: Arc<Pacer>,
-    /// `Retry-After` by the order's URL, until the leader takes it.
+    /// The last `Retry-After` delay of each ACME order, by order URL. An entry is removed when the leader reads it.
     delays: Mutex<HashMap<String, Duration>>,
 }
 
@@ -68,7 +68,7 @@ impl Client {
         };
         let result = retry_bad_nonce(|| async { requests(session.clone()).await.map_err(convert_error) }).await;
         if result.as_ref().is_err_and(|error| !matches!(error, AcmeError::Problem(it) if !it.kind.is_empty())) {
-            // The directory or the host's trusted certificates may have changed.
+            // Drop the cached session, because the ACME directory or the host's trusted certificates may have changed.
             *lock(&self.session) = None;
         }
         result
@@ -291,7 +291,7 @@ fn challenge_type(kind: ChallengeKind) -> ChallengeType {
     }
 }
 
-/// `None` if the leaf has no authority key identifier.
+/// The ACME identifier of the chain's leaf certificate. `None` if the leaf has no authority key identifier.
 fn certificate_identifier(chain_pem: &str) -> Option<CertificateIdentifier<'static>> {
     let leaf = CertificateDer::from_pem_slice(chain_pem.as_bytes()).ok()?;
     CertificateIdentifier::try_from(&leaf).ok()

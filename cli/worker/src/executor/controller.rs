@@ -42,7 +42,7 @@ const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct TaskController {
     executor: Arc<ExecutorState>,
     task: Arc<Task>,
-    /// Retained between waits, so that no change in between is missed.
+    /// The watch on the container's directory. It is kept between waits, so that no change in between is missed.
     watched: tokio::sync::Mutex<Option<Arc<DirectoryWatch>>>,
     shim: Arc<Mutex<Shim>>,
     /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
@@ -459,7 +459,7 @@ pub(super) fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<
     values.into_iter().partition(|_| references.next().is_none_or(|(_, reference)| !reference.is_env))
 }
 
-/// A container that has exited needs no lease.
+/// Ignores the error of a lease operation on a stopped or removed container, because such a container needs no lease.
 fn ignore_if_stopped(result: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
     match result {
         Err(Error::NotRunning(_)) => Ok(()),

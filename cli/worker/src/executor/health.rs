@@ -93,7 +93,7 @@ fn ping(executor: &ExecutorState, targets: &[Ipv4Addr]) -> Replies {
         .unwrap_or_default()
 }
 
-/// `None` if the directory does not exist yet.
+/// Measures the file system that contains `path`. `None` if the directory does not exist yet.
 fn measure_disk(path: &Path) -> Option<Disk> {
     match path.metadata().and_then(|directory| Ok((directory.dev(), rustix::fs::statvfs(path)?))) {
         Ok((device, disk)) => {

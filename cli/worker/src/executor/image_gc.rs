@@ -99,7 +99,8 @@ impl ImageCollector {
         }
     }
 
-    /// The collections to try in turn for a pull that ran out of space. A large image may not fit even at the low watermark.
+    /// The garbage collection policies to try in turn after a pull ran out of space. The second has a low watermark of zero, because a
+    /// large image may not fit even at the configured one.
     pub(super) fn policies_for_failed_pull(&self) -> Vec<ImageGcPolicy> {
         self.policy.get().map(|policy| vec![*policy, ImageGcPolicy { low_percent: 0, ..*policy }]).unwrap_or_default()
     }
@@ -126,7 +127,7 @@ impl ImageCollector {
         let _collecting = self.collecting.lock().await;
         let mut unreachable_registries = BTreeSet::new();
         for candidate in self.list_candidates(policy.min_age).await? {
-            // Measured each time, because images share layers.
+            // Measure the disk usage again for each image, because shared layers make the freed space unpredictable.
             let percent = self.read_used_percent().await?;
             if percent <= policy.low_percent {
                 break;
@@ -177,7 +178,7 @@ impl ImageCollector {
     /// afterwards.
     async fn is_retrievable(&self, image: &Image, unreachable: &mut BTreeSet<String>) -> bool {
         let mut names = [image.references.as_slice(), &image.repo_digests].concat();
-        // A registry may keep an index and delete the manifests in it.
+        // Also check the image's own manifest, because a registry may keep an index and delete the manifests in it.
         names
             .extend(image.repo_digests.first().zip(image.manifest).map(|(name, digest)| name.with_digest_only(digest)));
         if names.iter().any(|name| unreachable.contains(name.domain()) || self.was_denied(name, &image.id)) {

@@ -21,8 +21,8 @@ const MAX_UDP_SERVER_PORT: u16 = 1023;
 /// The number of ports reported is limited because every manager stores them.
 const MAX_REPORTED_PORTS: usize = 200;
 
-/// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to it and removed
-/// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
+/// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to that process and removed from the
+/// desired network state, `intent`. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let previous_intent = {
         let mut cached = executor.lock_networks();

@@ -103,7 +103,7 @@ fn follow_matches(
     matches.boxed()
 }
 
-/// A message without data.
+/// A log message that carries only a task's identity and a timestamp, without log data.
 fn marker(owner: &LogOwner, time: Timestamp) -> LogMessage {
     LogMessage {
         service_id: owner.service_id.clone(),
@@ -165,7 +165,7 @@ impl LogSink for Batcher {
     }
 
     fn searched(&mut self, owner: &LogOwner, until: Timestamp) {
-        // Without a pattern, the last line itself tells a follower where to continue.
+        // Only a search with a pattern needs a position marker. Otherwise the last line itself tells a following client where to continue.
         if self.search.pattern.is_some() {
             let marker = marker(owner, until);
             self.batch.push(LogMessage { timestamp_ns: marker.timestamp_ns.max(1), ..marker });

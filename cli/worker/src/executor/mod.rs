@@ -116,7 +116,7 @@ struct ExecutorState {
     /// Limits concurrent removals.
     removals: Limiter,
     one_off_clients: one_off::OneOffClients,
-    /// Limits concurrent observations.
+    /// Limits how many containers have their state read at once.
     observations: Limiter,
     /// Pulls the tasks' images.
     pulls: pulls::Pulls,
@@ -137,8 +137,8 @@ struct Networks {
     failed: HashMap<NetworkId, String>,
     /// Networks that are set up but lack a service or endpoint, with the reason.
     incomplete: HashMap<NetworkId, String>,
-    /// Networks that failed when they were last assigned, with the reason. The failure ends their tasks, and so the
-    /// assignment, before the managers get the report.
+    /// Networks that failed when they were last assigned, with the reason. They are remembered because the failure ends their tasks, and
+    /// with them the assignment, before the managers get the report.
     lacked: Vec<(NetworkId, String)>,
     /// Why the last attempt to set up the data plane failed as a whole.
     error: Option<String>,
@@ -146,7 +146,7 @@ struct Networks {
     clashing: BTreeSet<u32>,
     /// VXLAN IDs that were reported to the managers as taken.
     taken_vnis: BTreeSet<u32>,
-    /// The intent for which the routing mesh's ports were last reserved.
+    /// The desired network state for which the routing mesh's ports were last reserved.
     reserved_intent: Option<NodeIntent>,
     /// Published ports that are left to host processes.
     listened: BTreeSet<listeners::Port>,
@@ -166,8 +166,8 @@ impl Networks {
         self.taken_vnis.iter().copied().collect()
     }
 
-    /// Findings for assigned networks that are failed or incomplete. A kernel check cannot detect what was left out of
-    /// the plan.
+    /// Diagnostics for assigned networks whose setup failed or is incomplete. Comparing the kernel with the planned configuration cannot
+    /// detect these, because they were left out of that configuration.
     fn diagnose_failed_networks(&self) -> Vec<Finding> {
         let failures: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let to_finding = |(id, reason)| {
@@ -619,7 +619,7 @@ impl Executor for NodeExecutor {
 fn remove_container(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
     match runtime.remove(id, &RemoveOptions { force: true, volumes: true }) {
         Ok(()) => Ok(()),
-        // The container is gone, so the task is too.
+        // The container itself was removed, so only log the volume conflict and treat the task as removed.
         Err(skep_runtime::Error::VolumeConflict(reason)) => {
             tracing::error!(container.id = id, "{reason}");
             Ok(())

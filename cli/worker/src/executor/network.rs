@@ -204,8 +204,8 @@ fn parse_network_id(text: &str) -> Result<NetworkId, ExecutorError> {
     NetworkId::new(text).map_err(from_net_error)
 }
 
-/// Builds the intent, and returns the networks left out of it with the reason: an invalid one must not block the
-/// others. Local containers are not listed; they connect by themselves.
+/// Builds this node's desired network state. Also returns the networks that were left out, with the reason, because an invalid network must
+/// not block the others. Local containers are not included, because they connect by themselves.
 fn build_node_intent(
     network: &NodeNetwork,
     cache: &mut EndpointCache,

@@ -264,7 +264,7 @@ impl Pulls {
             self.sharing.find_peers_with_image(digest, &active_pull, Effort::Quick).await;
         let mut pull_result = self.pull_with_options(reference, &options, &*active_pull).await;
         if pull_result.is_err() && !unreachable.is_empty() {
-            // A node that was skipped may have the only copy.
+            // Retry with the peers that were skipped as unreachable, because one may have the only copy of the image.
             (options.neighbours, unreachable) =
                 self.sharing.find_peers_with_image(digest, &active_pull, Effort::LastResort).await;
             if !options.neighbours.is_empty() {

@@ -65,7 +65,7 @@ pub(super) async fn open_container_tunnel(
 /// The opened tunnel target, before it is registered with the async runtime.
 enum TunnelTarget {
     Session(Box<Session>),
-    /// The connection, and warnings about the server.
+    /// A TCP connection to a port in the container, and warnings about the server that listens on it.
     Port(TcpStream, Vec<String>),
     Copy(StdUnixStream, CopyResult),
     /// A detached exec, which has no stream.

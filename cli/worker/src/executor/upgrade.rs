@@ -48,7 +48,7 @@ const MESSAGE_CHARS_MAX: usize = 500;
 /// Keeps the watchdog of a running upgrade from restoring and starting the agent.
 ///
 /// # Errors
-/// The upgrade's record cannot be removed.
+/// The state file of the running upgrade cannot be removed.
 pub fn cancel_upgrade_rollback(root: &Path) -> Result<()> {
     let store = TrialStore::new(root);
     store.end()?;
@@ -118,7 +118,7 @@ impl Upgrader for AgentBinary {
         let (path, running_sha256) = (self.path(), self.running_sha256().await?);
         let is_packaged = binaries::is_packaged(&path);
         let installed_sha256 = match self.is_restart_pending() {
-            // A file that is missing is replaced like any other.
+            // A missing binary gets an empty checksum, so that the upgrade replaces it like any outdated one.
             true => run_without_retry(move || binaries::sha256_of(&path)).await.unwrap_or_default(),
             false => running_sha256.clone(),
         };
@@ -225,11 +225,11 @@ fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
     if !wait_until(PROGRAM_TIMEOUT, || store.is_watched()) {
         return Err(failure("the upgrade's watchdog does not start: see the node's log"));
     }
-    // An installer that hangs is killed before the watchdog needs its lock.
+    // Allow the installer three quarters of the time limit, so that a hung one is killed before the watchdog needs its lock.
     binaries::refresh_installation(&trial.binary, trial.limit / 4 * 3)
 }
 
-/// Undoes [`begin_trial`], and adds the node's state to its error.
+/// Undoes [`begin_trial`], and adds to `error` that the old agent keeps running and whether restoring its files failed.
 fn abort_trial(trial: &Trial, roots: &Roots, error: Error) -> Error {
     let restore_result = match binaries::is_packaged(&trial.binary) {
         true => skep_common::files::remove_file(&installation::previous_binary(&trial.binary)).map_err(Error::from),

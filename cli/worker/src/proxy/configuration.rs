@@ -17,7 +17,7 @@ use skep_routes::{ForwardAuth, Middleware, Target};
 /// A service's ID and a port that routes name.
 type TargetKey = (String, u16);
 
-/// The entries for the proxy, and what they were derived from.
+/// The proxy's configuration entries, and the state that they were derived from.
 #[derive(Default)]
 pub(super) struct Configuration {
     pub(super) entries: ProxyEntries,

@@ -27,7 +27,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 
 /// The external authentication servers that routes refer to, by URL.
 pub(super) struct ExternalServers {
-    /// Replaces the system's root certificates.
+    /// A CA certificate bundle to use instead of the system's root certificates.
     bundle: Option<PathBuf>,
     lookups: BTreeMap<String, Lookup>,
 }

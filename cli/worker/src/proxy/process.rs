@@ -44,7 +44,7 @@ pub(super) struct Process {
     /// The executable that the process runs, as reported by the kernel rather than by the proxy.
     pub(super) binary: Option<FileId>,
     pub(super) namespace: Option<FileId>,
-    /// When this agent started or adopted it.
+    /// When this agent started or adopted the proxy process.
     pub(super) known_since: Instant,
     /// When the process is killed, even if it still has connections.
     pub(super) deadline: Option<Instant>,
@@ -101,7 +101,8 @@ impl Process {
     /// Sends the process the changes that bring its configuration to `entries`.
     pub(super) fn configure(&mut self, entries: &ProxyEntries) -> io::Result<()> {
         if self.entries.as_ref() != Some(entries) {
-            // Only a complete update shows which problems remain.
+            // If the proxy has reported problems, send all entries instead of a diff, because only a complete update shows which problems
+            // remain.
             let base_entries = self.entries.as_ref().filter(|_| self.problems.is_empty());
             self.problems = self.client.update(&update_between(base_entries, entries))?;
         }

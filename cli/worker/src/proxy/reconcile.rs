@@ -74,7 +74,7 @@ impl Processes {
         self.call_each(|process| process.client.status().map(drop));
     }
 
-    /// Without a configuration, processes are only adopted.
+    /// Makes the proxy processes match `configuration`. If it is `None`, running processes are only adopted.
     pub(super) fn reconcile(&mut self, configuration: Option<&Configuration>) {
         if let Err(error) = self.adopt() {
             self.error = Some(format!("cannot look for running proxy processes: {error}"));
@@ -241,7 +241,8 @@ impl Processes {
         });
     }
 
-    /// A process for which `call` fails is killed: it would send requests to tasks that are about to stop.
+    /// Runs `call` on each proxy process. A process for which it fails is killed, because it would send requests to tasks that are about to
+    /// stop.
     fn call_each(&mut self, mut call: impl FnMut(&mut Process) -> io::Result<()>) {
         self.running.retain_mut(|process| {
             let Err(error) = call(process) else { return true };

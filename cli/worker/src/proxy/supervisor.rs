@@ -35,11 +35,11 @@ pub struct Supervisor {
 }
 
 struct State {
-    /// `None` until a manager has sent one.
+    /// The proxy's configuration; `None` until a manager has sent it.
     configuration: Option<Configuration>,
     external: ExternalServers,
     processes: Processes,
-    /// Runs only while the node has a proxy.
+    /// The thread that reconciles the proxy processes. It runs only while the node has a proxy.
     monitor: Option<Thread>,
 }
 
@@ -108,7 +108,7 @@ impl Supervisor {
         self.report_changed.notified().await;
     }
 
-    /// Findings for the proxy's ports that a firewall closes.
+    /// Reports the proxy's ports that a host firewall blocks.
     pub(crate) fn diagnose_firewall(&self) -> Vec<Finding> {
         let ports: Vec<u16> = lock(&self.report).iter().flat_map(|report| &report.ports).copied().collect();
         skep_net::diagnose_proxy_ports(&ports)
@@ -136,7 +136,8 @@ impl Supervisor {
         if let Some(configuration) = configuration {
             resolved.into_iter().for_each(|server| configuration.put(server));
         }
-        // The ports are bound long before the proxy has started, and must not be taken for another process's meanwhile.
+        // Report the ports as the proxy's now. They are bound long before the proxy has started, and would meanwhile appear to be in use by
+        // another process.
         let desired_ports = configuration.as_ref().and_then(Configuration::ports);
         let desired_ports = || desired_ports.into_iter().flat_map(|ports| [ports.http, ports.https]);
         if let Some(report) = lock(&self.report).as_mut() {

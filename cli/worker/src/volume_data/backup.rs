@@ -57,7 +57,7 @@ impl Backup<'_> {
     /// For consistency `stop`: copies the volumes before their tasks stop (`Live`), or afterwards (`Final`).
     pub(crate) fn stage(&self, pass: Pass) -> Result<()> {
         let state = self.load_state()?;
-        // A late step must not touch an exact copy: the tasks may be running again.
+        // A late or repeated call must not change the finished, consistent copy, because the tasks may be running again.
         if state.is_staged {
             return Ok(());
         }

@@ -52,7 +52,8 @@ impl VolumeCloner<'_> {
     }
 }
 
-/// Makes the copies exact. Fails if a writer is running.
+/// Runs the final copy pass, so that the staging volumes match their sources exactly. Fails if a container that can write to them is
+/// running.
 pub(super) fn copy_stopped(cloners: &[VolumeCloner<'_>]) -> Result<()> {
     let mut gates = Vec::new();
     for cloner in cloners {
@@ -81,7 +82,7 @@ pub(super) fn copy_paused(cloners: &[VolumeCloner<'_>]) -> Result<Duration> {
     Err(copy.unstable_error())
 }
 
-/// The last pass over a set of volumes.
+/// The final copy pass over a set of volumes, made while the containers that write to them are frozen.
 struct PausedCopy<'a> {
     runtime: &'a Runtime,
     progress: &'a Progress,

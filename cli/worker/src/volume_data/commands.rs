@@ -57,15 +57,15 @@ pub struct RestoreOptions {
     pub volume: String,
     /// Restore only `volume`, as new data under this name.
     pub restore_as: String,
-    /// "latest", an ID prefix or a time.
+    /// The snapshot to restore: "latest", an ID prefix or a time.
     pub at: String,
-    /// A prefix of the origin.
+    /// A prefix of the origin, which identifies the chain of snapshots to restore from.
     pub origin: String,
     /// The host that made the snapshot.
     pub from_host: String,
     /// Do not restore the other volumes that were saved together with `volume`.
     pub is_single_volume: bool,
-    /// Only choose the snapshots.
+    /// Choose the snapshots without restoring them.
     pub is_dry_run: bool,
 }
 
@@ -81,7 +81,7 @@ pub struct VerifyOptions {
     pub origin: String,
     /// Same meaning as [`RestoreOptions::from_host`].
     pub from_host: String,
-    /// An image that is on this host.
+    /// The image in which the command runs. It must already be on this host.
     pub image: String,
     /// The path in the container, by volume.
     pub mounts: BTreeMap<String, String>,
@@ -224,7 +224,7 @@ pub fn restore_volumes(
     Ok(StartRestoreResponse { items, notes, node: hostname(), ..StartRestoreResponse::default() })
 }
 
-/// Restores a set into scratch volumes, and runs a command on them in a container without a network.
+/// Restores the snapshots of one backup into scratch volumes, and runs a command on them in a container without a network.
 pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
     let VerifyOptions { volume, at, origin, from_host: host, image, mounts, command, timeout } = options;
     let mut repository = repository.open()?;

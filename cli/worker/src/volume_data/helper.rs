@@ -37,7 +37,7 @@ pub(super) enum Request {
     PruneIfDue,
 }
 
-/// A request gets any number of `Progress` messages, and then one of the others.
+/// A message from the backup helper. Each request gets any number of `Progress` messages, followed by one of the other variants.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Response {
     Progress(u64),

@@ -63,12 +63,12 @@ pub(crate) fn new_id() -> String {
     format!("{:.32}", names::random_id())
 }
 
-/// The identity of a volume that has to exist.
+/// Reads the identity of a volume's data. Fails if the volume does not exist.
 pub(crate) fn get(volumes: &Volumes, name: &str) -> Result<DataIdentity> {
     Ok(from_stored(volumes.identity(name)?))
 }
 
-/// `None` if the volume does not exist. Nothing is written.
+/// Reads the identity of a volume's data without writing anything. Returns `None` if the volume does not exist.
 pub(crate) fn read(volumes: &Volumes, name: &str) -> Result<Option<DataIdentity>> {
     match volumes.identity(name) {
         Err(skep_runtime::Error::NoSuchVolume(_)) => Ok(None),

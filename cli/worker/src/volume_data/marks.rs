@@ -7,14 +7,15 @@ use skep_base::error::{Error, Result, chain_of};
 use skep_common::files::{self, Durability};
 use skep_runtime::{Runtime, Volume};
 
-/// Each file starts with the volume's name, so a mark ends when a move or a restore renames the volume.
+/// A marker file beside a volume's data. Its content starts with the volume's name, so the mark stops applying when a move or a restore
+/// renames the volume.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mark {
     /// Why no prune may remove the volume.
     KeptFor,
     /// The name of a job that mounts the volume. No prune may remove it.
     Job,
-    /// The ID of the volume's data, if that has files.
+    /// Holds the ID of the volume's data, if the volume contains files.
     HasFiles,
 }
 

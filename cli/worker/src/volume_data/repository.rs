@@ -90,7 +90,7 @@ impl RepositoryClient {
         Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note })
     }
 
-    /// Chooses the set to restore. The other snapshots are examined only if that one is damaged.
+    /// Chooses the set of snapshots to restore. The other snapshots are examined only if that set is damaged.
     pub(crate) fn select(&mut self, listing: &Listing, query: &RestoreQuery<'_>) -> Result<Selection> {
         let query = RestoreQuery { now_ns: super::now_ns(), ..*query };
         let mut selection = catalog::select(&listing.entries, &query)?;
@@ -148,7 +148,7 @@ impl RepositoryClient {
         result
     }
 
-    /// Removes whole sets, and returns their snapshots.
+    /// Removes whole backup sets from the repository, and returns the removed snapshots.
     pub(crate) fn remove(&mut self, writer: &BackupWriter, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
         let entries = self.list()?.entries;
         let damaged = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
@@ -157,7 +157,7 @@ impl RepositoryClient {
         Ok(selected)
     }
 
-    /// Removes the snapshots that have expired with the set `saved`, and returns their number.
+    /// Removes the snapshots that the retention policy no longer keeps now that `saved` has been added, and returns their number.
     pub(super) fn apply_retention(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
         let removed = self.remove_expired(request, saved);
         removed.map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))

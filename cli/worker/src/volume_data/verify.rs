@@ -19,12 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The size limit of the command's output. It is small because the output is stored in the swarm's state.
 const OUTPUT_BYTES_MAX: usize = 4000;
 
-/// One verification.
+/// Verifies one backup by restoring it into scratch volumes and running a command on them.
 pub(crate) struct Verifier<'a> {
     pub(crate) runtime: &'a Runtime,
     pub(crate) operation: &'a VolumeOperation,
     pub(crate) items: &'a [RestoreItem],
-    /// A container that mounts the real volumes.
+    /// The configuration of a container that mounts the real volumes. The isolated verification container is derived from it.
     pub(crate) template: ContainerConfig,
     /// The contents of the template container's secrets and configs.
     pub(crate) contents: &'a [Vec<u8>],

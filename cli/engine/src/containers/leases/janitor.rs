@@ -48,8 +48,8 @@ enum LeaseState {
     Gone,
     /// The container exists, in this state.
     There(AttachmentUpdate),
-    /// The container has this address, but the node no longer gets a lease for it: the swarm was restored, or the node
-    /// rejoined. Without an address there is no local evidence either way, so the swarm is assumed not to know it.
+    /// The swarm has forgotten the lease of the address that the container still has, because the swarm was restored or the node rejoined.
+    /// If the address is `None`, the lease cannot be checked locally and is assumed to be forgotten.
     Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, chang
     }
 }
 
-/// Future changes to all containers except tasks.
+/// Streams future changes to all containers except those of swarm tasks.
 async fn watch_container_changes(runtime: &Runtime) -> BoxStream<'static, ContainerChange> {
     let runtime = runtime.clone();
     let events = match run_blocking(move || Ok(runtime.journal().read(None, None)?)).await {
@@ -217,7 +217,8 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
     engine.try_release_leases(&[lease]).await
 }
 
-/// Resets a marker's modification time if it is in the future. The address would otherwise stay leased until the clock caught up.
+/// The age of a lease marker file. A modification time in the future is reset to now, because the address would otherwise stay leased until
+/// the clock caught up.
 fn marker_age(path: &Path, modified: SystemTime) -> Duration {
     modified.elapsed().unwrap_or_else(|_| {
         // The next scan tries again.

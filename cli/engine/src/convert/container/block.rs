@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 /// Validates a blkio weight; 0 means unset.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] if the weight is neither 0 nor between 10 and 1000.
 pub(crate) fn validate_blkio_weight(weight: u16) -> Result<()> {
     match weight {
         0 | 10..=1000 => Ok(()),

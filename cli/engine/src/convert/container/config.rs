@@ -25,11 +25,11 @@ pub(crate) struct ParsedConfig {
 /// Parses a create request, without side effects. Networks are resolved later, by `leases`.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid setting, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<ParsedConfig> {
     let requested = &request.config;
     let host = request.host_config.clone().unwrap_or_default();
-    // docker-py sends this field here as well as in `HostConfig`. Docker ignores it.
+    // docker-py sends `Runtime` at the top level as well as in `HostConfig`. Docker ignores the top-level field.
     request
         .other
         .iter()
@@ -152,7 +152,7 @@ fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
 /// Converts a restart policy to the runtime's type.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid restart policy.
 pub(crate) fn parse_restart_policy(policy: &docker::RestartPolicy) -> Result<RestartPolicy> {
     let count = policy.maximum_retry_count;
     let policy = match policy.name.as_str() {
@@ -187,7 +187,7 @@ pub(crate) fn to_runtime_health_check(config: &HealthConfig) -> HealthCheck {
 /// Converts a `SecurityOpt` entry to the runtime's form; a seccomp profile is passed by content.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid security option.
 pub(crate) fn parse_security_option(text: &str) -> Result<String> {
     let Some((key, value)) = text.split_once('=').or_else(|| text.split_once(':')) else {
         return match text {
@@ -246,7 +246,7 @@ fn to_runtime_device_request(request: &docker::DeviceRequest) -> DeviceRequest {
 /// Converts a device mapping to the runtime's type.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid device mapping.
 pub(crate) fn parse_device_mapping(mapping: &docker::DeviceMapping) -> Result<Device> {
     let source = &mapping.path_on_host;
     if !source.starts_with('/') {

@@ -19,7 +19,7 @@ pub use crate::compat::{as_bind, bind, bind_from};
 /// All mounts of a request. Duplicate targets are rejected, except for entries of `Volumes`.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid or duplicate mount, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
     let mut specs = Vec::new();
     if let Some(host) = &request.host_config {
@@ -60,7 +60,7 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
             tmpfs.set(&spec.target, spec.tmpfs_options);
             continue;
         }
-        // Docker's legacy binds behave this way implicitly.
+        // Ignore `writable_below`, because Docker's legacy binds leave submounts writable implicitly.
         match format_as_bind_string(&MountSpec { writable_below: false, ..spec.clone() }) {
             Some(text) if text == spec.target => {}
             Some(text) => binds.push(text),
@@ -163,7 +163,7 @@ fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 /// Parses a mount in a container or service request.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid mount, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn parse_docker_mount(requested: &Mount) -> Result<MountSpec> {
     let kind: Kind = requested.kind.parse().map_err(Error::bad_argument)?;
     reject_unknown_fields(&requested.other)?;
@@ -227,7 +227,7 @@ fn join_tmpfs_options(options: &[Vec<String>]) -> Result<String> {
 /// Parses a `Binds` entry in `-v` syntax: `[SOURCE:]TARGET[:OPTIONS]`.
 ///
 /// # Errors
-/// Docker's error message.
+/// Returns Docker's error message if `text` is not a valid bind specification.
 pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, str::to_owned)
 }
@@ -235,7 +235,7 @@ pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
 /// Like [`parse_bind`], but `host_path` makes a client's relative host path absolute.
 ///
 /// # Errors
-/// Docker's error message.
+/// Returns Docker's error message if `text` is not a valid bind specification.
 pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {

@@ -16,7 +16,7 @@ const DEFAULT_BRIDGE: &str = "bridge";
 /// Parses the network mode and endpoints. `leases` determines later which are on swarm networks.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for invalid network settings, [`crate::ErrorKind::NotSupported`] for unsupported ones.
 pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
     let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
     let no_endpoints = Named::default();
@@ -44,7 +44,7 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
         }
         return Ok((exclusive_mode, Vec::new()));
     }
-    // `inspect` shows this after the container was disconnected from its last network.
+    // `inspect` shows `none` as the only endpoint after the container was disconnected from its last network.
     if requested_endpoints.names().eq(["none"]) {
         return Ok((NetworkMode::None, Vec::new()));
     }
@@ -87,7 +87,7 @@ fn exclusive_network_mode(mode: &str) -> Option<NetworkMode> {
     }
 }
 
-/// `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWN/ALIAS` as `inspect` shows it.
+/// Parses a link written as `CONTAINER[:ALIAS]`, or as `/CONTAINER:/OWN/ALIAS`, the form that `inspect` shows.
 fn parse_link(text: &str) -> Result<Link> {
     let format_error = || Error::bad_argument(format!("bad format for links: {text}"));
     let (container, alias) = match text.split(':').collect::<Vec<_>>().as_slice() {
@@ -120,7 +120,7 @@ fn aliases_unsupported_error() -> Error {
 /// Converts Docker's endpoint settings for a network to the runtime's.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
+/// [`crate::ErrorKind::BadArgument`] for an invalid endpoint setting, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Result<EndpointConfig> {
     let network = if matches!(name, "" | "default") { DEFAULT_BRIDGE } else { name };
     reject_unknown_fields(&settings.other)?;

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// The exposed ports, with ranges expanded.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`].
+/// [`crate::ErrorKind::BadArgument`] if a port or port range cannot be parsed.
 pub(crate) fn expand_exposed_ports(exposed: &Named<Empty>) -> Result<Vec<String>> {
     let mut ports = Vec::new();
     for text in exposed.names() {
@@ -38,7 +38,7 @@ struct PortRequest {
 /// The published ports, each with a host port from its requested range.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], or the containers' ports cannot be read.
+/// [`crate::ErrorKind::BadArgument`] for an invalid port binding. Also fails if the ports of existing containers cannot be read.
 pub(crate) fn resolve_port_bindings(net: &Net, bindings: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortMapping>> {
     let ports = parse_port_requests(bindings)?;
     let sandboxes = match ports.iter().any(|port| port.host.is_some_and(|(first, last)| first != last)) {

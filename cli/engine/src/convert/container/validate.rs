@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 
 const MILLISECOND: i64 = 1_000_000;
 
-/// The checks that need nothing but the request.
+/// Validates the parts of a create request that do not depend on this host.
 pub(crate) fn validate_request(request: &CreateRequest) -> Result<()> {
     let host = request.host_config.as_ref().map_or(Ok(()), validate_host_config);
     host.and(request.config.healthcheck.as_ref().map_or(Ok(()), validate_health_check)).map_err(Error::bad_argument)
@@ -74,7 +74,8 @@ fn validate_health_check(check: &HealthConfig) -> Result<(), String> {
     }
 }
 
-/// The checks that depend on this host. Also sets the default propagation of bind mounts, and returns warnings about them.
+/// Validates the container settings that depend on this host. Also sets the default propagation of bind mounts, and returns warnings about
+/// those mounts.
 pub(crate) fn validate_on_host(runtime: &Runtime, config: &mut ContainerConfig) -> Result<Vec<String>> {
     if let Some(other) = config.pid_mode.strip_prefix("container:") {
         runtime.record(other).map_err(|error| Error::bad_argument(error.to_string()))?;
@@ -90,7 +91,8 @@ pub(crate) fn validate_on_host(runtime: &Runtime, config: &mut ContainerConfig) 
     Ok(warnings)
 }
 
-/// A private copy of the mounts below the data root would keep other containers' volumes mounted.
+/// Requires `rslave` (the default) or `rshared` propagation, because a private copy of the mounts below the data root would keep other
+/// containers' volumes mounted.
 fn require_unmount_propagation(root: &Path, source: &Path, propagation: &mut String) -> Result<()> {
     match propagation.as_str() {
         "" => "rslave".clone_into(propagation),

@@ -583,7 +583,7 @@ fn to_proto_hooks(requested: &[docker::Hook]) -> Vec<Hook> {
 /// Converts a device, given by its path or name on the task's node.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`].
+/// [`ErrorKind::BadArgument`] for an invalid device mapping.
 pub(crate) fn to_proto_device(mapping: &DeviceMapping) -> Result<Device> {
     let name = &mapping.path_on_host;
     if is_cdi_device(name) {

@@ -46,7 +46,7 @@ impl Engine {
         Ok(size_before.saturating_sub(cache.size()))
     }
 
-    /// The whole build cache as one record.
+    /// The disk usage of the whole build cache, reported as a single Docker cache record.
     pub(crate) fn build_cache_usage(&self) -> Option<BuildCache> {
         let size = i64::try_from(Cache::new(self.roots()).size()).unwrap_or(i64::MAX);
         (size > 0).then(|| BuildCache { id: BUILDAH.to_owned(), kind: KIND.to_owned(), size, ..BuildCache::default() })
@@ -98,7 +98,7 @@ impl Cache {
         let mut command = Command::new(BUILDAH);
         command.arg("--root").arg(self.storage_path()).arg("--runroot").arg(&self.run);
         if let Some((user, group)) = rootless_ids() {
-            // Otherwise buildah assumes that it is the host's root: it also runs rootless users in their own user
+            // Without this variable, buildah assumes that it runs as the host's root. It also runs rootless users in their own user
             // namespace.
             command.env("_CONTAINERS_USERNS_CONFIGURED", "done");
             command

@@ -36,7 +36,8 @@ impl Version {
         }
     }
 
-    /// Makes images and steps like Docker's: no label of buildah's, and Docker's default capabilities.
+    /// The flags that make buildah behave like Docker: images do not get buildah's own label, and build steps get Docker's default
+    /// capabilities.
     pub(super) fn docker_compatibility_flags(self) -> &'static [&'static str] {
         const FLAGS: [&str; 2] =
             ["--cap-add=CAP_AUDIT_WRITE,CAP_MKNOD,CAP_NET_RAW,CAP_SYS_CHROOT", "--identity-label=false"];

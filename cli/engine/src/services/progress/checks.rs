@@ -24,7 +24,7 @@ impl Swarm {
     /// connects to the route ports of converged services, whose tasks have that long to open them.
     ///
     /// # Errors
-    /// [`ErrorKind::NotSupported`] from managers of 0.2.0; [`ErrorKind::Unavailable`].
+    /// [`ErrorKind::NotSupported`] if the managers run skep 0.2.0, or [`ErrorKind::Unavailable`] if the leader cannot be reached.
     pub async fn check_services(&self, ids: &[String], route_grace: Option<Duration>) -> Result<Vec<ServiceCheck>> {
         let request = CheckServicesRequest {
             service_ids: ids.to_vec(),
@@ -34,7 +34,7 @@ impl Swarm {
         Ok(request_across_elections(|| self.client().check_services(request.clone())).await?.checks)
     }
 
-    /// The leader's verdict on one service; `None` if the managers are too old to give one.
+    /// Asks the leader whether one service has converged. `None` if the managers' version is too old to answer.
     pub(crate) async fn try_check_service(&self, id: &str) -> Result<Option<ServiceCheck>> {
         match self.check_services(&[id.to_owned()], None).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => Ok(None),
@@ -66,7 +66,7 @@ impl Swarm {
             .collect())
     }
 
-    /// The current state of a release; `None` if it was removed.
+    /// The current state of a stack release, or `None` if the release was removed.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if there is no leader for a long time.

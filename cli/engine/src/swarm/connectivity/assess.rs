@@ -12,7 +12,7 @@ use crate::client::Role;
 const NODE_PORT: &str = "7946/tcp";
 const SEE_AGENT: &str = "see `skep info` and the agent's log on this node";
 
-/// The results of one attempt.
+/// The probe results from one attempt of the connectivity check.
 #[derive(Debug, Default)]
 pub(super) struct Observation {
     pub probe: ProbeCallerResponse,
@@ -86,7 +86,7 @@ impl Observation {
                 "give each node an --advertise-addr on a network that they share",
             ));
         }
-        // Tunnels are IPv4.
+        // Ignore a source address that is not IPv4, because the tunnels between nodes use only IPv4.
         if advertised.is_empty() || advertised == source || source.parse::<Ipv4Addr>().ok()?.is_loopback() {
             return None;
         }

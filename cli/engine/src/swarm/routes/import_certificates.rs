@@ -6,7 +6,7 @@ use skep_traefik::acme_json;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 
-/// The size limit of the file of [`Swarm::import_certificates`].
+/// The maximum size of the `acme.json` file that [`Swarm::import_certificates`] accepts.
 pub const ACME_JSON_BYTES_MAX: usize = acme_json::FILE_BYTES_MAX;
 
 /// The result of importing the certificate of one host.
@@ -23,10 +23,10 @@ pub enum CertificateOutcome {
 }
 
 impl Swarm {
-    /// Stores the certificates of an `acme.json`, and reports the outcome for each of their hosts. It may be repeated.
+    /// Stores the certificates in Traefik's `acme.json`, and reports the outcome for each of their hosts. Repeating an import is safe.
     ///
     /// # Errors
-    /// The file is invalid, the swarm uses a staging directory, or the leader cannot be reached.
+    /// The file is invalid, the swarm uses an ACME staging directory, or the leader cannot be reached.
     pub async fn import_certificates(
         &self,
         file: &[u8],

@@ -23,7 +23,7 @@ pub struct RenewKeys {
     pub hosts: Vec<String>,
     /// First revoke the current ACME certificates. A certificate that cannot be revoked is not replaced, so that the call can be repeated.
     pub revoke: bool,
-    /// Deactivate the ACME account, and order with a new one.
+    /// Deactivate the ACME account, and order the certificates with a new account.
     pub new_account: bool,
 }
 
@@ -66,11 +66,12 @@ impl std::fmt::Display for KeyOutcome {
 type Report<'a> = &'a mut (dyn FnMut(&str, KeyOutcome) + Send);
 
 impl Swarm {
-    /// Gives hosts new keys, and waits until the connected proxies have them. `report` gets each host, or the account's URL, with
-    /// its outcomes. The failure of one host is such an outcome, and does not stop the others.
+    /// Gives route hosts new TLS keys, and waits until the connected proxies have them. `report` is called with each host name, or the ACME
+    /// account's URL, and its outcomes. A failure for one host is reported as an outcome and does not stop the others.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`], or no proxy confirms the keys.
+    /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`] if this node is not a manager. Also fails if
+    /// no proxy confirms the new keys.
     pub async fn renew_route_keys(&self, options: &RenewKeys, report: Report<'_>) -> Result<()> {
         let key_listing = self.client().list_route_keys(ListRouteKeysRequest { hosts: options.hosts.clone() }).await?;
         let count = key_listing.keys.len();
@@ -100,7 +101,7 @@ impl Swarm {
     /// The served hosts whose last attempt to get a certificate has failed.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn hosts_with_failed_orders(&self) -> Result<Vec<String>> {
         let keys = self.client().list_route_keys(ListRouteKeysRequest::default()).await?.keys;
         Ok(keys.into_iter().filter(|key| key.is_served && key.has_backoff).map(|key| key.host).collect())
@@ -109,7 +110,7 @@ impl Swarm {
     /// Replaces the internal CA, waits until the connected proxies have its certificates, and returns its root in PEM.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`], or a host keeps a certificate of the former root.
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager. Also fails if a host keeps a certificate issued by the former root.
     pub async fn rotate_route_ca(&self) -> Result<String> {
         let current_cert_pem = self.route_ca().await?;
         self.client().rotate_route_ca(RotateRouteCaRequest { current_cert_pem }).await?;

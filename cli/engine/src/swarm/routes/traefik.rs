@@ -26,7 +26,7 @@ pub struct RouteContext {
 }
 
 impl RouteContext {
-    /// Lists the differences for these services. Also returns the configuration to import.
+    /// Reports where skep's proxy would differ from Traefik for these services. Also returns the Traefik configuration to import.
     pub fn check(&self, services: &[Service], sources: &Sources<'_>) -> (Report, Configuration) {
         skep_traefik::check(services, sources, &self.imported, self.context.clone())
     }

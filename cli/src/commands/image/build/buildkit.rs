@@ -18,7 +18,7 @@ use crate::parse::{build as parse, env};
 
 /// The variable with the BuildKit address, which Docker uses too.
 pub(super) const HOST_VARIABLE: &str = "BUILDKIT_HOST";
-/// `buildctl`'s `--tlsdir` and `--tlsservername`.
+/// The environment variables that correspond to `buildctl`'s `--tlsdir` and `--tlsservername`.
 const TLS_DIR_VARIABLE: &str = "BUILDKIT_TLSDIR";
 const TLS_SERVER_NAME_VARIABLE: &str = "BUILDKIT_TLSSERVERNAME";
 /// How often the progress display is redrawn.

@@ -27,7 +27,7 @@ pub(super) struct Watchdog<'a> {
     timer: StallTimer,
     /// The failure details from the latest service check.
     detail: ReleaseFailure,
-    /// False once the managers turn out to be too old for checks.
+    /// Whether the managers support service convergence checks. It becomes false once they turn out to be too old.
     is_supported: bool,
 }
 
@@ -137,7 +137,7 @@ impl<'a> Watchdog<'a> {
     }
 }
 
-/// The service and the cause, on one line.
+/// Formats the name of the failed service and the cause of its failure on one line.
 pub(crate) fn describe_failure(ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
     // Scripts match the start of Docker's messages.
     let is_from_docker = ["service update paused", "service rollback paused"].iter().any(|it| cause.starts_with(it));

@@ -20,7 +20,7 @@ use skep_http::ClientSettings;
 
 use super::{BAD_NONCE, convert_problem, lock};
 
-/// The largest response is a certificate chain, which goes into the store.
+/// The size limit for an ACME response. The largest is a certificate chain, which is saved in the swarm's store.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"), " instant-acme");
 /// Let's Encrypt allows each IP address 20 nonce requests per second.
@@ -130,7 +130,8 @@ fn memory_file(text: &str) -> io::Result<File> {
 /// Passes the responses that instant-acme handles well: successes, and rejected nonces.
 fn check_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Result<(), AcmeError> {
     if status.is_success() {
-        // instant-acme panics on an invalid `newNonce` URL, which serde would also take from an array, and on a time that overflows.
+        // Reject responses that make instant-acme panic: an invalid `newNonce` URL, which serde would also read from a JSON array, and a
+        // `Retry-After` that overflows.
         let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
         if json.is_array() || json["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_err()) {
             return Err(AcmeError::Protocol("the directory has no valid newNonce URL".to_owned()));

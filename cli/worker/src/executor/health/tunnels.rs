@@ -11,15 +11,15 @@ use skep_net::TunnelState;
 const ROUTINE_MAX: usize = 16;
 /// How many nodes that failed their last ping are pinged in a round.
 const FAILING_MAX: usize = 48;
-/// A tunnel is reported after this many failed rounds in a row.
+/// A tunnel is reported as faulty after this many failed ping rounds in a row.
 const FAILURES_MIN: u8 = 3;
 
-/// The results of one round, by data path address.
+/// The results of one round of pings, by each peer's data path address.
 pub(super) type Replies = BTreeMap<Ipv4Addr, TunnelState>;
 
 #[derive(Default)]
 pub(super) struct TunnelTracker {
-    /// `None` until the node knows its networks.
+    /// The overlay tunnels to other nodes. `None` until this node knows its networks.
     tunnels: Option<Vec<Tunnel>>,
     round: u64,
 }
@@ -76,7 +76,7 @@ impl TunnelTracker {
         }
     }
 
-    /// The tunnels' part of a report.
+    /// The part of the node's health report that describes its overlay tunnels.
     pub(super) fn report(&self) -> NodeHealth {
         let tunnels_with_verdict =
             |verdict| self.tunnels.iter().flatten().filter(move |tunnel| tunnel.verdict() == verdict);

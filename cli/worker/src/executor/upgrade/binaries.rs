@@ -50,13 +50,13 @@ pub(super) fn is_packaged(binary: &Path) -> bool {
     installation::prefix_of(binary).is_some_and(|prefix| installation::package_marker(prefix).exists())
 }
 
-/// Saves the running binary as the previous one of `binary`.
+/// Saves the running binary beside `binary` as its previous version, for a rollback.
 pub(super) fn keep_running(binary: &Path) -> Result<()> {
     let previous = installation::previous_binary(binary);
     if is_running(&previous) { Ok(()) } else { write_running(&previous, binary) }
 }
 
-/// Installs the running binary again, with its units.
+/// Installs the running binary again, with its systemd units.
 pub(super) fn restore_running(binary: &Path) -> Result<()> {
     write_running(binary, &installation::previous_binary(binary))?;
     if let Err(error) = refresh_installation(binary, RESTORE_TIMEOUT) {

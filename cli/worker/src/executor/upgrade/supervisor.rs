@@ -33,7 +33,8 @@ const LOG_TAIL_BYTES: u64 = 4096;
 pub(super) enum Supervisor {
     /// `skep-agent.service`. systemd starts the watchdog again after a kill or a reboot.
     Systemd,
-    /// Anything else. The watchdog inherits the agent's environment and output, and passes them on to the restored agent.
+    /// The agent runs outside `skep-agent.service`. The watchdog inherits the agent's environment and output, and passes them on to the
+    /// restored agent.
     Other,
 }
 

@@ -89,7 +89,7 @@ impl TrialStore {
         load(&self.rollback_path())
     }
 
-    /// Ends an undecided trial without a rollback.
+    /// Ends the upgraded agent's trial period without a rollback, unless its outcome is already decided.
     pub(super) fn end(&self) -> Result<()> {
         if self.is_undecided() {
             files::remove_file(&self.trial_path())?;
@@ -110,7 +110,7 @@ impl TrialStore {
         Ok(())
     }
 
-    /// The new agent's part: ends the trial once the node works.
+    /// Runs in the upgraded agent. Ends its trial period once the node works, so that the watchdog does not roll it back.
     pub(super) async fn end_when_ready(self, health: Vitals) {
         let (mut last_unready, mut last_logged) = (Instant::now(), String::new());
         while self.is_undecided() {

@@ -26,12 +26,12 @@ use self::steps::Step;
 use self::transfer::Offer;
 use super::{ExecutorState, from_runtime_error, run_on_own_thread};
 
-/// How long a move waits for images before it leaves the pull to the task.
+/// How long a volume move waits for image pulls before it leaves the pull to the task.
 const PULL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long leaving the swarm waits for cancelled steps.
+/// How long a node that is leaving the swarm waits for the cancelled steps of volume operations to finish.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node's volumes, for the swarm.
+/// Runs the swarm's volume moves, backups and restores on this node's volumes.
 pub(super) struct NodeVolumes {
     machine: Arc<ExecutorState>,
     operations: Mutex<HashMap<String, Arc<ActiveOperation>>>,
@@ -88,12 +88,13 @@ impl NodeVolumes {
         Self { machine, operations: Mutex::default() }
     }
 
-    /// Releases every operation, because this node is leaving the swarm. Failures are logged.
+    /// Cancels and releases every volume operation, because this node is leaving the swarm. Failures are logged.
     pub(super) async fn release_all(&self) {
         let active_operations = self.lock_operations().clone();
         active_operations.values().for_each(|operation| operation.cancel());
         let step_locks = join_all(active_operations.values().map(|operation| operation.step_lock.lock()));
-        // The tombstones keep a step that is stuck from locking or installing anything later.
+        // A timeout is harmless, because an ended operation leaves a tombstone that keeps a stuck step from locking or installing a volume
+        // later.
         let _idle = tokio::time::timeout(LEAVE_TIMEOUT, step_locks).await;
         let (volumes, active_ids) = (self.machine.runtime.volumes(), Vec::from_iter(active_operations.keys().cloned()));
         let release_task = run_on_own_thread(move || {

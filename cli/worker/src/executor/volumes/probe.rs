@@ -21,7 +21,7 @@ use crate::volume_data::marks::Mark;
 /// The exit code of a container whose exit was noticed only after a reboot.
 const EXIT_CODE_LOST: i32 = 255;
 
-/// The PROBE step. A volume that cannot be examined gets no finding.
+/// Runs the PROBE step, which examines this node's volumes for the leader. A volume that cannot be examined is left out of the result.
 pub(super) fn run(runtime: &Runtime, step: &VolumeStep) -> Result<VolumeStepResult> {
     let mut result = VolumeStepResult::default();
     let Some(probe) = &step.probe else {
@@ -140,7 +140,7 @@ fn find_volume(runtime: &Runtime, name: &str) -> Result<Option<Volume>> {
 fn read_local_data(runtime: &Runtime, name: &str) -> Result<Option<LocalData>> {
     let Some(volume) = find_volume(runtime, name)? else { return Ok(None) };
     let Some(identity) = identity::read(&runtime.volumes(), name)? else { return Ok(None) };
-    // Such a volume's files are mounted only while it is in use.
+    // The files of a volume with a `device` option are mounted only while it is in use.
     if volume.anonymous || volume.options.contains_key("device") {
         return Ok(Some(LocalData::new(identity, false)));
     }
@@ -161,7 +161,8 @@ fn has_files(volume: &Volume) -> Result<bool> {
     }
 }
 
-/// Whether the directory last changed during the life of a container that mounts it. Programs may empty a queue or remove a socket.
+/// Whether the volume's directory last changed during the life of a container that mounts it. A program may legitimately empty its volume,
+/// for example by draining a queue or removing a socket.
 fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> {
     let modified = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
     let Some(modified_at) = modified.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };

@@ -27,7 +27,7 @@ use crate::volume_data::restore::{self, Destination};
 use crate::volume_data::swarm_state::SwarmState;
 use crate::volume_data::{identity, now_ns};
 
-/// A step in progress. No other step of its operation runs while this exists.
+/// A running step of a volume operation. No other step of that operation runs while this value exists.
 pub(super) struct Step {
     pub(super) runtime: Runtime,
     pub(super) operation: api::VolumeOperation,
@@ -153,7 +153,7 @@ impl Step {
         };
         let volume = if snapshot_volume.is_empty() { name } else { snapshot_volume };
         let mut entries = listing.entries.clone();
-        // This node's volume may be another replica's.
+        // Select snapshots by the operation's series, because the volume on this node may belong to another replica.
         entries.retain(|entry| series.is_empty() || entry.id == *at || Snapshot::parse(entry).series() == series);
         let (current, writer) = (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
         let (current, writer) = (current.as_ref(), Some(&writer));

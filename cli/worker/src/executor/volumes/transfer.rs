@@ -89,7 +89,7 @@ pub(super) async fn start_sending(
         Some(offer) if offer.destination == caller && offer.volumes.iter().any(|offered| offered == name) => {
             offer.transfers.push((Arc::downgrade(&socket), CancelOnDrop(progress.clone())));
         }
-        // A restarted agent has no offers until the leader repeats the phase.
+        // A restarted agent has forgotten which nodes may read its volumes, until the leader repeats this phase of the move.
         _ => {
             return Err(ExecutorError::Temporary(format!(
                 "the source node has not offered volume {name} to node {caller}"
@@ -137,7 +137,7 @@ pub(super) async fn receive_volumes(step: &Arc<Step>, source: &dyn VolumeSource)
     Ok(())
 }
 
-/// Checks all destinations before anything is copied.
+/// Returns the volumes that this step still has to copy, after checking that each can be installed on this node.
 fn volumes_to_receive(step: &Step) -> Result<Vec<String>> {
     let operation = step.open_operation()?;
     let mut names = Vec::new();
