@@ -64,7 +64,8 @@ pub enum Source {
 pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
-    /// The value of `COMPOSE_PROJECT_NAME` in the caller's environment or the env files, if it is set.
+    /// The value of `COMPOSE_PROJECT_NAME` in the caller's environment or the env files, if it is set. For a bundle, it is the `usual_name`
+    /// of the packed project.
     pub(crate) usual_name: Option<String>,
     pub(crate) environment: Environment,
     /// The values that were not interpolated, and need a variable from the env file of an `include`.

@@ -248,7 +248,8 @@ impl Engine {
     /// Gives an image another name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] if the image does not exist, or [`crate::ErrorKind::BadArgument`] for an invalid name.
+    /// [`crate::ErrorKind::NotFound`] if the image does not exist, or [`crate::ErrorKind::BadArgument`] for an invalid name or an ambiguous
+    /// ID prefix.
     pub fn tag_image(&self, name: &str, target: &Reference) -> Result<()> {
         let runtime = self.runtime()?;
         runtime.images().tag(name, target)?;

@@ -106,8 +106,8 @@ fn restart_outdated_servers(layout: &Layout) {
     );
 }
 
-/// Starts skep's systemd units. It never restarts `skep.service`, because stopping that unit halts all containers. It never restarts a
-/// manager's agent, because unattended upgrades could restart all managers at the same time.
+/// Starts skep's systemd units, or restarts an agent that runs an outdated binary. It never restarts `skep.service`, because stopping that
+/// unit halts all containers. It never restarts a manager's agent, because unattended upgrades could restart all managers at the same time.
 fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
     let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(state) };
     let device_and_inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();

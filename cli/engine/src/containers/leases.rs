@@ -140,7 +140,7 @@ impl Engine {
         let response = match client.create_attachment(request).await {
             Ok(response) => response,
             Err(error) => {
-                // The swarm rejected the request, so nothing was leased and the lease marker file can be removed. After a broken connection
+                // If the swarm rejected the request, nothing was leased and the lease marker file can be removed. After a broken connection
                 // the file stays, so that `janitor` checks the lease again.
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
                     std::fs::remove_file(&marker).ok();

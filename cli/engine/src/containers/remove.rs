@@ -23,8 +23,8 @@ impl Engine {
     /// Removes a link by its name, `CONTAINER/ALIAS`. Both containers stay.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] if the link does not exist, [`crate::ErrorKind::BadArgument`] if `name` names a container instead of
-    /// a link.
+    /// [`crate::ErrorKind::NotFound`] if the link does not exist, [`crate::ErrorKind::BadArgument`] if `name` does not have the form
+    /// `CONTAINER/ALIAS`.
     pub fn remove_link(&self, name: &str) -> Result<()> {
         Ok(self.runtime()?.remove_link(name)?)
     }

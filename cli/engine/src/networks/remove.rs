@@ -101,7 +101,7 @@ impl Engine {
     /// Removes a swarm network, or else the local network whose ID starts with `name`.
     ///
     /// # Errors
-    /// The network cannot be found, or the swarm is unreachable or rejects the removal.
+    /// `name` matches no network or several, the swarm is unreachable or rejects the removal, or the local network cannot be removed.
     pub async fn remove_overlay(&self, name: &str) -> Result<()> {
         let id = match self.resolve_network(name).await? {
             ResolvedNetwork::Swarms(response) => response.network.unwrap_or_default().id,

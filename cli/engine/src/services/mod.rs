@@ -195,7 +195,8 @@ impl Swarm {
         Ok(created)
     }
 
-    /// Like [`Self::create_validated_service`], but omits the warnings about volumes, which a stack's deployment plan already contains.
+    /// Like [`Self::create_validated_service`], but omits the warnings about volumes and Traefik labels, which a stack's deployment plan
+    /// already contains.
     pub(crate) async fn create_without_volume_warnings(
         &self,
         spec: ValidatedSpec,

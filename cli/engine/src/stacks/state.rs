@@ -80,7 +80,8 @@ impl State {
             existing_service.map(|it| it.spec.task_template.force_update).unwrap_or_default();
         let labels = existing_service.and_then(|it| it.spec.labels.as_ref());
         if stack_keys::listed_keys(labels).next().is_some() {
-            // Always send the label that lists the `x-skep` keys in use, because an empty list resets the settings of all keys.
+            // Send the label that lists the `x-skep` keys even if the file no longer uses any. An empty list resets the settings of all
+            // keys, whereas a missing label keeps them.
             spec.labels.get_or_insert_default().entry(stack_keys::LABEL.to_owned()).or_default();
         }
         // Affinities set by `service update` are preserved, unless the Compose file sets affinities or previously did.

@@ -11,7 +11,7 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// How long [`Engine::list_problems`] keeps polling while the leader reports no problems but still has checks pending.
+/// How long [`Engine::list_problems`] keeps polling while no problem matches the filter and the leader still has checks pending.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(12);
 const PENDING_INTERVAL: Duration = Duration::from_millis(250);
 

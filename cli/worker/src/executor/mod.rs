@@ -167,7 +167,7 @@ impl Networks {
     }
 
     /// Diagnostics for assigned networks whose setup failed or is incomplete. Comparing the kernel with the planned configuration cannot
-    /// detect these, because they were left out of that configuration.
+    /// detect what was left out of that configuration.
     fn diagnose_failed_networks(&self) -> Vec<Finding> {
         let failures: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let to_finding = |(id, reason)| {

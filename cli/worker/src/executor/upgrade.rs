@@ -48,7 +48,7 @@ const MESSAGE_CHARS_MAX: usize = 500;
 /// Keeps the watchdog of a running upgrade from restoring and starting the agent.
 ///
 /// # Errors
-/// The state file of the running upgrade cannot be removed.
+/// The state file of the running upgrade cannot be removed, or the watchdog does not exit in time because it is already rolling back.
 pub fn cancel_upgrade_rollback(root: &Path) -> Result<()> {
     let store = TrialStore::new(root);
     store.end()?;

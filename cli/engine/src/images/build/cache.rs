@@ -98,8 +98,8 @@ impl Cache {
         let mut command = Command::new(BUILDAH);
         command.arg("--root").arg(self.storage_path()).arg("--runroot").arg(&self.run);
         if let Some((user, group)) = rootless_ids() {
-            // Without this variable, buildah assumes that it runs as the host's root. It also runs rootless users in their own user
-            // namespace.
+            // Without these variables, buildah assumes that it runs as the host's root. They tell it that it is already in a rootless
+            // user's user namespace, like the one that it would create itself.
             command.env("_CONTAINERS_USERNS_CONFIGURED", "done");
             command
                 .env("_CONTAINERS_ROOTLESS_UID", user.to_string())
