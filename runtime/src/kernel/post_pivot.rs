@@ -72,7 +72,8 @@ fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Resu
     mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(mount_failure(&format!("{kind} on {path}")))
 }
 
-/// Mounts the container's kernel file systems. A user's replacement for `/dev` itself is mounted later, by [`finish_deferred_mounts`].
+/// Mounts the container's kernel file systems and deferred mounts, then applies its sysctls, read-only paths and masked paths. A user's
+/// replacement for `/dev` itself is mounted later, by [`finish_deferred_mounts`].
 pub(crate) fn mount_kernel_file_systems(config: &PostPivotConfig) -> Result<(), ProcessError> {
     let mut sys_flags = hardened_mount_flags();
     sys_flags.set(MsFlags::MS_RDONLY, !config.writable_kernel);

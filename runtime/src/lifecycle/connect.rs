@@ -18,8 +18,8 @@ impl Runtime {
     /// Connects a container to another network. A running container is connected by the time this returns.
     ///
     /// # Errors
-    /// [`Error::AlreadyConnected`] if the container is already on that network, or [`Error::InvalidConfig`] if it has no network namespace
-    /// of its own. Also fails if the network cannot be joined. Nothing is changed then.
+    /// [`Error::AlreadyConnected`] if the container is running and already on that network, or [`Error::InvalidConfig`] if it has no
+    /// network namespace of its own. Also fails if the network cannot be joined. Nothing is changed then.
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
         self.record_network_name(&mut endpoint);
         self.modify_network_endpoints(name_or_id, |record, endpoints| {

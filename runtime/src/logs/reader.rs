@@ -69,7 +69,8 @@ impl Runtime {
     /// Opens a reader of the container's log.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`] if no container matches, or [`Error::LogNotReadable`] if its log driver does not support reading.
+    /// [`Error::NoSuchContainer`] if no container matches, or [`Error::LogNotReadable`] if its log driver is `none`, or is a remote driver
+    /// with `cache-disabled`.
     pub fn logs(&self, name_or_id: &str, options: LogOptions) -> Result<LogReader> {
         let (record, _) = match self.record(name_or_id) {
             // On a read-only file system the container's exit cannot be recorded, and that is when its last output is needed most.

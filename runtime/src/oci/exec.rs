@@ -75,8 +75,8 @@ impl Containers {
     /// Runs a program in a container. The caller must meet the requirements of [`Containers::create`].
     ///
     /// # Errors
-    /// [`Error::WrongState`] if the container is stopped, or is paused and `ignore_paused` is not set. Also fails if the program cannot be
-    /// executed.
+    /// [`Error::WrongState`] if the container is stopped, is still being created, or is paused and `ignore_paused` is not set. Also fails
+    /// if the program cannot be executed.
     pub fn exec(&self, id: &str, options: &ExecOptions) -> Result<Executed> {
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
         let (directory, record) = self.load_container_record(id)?;

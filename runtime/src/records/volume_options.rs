@@ -113,7 +113,7 @@ pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Op
 /// Rejects a subpath that is not within the volume.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`], with Docker's message, if the subpath is not within the volume.
+/// [`Error::InvalidConfig`], with Docker's message, if the subpath is absolute, has a `..` component, or is set for an anonymous volume.
 pub(crate) fn check_subpath(volume: &str, subpath: &str) -> Result<()> {
     if subpath.is_empty() {
         return Ok(());

@@ -27,8 +27,8 @@ pub(super) enum Phase {
 pub(super) struct ContainerRun {
     /// The program: the container's first process.
     pub(super) init: ProcessId,
-    /// The PID of the fence process, if any, which kills the container when its timer expires or the shim dies. It is the program's parent,
-    /// and exits with the program's exit code.
+    /// The PID of the enclosing fence process, if any, which kills the container when its timer expires or the shim dies. It is the
+    /// program's parent, and exits with the program's exit code.
     pub(super) fence_pid: Option<i32>,
     pub(super) external_fence: Option<ExternalFence>,
     pub(super) started_at: Instant,

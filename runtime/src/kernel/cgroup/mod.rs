@@ -529,8 +529,7 @@ impl Paths {
 /// that started it nor counts against their limits. Also moves the processes in `helper_pids`, which the container depends on. The caller
 /// must be single-threaded.
 ///
-/// Moves this process and its helpers into the shims' cgroup. On failure they stay in their current cgroups, and later cgroup operations
-/// report the cause.
+/// On failure the processes stay in their current cgroups, and later cgroup operations report the cause.
 pub(crate) fn move_to_shim_cgroup(parent: &str, helper_pids: &[i32]) {
     if let Ok(hierarchies) = discover_hierarchies() {
         discover::CACHED_HIERARCHIES.get_or_init(|| hierarchies);

@@ -168,7 +168,7 @@ impl Runtime {
     }
 }
 
-/// Limits each log to its last `limit` matches. `sources` is ordered newest first.
+/// Limits each log to its last `limit` matches. The archived logs of one slot share that limit. `sources` is ordered newest first.
 fn limit_to_tails(
     sources: &mut Vec<Source>,
     archive: &LogArchive,
