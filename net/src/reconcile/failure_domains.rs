@@ -23,8 +23,8 @@ use crate::plan;
 pub(crate) enum FailureDomain {
     /// An overlay, with its load balancer.
     Network(NetworkId),
-    /// A link in a namespace that is neither the host's nor an overlay's, with its configuration: for example, a container's endpoint.
-    /// Holds the namespace's and the link's name.
+    /// A link, with its configuration, in a namespace other than those of the host, the desired overlays and their load balancers: for
+    /// example, a container's endpoint. Holds the namespace's and the link's name.
     Leg(String, String),
     /// Everything else in a container's namespace, or in that of an overlay being removed.
     Other(String),
