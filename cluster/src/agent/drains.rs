@@ -35,8 +35,8 @@ pub(super) struct TaskDrainer {
 }
 
 impl TaskDrainer {
-    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain within `longest`. If none can confirm it, the
-    /// drainer waits for the fixed delay `usually`.
+    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain, and gives up after `longest`. If they cannot
+    /// be asked or are unsure, the drainer waits for the fixed delay `usually`.
     pub(super) fn new(managers: Option<Session>, usually: Duration, longest: Duration, clock: Arc<dyn Clock>) -> Self {
         Self { managers, usually, longest, clock }
     }

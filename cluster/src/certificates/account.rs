@@ -57,7 +57,8 @@ impl Driver {
         self.request(call).await
     }
 
-    /// Converts the error of an ACME request to a `Failure`. If the server no longer accepts the account, the next job registers a new one.
+    /// Converts the error of an ACME request to a `Failure`. If the server no longer accepts the account, the next job registers a new one,
+    /// unless the account was stored recently or has an external account binding.
     pub(super) async fn account_failure(
         &self,
         account: &AcmeAccount,

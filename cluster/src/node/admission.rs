@@ -157,9 +157,8 @@ fn is_worker(caller: &Caller, view: &View) -> bool {
 /// Whether a node was definitely demoted. That holds if another manager is the leader, and neither the store nor the Raft membership lists
 /// the node as a manager. A member learns of a membership change before it is committed.
 ///
-/// Whether `caller` is known to be a worker that is no longer a Raft member. This is false without another live leader, because this
-/// member's state may then be stale, and the caller may have been promoted and elected since. Raft requires accepting a leader outside
-/// one's own configuration (Ongaro, Consensus: Bridging Theory and Practice, 4.1).
+/// Without a live leader this member's state may be stale, and the caller may have been promoted and elected since. Raft requires accepting
+/// a leader outside one's own configuration (Ongaro, Consensus: Bridging Theory and Practice, 4.1).
 fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
     let has_other_leader = raft.live_leader().is_some_and(|leader| caller.node_id != leader.node_id);
     has_other_leader && is_worker(caller, view) && raft.members().iter().all(|member| caller.node_id != member.node_id)

@@ -10,8 +10,7 @@ const RETRY_INTERVAL_MS: u64 = 30_000;
 impl RaftNode {
     /// Transfers the leadership if the disk is full. Runs during one term, for as long as it is polled.
     ///
-    /// Transfers leadership when this leader's disk is full. `has_handed_over` outlives the term, so that leadership does not pass around
-    /// in circles if all disks fill at once.
+    /// `has_handed_over` outlives the term, so that leadership does not pass around in circles if all disks fill at once.
     pub(super) async fn hand_over_when_disk_is_full(&self, has_handed_over: &mut bool) {
         let sleep = |ms| self.settings.env.clock.sleep(self.settings.timing.scaled_millis(ms));
         loop {
