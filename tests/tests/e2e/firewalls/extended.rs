@@ -133,7 +133,9 @@ fn operator_firewall_rules_are_preserved_and_reported_if_ineffective() {
         server.sh(change).ok();
         let check = server.sh("skep system check");
         assert!(check.code == 1 && check.stdout.contains(problem), "{check}");
-        server.sh("skep system check --format '{{.Remedy}}' | sed 's/.*run: //' | sh -e").ok();
+        // The check also lists the agent's resulting problems, whose remedies are not commands.
+        let remedies = "skep system check --format '{{.Remedy}}' | sed 's/.*run: //'";
+        server.sh(&format!("{remedies} | grep -E '^(ufw|firewall-cmd) ' | sh -e")).ok();
         wait_for_health(server);
     };
     // Neither a final denial nor a further source contradicts skep's rules.
