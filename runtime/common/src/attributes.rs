@@ -28,7 +28,7 @@ pub enum Target<'a> {
 /// The file attributes to set. The default changes nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Changes<'a> {
-    /// The user and group ID. As in chown(2), `u32::MAX` keeps the present one.
+    /// The user and group ID. As in chown(2), `u32::MAX` leaves that ID unchanged.
     pub owner: Option<(u32, u32)>,
     /// Extended attributes by name. `None` removes one.
     pub xattrs: Vec<(&'a [u8], Option<&'a [u8]>)>,

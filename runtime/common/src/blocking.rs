@@ -14,9 +14,9 @@ pub struct Interrupted(#[source] Option<JoinError>);
 /// The work did not complete.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Interrupted> {
     let span = tracing::Span::current();
-    let (task, mut result) = spawn(move || span.in_scope(work));
+    let (task, mut result_receiver) = spawn(move || span.in_scope(work));
     let error = task.await.err();
-    result.try_recv().map_err(|_| Interrupted(error))
+    result_receiver.try_recv().map_err(|_| Interrupted(error))
 }
 
 /// [`run_blocking`] for callers whose error type cannot express [`Interrupted`].
@@ -26,7 +26,7 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 pub async fn run_blocking_or_unwind<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_blocking(work).await.unwrap_or_else(|error| match error {
         Interrupted(Some(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        cancelled => std::panic::resume_unwind(Box::new(cancelled)),
+        cancel_error => std::panic::resume_unwind(Box::new(cancel_error)),
     })
 }
 
@@ -41,8 +41,8 @@ fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> (JoinH
     fn spawn_boxed(work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
         tokio::task::spawn_blocking(work)
     }
-    let (sender, result) = oneshot::channel();
-    (spawn_boxed(Box::new(move || drop(sender.send(work())))), result)
+    let (sender, result_receiver) = oneshot::channel();
+    (spawn_boxed(Box::new(move || drop(sender.send(work())))), result_receiver)
 }
 
 #[cfg(test)]

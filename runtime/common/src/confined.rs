@@ -68,7 +68,7 @@ impl From<Errno> for ResolveError {
 impl From<ResolveError> for io::Error {
     fn from(error: ResolveError) -> Self {
         match error {
-            // Docker's message for a volume's subpath.
+            // Docker uses this message when a volume's subpath escapes the volume.
             ResolveError::Escape => {
                 Self::new(io::ErrorKind::InvalidInput, "path concatenation escapes the base directory")
             }
@@ -85,9 +85,14 @@ impl From<ResolveError> for io::Error {
 ///
 /// # Errors
 /// See [`ResolveError`].
-pub fn resolve(root: BorrowedFd<'_>, path: &[u8], links: Links, missing: Missing) -> Result<OwnedFd, ResolveError> {
-    let mut resolver = Resolver::new(links, Access::Path, usize::MAX);
-    resolver.descend(root, components(path), missing)?;
+pub fn resolve(
+    root: BorrowedFd<'_>,
+    path: &[u8],
+    symlink_policy: Links,
+    missing_policy: Missing,
+) -> Result<OwnedFd, ResolveError> {
+    let mut resolver = Resolver::new(symlink_policy, Access::Path, usize::MAX);
+    resolver.descend(root, components(path), missing_policy)?;
     match resolver.descriptors.pop() {
         Some(file) => Ok(file.into()),
         None => root.try_clone_to_owned().map_err(ResolveError::Io),
@@ -111,9 +116,9 @@ pub struct Cursor {
 impl Cursor {
     /// A cursor holds a descriptor for each level, at most `depth_max`. With [`Links::Refuse`] it holds only the deepest one,
     /// and rejects `..`.
-    pub fn new(root: File, links: Links, depth_max: usize) -> Self {
-        let resolver = Resolver::new(links, Access::ReadDirectory, depth_max);
-        Self { root, resolver: Resolver { keeps_ancestors: links != Links::Refuse, ..resolver } }
+    pub fn new(root: File, symlink_policy: Links, depth_max: usize) -> Self {
+        let resolver = Resolver::new(symlink_policy, Access::ReadDirectory, depth_max);
+        Self { root, resolver: Resolver { keeps_ancestors: symlink_policy != Links::Refuse, ..resolver } }
     }
 
     /// The root directory.
@@ -126,11 +131,11 @@ impl Cursor {
         self.resolver.names.iter().flat_map(|name| name.iter().chain(b"/")).copied().collect()
     }
 
-    /// Opens a directory for reading. With `create`, missing ones are created with mode 0755, regardless of the umask.
+    /// Opens a directory for reading. With `create_missing`, missing ones are created with mode 0755, regardless of the umask.
     ///
     /// # Errors
     /// See [`ResolveError`].
-    pub fn open_directory(&mut self, path: &[u8], create: bool) -> Result<&File, ResolveError> {
+    pub fn open_directory(&mut self, path: &[u8], create_missing: bool) -> Result<&File, ResolveError> {
         let resolver = &mut self.resolver;
         let path: Vec<&[u8]> = components(path).collect();
         let shared_depth =
@@ -138,15 +143,15 @@ impl Cursor {
         let reused_depth =
             if resolver.keeps_ancestors || shared_depth == resolver.names.len() { shared_depth } else { 0 };
         resolver.truncate(reused_depth);
-        let missing = if create { Missing::MakeDirectory } else { Missing::Fail };
-        let result = resolver.descend(self.root.as_fd(), path[reused_depth..].iter().copied(), missing);
-        // The cause may be an open directory that was removed, so the next path starts at the root.
+        let missing_policy = if create_missing { Missing::MakeDirectory } else { Missing::Fail };
+        let result = resolver.descend(self.root.as_fd(), path[reused_depth..].iter().copied(), missing_policy);
+        // The lookup may have failed because a directory that is still open was removed, so resolve the next path from the root.
         result.inspect_err(|_| resolver.truncate(0))?;
         Ok(resolver.descriptors.last().unwrap_or(&self.root))
     }
 }
 
-/// How components are opened.
+/// How the components of a path are opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     /// Open components with `O_PATH`. The last one may have any file type.
@@ -160,7 +165,7 @@ enum Component {
     Symlink(Vec<u8>),
 }
 
-/// A position below a root, and the rules for moving it.
+/// The state of a path resolution: the current directory below the root, and the rules for opening further components.
 #[derive(Debug)]
 struct Resolver {
     links: Links,
@@ -189,9 +194,9 @@ impl Resolver {
         path: impl DoubleEndedIterator<Item = &'a [u8]>,
         missing: Missing,
     ) -> Result<(), ResolveError> {
-        let mut pending: Vec<Vec<u8>> = path.rev().map(<[u8]>::to_vec).collect();
+        let mut pending_components: Vec<Vec<u8>> = path.rev().map(<[u8]>::to_vec).collect();
         let mut links_left = if self.links == Links::Refuse { 0 } else { LINKS_MAX };
-        while let Some(name) = pending.pop() {
+        while let Some(name) = pending_components.pop() {
             if name == b".." {
                 let stops_at_root = matches!(self.links, Links::Follow | Links::Refuse);
                 if !self.keeps_ancestors || (self.names.is_empty() && !stops_at_root) {
@@ -201,7 +206,7 @@ impl Resolver {
                 continue;
             }
             let directory = self.descriptors.last().map_or(root, AsFd::as_fd);
-            match self.open_component(directory, &name, pending.is_empty(), missing)? {
+            match self.open_component(directory, &name, pending_components.is_empty(), missing)? {
                 Component::Opened(_) if self.names.len() == self.depth_max => return Err(ResolveError::TooDeep),
                 Component::Opened(fd) => {
                     if !self.keeps_ancestors {
@@ -218,7 +223,7 @@ impl Resolver {
                         }
                         self.truncate(0);
                     }
-                    pending.extend(components(&target).rev().map(<[u8]>::to_vec));
+                    pending_components.extend(components(&target).rev().map(<[u8]>::to_vec));
                 }
             }
         }
@@ -229,15 +234,15 @@ impl Resolver {
         &self,
         directory: BorrowedFd<'_>,
         name: &[u8],
-        is_last: bool,
+        is_last_component: bool,
         missing: Missing,
     ) -> Result<Component, ResolveError> {
         let flags = match self.access {
-            Access::Path if is_last => OFlags::PATH,
+            Access::Path if is_last_component => OFlags::PATH,
             Access::Path => OFlags::PATH | OFlags::DIRECTORY,
             Access::ReadDirectory => OFlags::RDONLY | OFlags::DIRECTORY,
         };
-        let mut created = false;
+        let mut was_created = false;
         for _ in 0..ATTEMPTS_MAX {
             match fs::openat(directory, name, flags | NO_FOLLOW, Mode::empty()) {
                 Ok(fd) => {
@@ -245,7 +250,7 @@ impl Resolver {
                     if flags == OFlags::PATH && FileType::from_raw_mode(fs::fstat(&fd)?.st_mode) == FileType::Symlink {
                         return Ok(Component::Symlink(fs::readlinkat(&fd, "", Vec::new())?.into_bytes()));
                     }
-                    if created && self.access == Access::ReadDirectory {
+                    if was_created && self.access == Access::ReadDirectory {
                         fs::fchmod(&fd, DIRECTORY_MODE)?;
                     }
                     return Ok(Component::Opened(fd));
@@ -256,7 +261,9 @@ impl Resolver {
                     }
                 }
                 Err(Errno::NOENT) if missing == Missing::Fail => return Err(ResolveError::NotFound),
-                Err(Errno::NOENT) => created = create_entry(directory, name, is_last && missing == Missing::MakeFile)?,
+                Err(Errno::NOENT) => {
+                    was_created = create_entry(directory, name, is_last_component && missing == Missing::MakeFile)?
+                }
                 Err(errno) => return Err(errno.into()),
             }
         }

@@ -18,7 +18,8 @@ pub struct DaemonJsonError {
     pub reason: String,
 }
 
-/// The settings. There are none if the file is missing or empty, and none in rootless mode, where Docker ignores it too.
+/// Reads the settings in Docker's `daemon.json`. There are none if the file is missing or empty, and none in rootless mode, where Docker
+/// ignores it too.
 ///
 /// # Errors
 /// The file cannot be read, or is not a JSON object.

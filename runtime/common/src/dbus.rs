@@ -19,7 +19,7 @@ const CALL: u8 = 1;
 const RETURN: u8 = 2;
 const ERROR: u8 = 3;
 
-/// The destination of a call.
+/// The destination of a D-Bus method call.
 #[derive(Debug)]
 pub struct Object {
     /// The service's name on the bus.
@@ -33,7 +33,7 @@ pub struct Object {
 const DAEMON: Object =
     Object { name: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 
-/// Why a call failed.
+/// Why a D-Bus method call failed.
 #[derive(Debug)]
 pub enum Failure {
     /// No reply arrived.
@@ -62,7 +62,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// A value of a property.
+/// The value of a D-Bus property.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     /// A boolean.
@@ -85,8 +85,8 @@ pub type Property = (&'static str, Value);
 pub struct Text(Vec<u8>);
 
 impl Text {
-    fn pad_to_alignment(&mut self, to: usize) {
-        self.0.resize(self.0.len().next_multiple_of(to), 0);
+    fn pad_to_alignment(&mut self, alignment: usize) {
+        self.0.resize(self.0.len().next_multiple_of(alignment), 0);
     }
 
     fn write_u32(&mut self, number: u32) {
@@ -118,14 +118,14 @@ impl Text {
         self.0.push(0);
     }
 
-    /// Writes an array with the given element alignment; `fill` writes the elements.
-    fn write_array(&mut self, alignment: usize, fill: impl FnOnce(&mut Self)) {
+    /// Writes an array with the given element alignment; `write_elements` writes the elements.
+    fn write_array(&mut self, alignment: usize, write_elements: impl FnOnce(&mut Self)) {
         self.write_u32(0);
         let end_of_length = self.0.len();
         self.pad_to_alignment(alignment);
-        let start = self.0.len();
-        fill(self);
-        let length = saturating_u32_length(self.0.len() - start);
+        let start_offset = self.0.len();
+        write_elements(self);
+        let length = saturating_u32_length(self.0.len() - start_offset);
         self.0[end_of_length - 4..end_of_length].copy_from_slice(&length.to_le_bytes());
     }
 
@@ -190,9 +190,9 @@ pub struct Reply {
 
 impl Reply {
     fn take(&mut self, alignment: usize, length: usize) -> Option<&[u8]> {
-        let start = self.position.next_multiple_of(alignment);
-        let bytes = self.body.get(start..start.checked_add(length)?)?;
-        self.position = start + length;
+        let start_offset = self.position.next_multiple_of(alignment);
+        let bytes = self.body.get(start_offset..start_offset.checked_add(length)?)?;
+        self.position = start_offset + length;
         Some(bytes)
     }
 
@@ -213,13 +213,13 @@ impl Reply {
     }
 
     /// An array. The `alignment` of structures and dictionary entries is 8, and that of strings and arrays is 4.
-    pub fn read_array<T>(&mut self, alignment: usize, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+    pub fn read_array<T>(&mut self, alignment: usize, read_element: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let length = self.read_u32()? as usize;
         self.take(alignment, 0)?;
-        let (end, mut elements) = (self.position.checked_add(length)?, Vec::new());
-        while self.position < end {
+        let (end_offset, mut elements) = (self.position.checked_add(length)?, Vec::new());
+        while self.position < end_offset {
             self.take(alignment, 0)?;
-            elements.push(read(self)?);
+            elements.push(read_element(self)?);
         }
         Some(elements)
     }
@@ -252,12 +252,12 @@ impl Bus {
     }
 
     /// Authenticates with `AUTH EXTERNAL`; the kernel vouches for the uid.
-    fn authenticate(mut stream: UnixStream, user: u32, timeout: Duration) -> io::Result<Self> {
+    fn authenticate(mut stream: UnixStream, uid: u32, timeout: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(timeout))?;
-        let user: String = user.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
+        let uid: String = uid.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
         // Send `AUTH` and `BEGIN` together, so that both have been read when the reply arrives: systemd misses a short call that it reads
         // together with `BEGIN`.
-        stream.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
+        stream.write_all(format!("\0AUTH EXTERNAL {uid}\r\nBEGIN\r\n").as_bytes())?;
         let mut reply = Vec::new();
         while !reply.ends_with(b"\r\n") && reply.len() < 256 {
             let mut byte = [0];
@@ -324,10 +324,10 @@ impl Bus {
 }
 
 /// Parses an error reply, whose body is usually a message.
-fn parse_error_reply(head: &[u8], body: &[u8]) -> Failure {
+fn parse_error_reply(header: &[u8], body: &[u8]) -> Failure {
     let message = body.get(4..).unwrap_or_default();
     let message = String::from_utf8_lossy(message).trim_end_matches('\0').to_owned();
-    Failure::Refused { head: String::from_utf8_lossy(head).into_owned(), message }
+    Failure::Refused { head: String::from_utf8_lossy(header).into_owned(), message }
 }
 
 fn encode_call(serial: u32, [name, path, interface]: [&str; 3], method: &str, signature: &str, body: Text) -> Vec<u8> {
@@ -336,10 +336,10 @@ fn encode_call(serial: u32, [name, path, interface]: [&str; 3], method: &str, si
     message.write_u32(saturating_u32_length(body.0.len()));
     message.write_u32(serial);
     message.write_array(8, |fields| {
-        for (code, kind, text) in [(1, "o", path), (3, "s", method), (2, "s", interface), (6, "s", name)] {
+        for (field_code, type_code, text) in [(1, "o", path), (3, "s", method), (2, "s", interface), (6, "s", name)] {
             fields.pad_to_alignment(8);
-            fields.0.push(code);
-            fields.write_signature(kind);
+            fields.0.push(field_code);
+            fields.write_signature(type_code);
             fields.string(text);
         }
         if !signature.is_empty() {

@@ -63,23 +63,23 @@ pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
     }
     let mut total_ns: i64 = 0;
     while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(end);
+        let end_offset = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, remainder) = rest.split_at(end_offset);
         let number: f64 = number.parse().map_err(|_| invalid_error())?;
-        let end = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let (unit, after) = after.split_at(end);
+        let end_offset = remainder.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(remainder.len());
+        let (unit, remainder) = remainder.split_at(end_offset);
         if unit.is_empty() {
             return Err(DurationError::MissingUnit(text.to_owned()));
         }
         let entry = UNITS.iter().find(|(name, _)| *name == unit);
         let unknown_unit_error = || DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() };
-        let (_, factor) = entry.ok_or_else(unknown_unit_error)?;
-        let term = (number * factor).round();
-        if term >= i64::MAX as f64 {
+        let (_, nanos_per_unit) = entry.ok_or_else(unknown_unit_error)?;
+        let term_nanos = (number * nanos_per_unit).round();
+        if term_nanos >= i64::MAX as f64 {
             return Err(invalid_error());
         }
-        total_ns = total_ns.checked_add(term as i64).ok_or_else(invalid_error)?;
-        rest = after;
+        total_ns = total_ns.checked_add(term_nanos as i64).ok_or_else(invalid_error)?;
+        rest = remainder;
     }
     Ok(sign * total_ns)
 }

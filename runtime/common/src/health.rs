@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthCheck {
-    /// `["NONE"]`, `["CMD", …]`, `["CMD-SHELL", script]`; empty takes the image's.
+    /// The health check command: `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", script]`. If it is empty, the image's command is used.
     #[serde(rename = "Test", alias = "test", deserialize_with = "null_as_default")]
     pub test: Vec<String>,
     /// The interval between probes (default 30 s).

@@ -39,12 +39,12 @@ pub fn binary_size(bytes: f64) -> String {
 }
 
 fn format_with_unit(mut bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
-    let mut unit = 0;
-    while bytes >= base && unit + 1 < units.len() {
+    let mut unit_index = 0;
+    while bytes >= base && unit_index + 1 < units.len() {
         bytes /= base;
-        unit += 1;
+        unit_index += 1;
     }
-    format!("{}{}", format_significant_digits(bytes, digits), units.get(unit).copied().unwrap_or("B"))
+    format!("{}{}", format_significant_digits(bytes, digits), units.get(unit_index).copied().unwrap_or("B"))
 }
 
 /// C's `%.Ng` without exponents: at most `digits` significant digits, no trailing zeros.
@@ -80,7 +80,7 @@ pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
     if !number.is_finite() || number < 0.0 {
         return Err(invalid_error());
     }
-    let power = match suffix.to_ascii_lowercase().as_str() {
+    let unit_exponent = match suffix.to_ascii_lowercase().as_str() {
         "" | "b" => 0,
         "k" | "kb" | "kib" => 1,
         "m" | "mb" | "mib" => 2,
@@ -89,7 +89,7 @@ pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
         "p" | "pb" | "pib" => 5,
         _ => return Err(SizeError::Suffix(suffix.to_owned())),
     };
-    let size = number * 1024_f64.powi(power);
+    let size = number * 1024_f64.powi(unit_exponent);
     if size >= i64::MAX as f64 { Err(invalid_error()) } else { Ok(size as i64) }
 }
 

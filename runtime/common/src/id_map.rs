@@ -33,12 +33,12 @@ impl IdMap {
     }
 
     /// Reads an ID map. Called often while a container starts, so it skips the file in the initial user namespace.
-    fn read_map(map: &str) -> Self {
+    fn read_map(map_file: &str) -> Self {
         match fs::metadata("/proc/self/ns/user") {
             Ok(namespace) if namespace.ino() == INIT_USER_NS_INODE => {
                 Self(vec![Range { inside: 0, outside: 0, count: u32::MAX }])
             }
-            _ => Self::parse(&fs::read_to_string(map).unwrap_or_default()),
+            _ => Self::parse(&fs::read_to_string(map_file).unwrap_or_default()),
         }
     }
 

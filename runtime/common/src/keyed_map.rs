@@ -53,18 +53,18 @@ impl<T: Keyed> KeyedSet<T> {
         self.0.range(keys).map(|(_, item)| item)
     }
 
-    /// The items that differ from those in `before`.
-    pub fn diff_against<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
-        before.0.diff(&self.0).map(|difference| match difference {
-            DiffItem::Add(_, new) => (None, Some(new)),
-            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
-            DiffItem::Remove(_, old) => (Some(old), None),
+    /// The items that differ from those in `previous_set`.
+    pub fn diff_against<'a>(&'a self, previous_set: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
+        previous_set.0.diff(&self.0).map(|difference| match difference {
+            DiffItem::Add(_, new_item) => (None, Some(new_item)),
+            DiffItem::Update { old: (_, old_item), new: (_, new_item) } => (Some(old_item), Some(new_item)),
+            DiffItem::Remove(_, old_item) => (Some(old_item), None),
         })
     }
 
-    /// The items added or changed since `before`.
-    pub fn new_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
-        self.diff_against(before).filter_map(|(_, new)| new)
+    /// The items added or changed since `previous_set`.
+    pub fn new_since<'a>(&'a self, previous_set: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
+        self.diff_against(previous_set).filter_map(|(_, new_item)| new_item)
     }
 
     /// Inserts an item, and returns the previous item with its key.
@@ -90,12 +90,13 @@ impl<T: Keyed> KeyedSet<T> {
     where
         T: Clone,
     {
-        let mut selected: Vec<T> = self.iter().filter(|item| predicate(item)).map(|item| T::clone(item)).collect();
-        for item in &mut selected {
+        let mut matching_items: Vec<T> =
+            self.iter().filter(|item| predicate(item)).map(|item| T::clone(item)).collect();
+        for item in &mut matching_items {
             self.remove(&item.key());
             change(item);
         }
-        self.extend(selected);
+        self.extend(matching_items);
     }
 }
 
@@ -135,8 +136,8 @@ impl<'a, T: Keyed> IntoIterator for &'a KeyedSet<T> {
 }
 
 impl<T: Keyed, I: Into<Arc<T>>> Extend<I> for KeyedSet<T> {
-    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
-        for item in all {
+    fn extend<All: IntoIterator<Item = I>>(&mut self, items: All) {
+        for item in items {
             self.insert(item);
         }
     }

@@ -39,7 +39,7 @@ pub enum LimitError {
     /// The value is not a number.
     #[error("failed to parse {0} as a rational number")]
     NotANumber(String),
-    /// More than nine decimal places.
+    /// The CPU count has more than nine decimal places.
     #[error("value is too precise")]
     TooPrecise,
     /// The CPU count is impossible on any host.
@@ -61,9 +61,9 @@ pub enum LimitError {
     SetUnavailable {
         /// `CPUs` or `memory nodes`.
         what: &'static str,
-        /// The requested set.
+        /// The requested CPUs or memory nodes.
         wanted: String,
-        /// The available set.
+        /// The CPUs or memory nodes that the host has.
         available: String,
     },
 }
@@ -122,32 +122,32 @@ pub fn check_swappiness(percent: Option<i64>) -> Result<(), LimitError> {
 /// [`LimitError::NotANumber`] for text that is not a number, [`LimitError::TooPrecise`] for more than nine decimal places,
 /// [`LimitError::Impossible`] for a count that no host could have.
 pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
-    let not_a_number = || LimitError::NotANumber(text.to_owned());
-    let cpus: f64 = text.parse().map_err(|_| not_a_number())?;
+    let parse_error = || LimitError::NotANumber(text.to_owned());
+    let cpus: f64 = text.parse().map_err(|_| parse_error())?;
     if !cpus.is_finite() {
-        return Err(not_a_number());
+        return Err(parse_error());
     }
-    let nanos = cpus * NANO_CPUS_PER_CPU as f64;
+    let nano_cpus = cpus * NANO_CPUS_PER_CPU as f64;
     // A tiny value would round to 0, which means no limit.
-    if (nanos - nanos.round()).abs() > 1e-3 || (nanos != 0.0 && nanos.round() == 0.0) {
+    if (nano_cpus - nano_cpus.round()).abs() > 1e-3 || (nano_cpus != 0.0 && nano_cpus.round() == 0.0) {
         return Err(LimitError::TooPrecise);
     }
-    if cpus < 0.0 || nanos > NANO_CPUS_MAX {
+    if cpus < 0.0 || nano_cpus > NANO_CPUS_MAX {
         return Err(LimitError::Impossible(text.to_owned()));
     }
-    Ok(nanos.round() as i64)
+    Ok(nano_cpus.round() as i64)
 }
 
-/// Rejects a limit, in nano-CPUs, above the `available` CPUs or below 0.01 CPU.
+/// Rejects a CPU limit, in nano-CPUs, above `available_cpus` or below 0.01 CPU.
 ///
 /// # Errors
 /// [`LimitError::CpusOutOfRange`] if the limit is out of range.
-pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitError> {
+pub fn check_cpus(nano_cpus: Option<i64>, available_cpus: usize) -> Result<(), LimitError> {
     let nano_cpus = nano_cpus.unwrap_or(0);
-    let maximum = i64::try_from(available).unwrap_or(i64::MAX).saturating_mul(NANO_CPUS_PER_CPU);
-    match nano_cpus == 0 || (NANO_CPUS_MIN..=maximum).contains(&nano_cpus) {
+    let max_nano_cpus = i64::try_from(available_cpus).unwrap_or(i64::MAX).saturating_mul(NANO_CPUS_PER_CPU);
+    match nano_cpus == 0 || (NANO_CPUS_MIN..=max_nano_cpus).contains(&nano_cpus) {
         true => Ok(()),
-        false => Err(LimitError::CpusOutOfRange(available)),
+        false => Err(LimitError::CpusOutOfRange(available_cpus)),
     }
 }
 
@@ -155,37 +155,40 @@ pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitE
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`] for a malformed list, [`LimitError::SetUnavailable`] if a requested CPU is not available.
-pub fn check_cpuset_cpus(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_cpuset_list(requested, available, "CPUs", "cpuset cpus")
+pub fn check_cpuset_cpus(requested_cpus: Option<&str>, available: &str) -> Result<(), LimitError> {
+    check_cpuset_list(requested_cpus, available, "CPUs", "cpuset cpus")
 }
 
 /// Rejects memory nodes that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`] for a malformed list, [`LimitError::SetUnavailable`] if a requested memory node is not available.
-pub fn check_cpuset_mems(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_cpuset_list(requested, available, "memory nodes", "cpuset mems")
+pub fn check_cpuset_mems(requested_nodes: Option<&str>, available: &str) -> Result<(), LimitError> {
+    check_cpuset_list(requested_nodes, available, "memory nodes", "cpuset mems")
 }
 
 fn check_cpuset_list(
-    requested: Option<&str>,
-    available: &str,
+    requested_list: Option<&str>,
+    available_list: &str,
     resource: &'static str,
     flag: &'static str,
 ) -> Result<(), LimitError> {
-    let Some(requested) = requested.filter(|requested| !requested.is_empty()) else { return Ok(()) };
-    let invalid_error = || LimitError::InvalidSet { value: requested.to_owned(), flag };
-    let ranges = parse_set(requested).ok_or_else(invalid_error)?;
-    let Some(available_ranges) = parse_set(available).filter(|available_ranges| !available_ranges.is_empty()) else {
+    let Some(requested_list) = requested_list.filter(|requested_list| !requested_list.is_empty()) else {
+        return Ok(());
+    };
+    let invalid_error = || LimitError::InvalidSet { value: requested_list.to_owned(), flag };
+    let requested_ranges = parse_set(requested_list).ok_or_else(invalid_error)?;
+    let Some(available_ranges) = parse_set(available_list).filter(|available_ranges| !available_ranges.is_empty())
+    else {
         return Ok(());
     };
     let is_available = |number: u32| available_ranges.iter().any(|(first, last)| (*first..=*last).contains(&number));
-    match ranges.iter().all(|(first, last)| (*first..=*last).all(is_available)) {
+    match requested_ranges.iter().all(|(first, last)| (*first..=*last).all(is_available)) {
         true => Ok(()),
         false => Err(LimitError::SetUnavailable {
             what: resource,
-            wanted: requested.to_owned(),
-            available: available.to_owned(),
+            wanted: requested_list.to_owned(),
+            available: available_list.to_owned(),
         }),
     }
 }
@@ -193,16 +196,16 @@ fn check_cpuset_list(
 /// Parses a list of CPUs or memory nodes such as `0-3,7` into ranges, as the kernel does; `None` if invalid.
 pub fn parse_set(text: &str) -> Option<Vec<(u32, u32)>> {
     let parse_range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (first.parse::<u32>().ok()?, last.parse::<u32>().ok()?);
-        (first <= last && last <= SET_NUMBER_MAX).then_some((first, last))
+        let (range_start, range_end) = part.split_once('-').unwrap_or((part, part));
+        let (range_start, range_end) = (range_start.parse::<u32>().ok()?, range_end.parse::<u32>().ok()?);
+        (range_start <= range_end && range_end <= SET_NUMBER_MAX).then_some((range_start, range_end))
     };
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse_range).collect()
 }
 
 /// The online devices of a kind under `/sys/devices/system` (`cpu` or `node`), such as `0-3`; empty if unknown.
-pub fn online(kind: &str) -> String {
-    let path = format!("/sys/devices/system/{kind}/online");
+pub fn online(device_kind: &str) -> String {
+    let path = format!("/sys/devices/system/{device_kind}/online");
     fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 

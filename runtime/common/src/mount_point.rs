@@ -23,14 +23,14 @@ pub fn target(path: &str) -> Option<String> {
 }
 
 /// Whether two paths name the same mount point.
-pub fn same_place(one: &str, other: &str) -> bool {
-    normalised(one) == normalised(other)
+pub fn same_place(first_path: &str, second_path: &str) -> bool {
+    normalised(first_path) == normalised(second_path)
 }
 
 /// The first duplicate mount point, as spelled by its later occurrence.
 pub fn duplicate<'a>(targets: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let mut seen = BTreeSet::new();
-    targets.into_iter().find(|target| !seen.insert(normalised(target)))
+    let mut seen_targets = BTreeSet::new();
+    targets.into_iter().find(|target| !seen_targets.insert(normalised(target)))
 }
 
 #[cfg(test)]

@@ -96,9 +96,11 @@ pub fn check_blob_name(name: &str) -> Result<(), BlobNameError> {
 
 /// Whether a text names a device of the Container Device Interface: `vendor.com/class=name`.
 pub fn is_cdi_device(text: &str) -> bool {
-    let is_valid_part = |text: &str, extra: &[char]| {
+    let is_valid_part = |text: &str, extra_chars: &[char]| {
         text.ends_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.') || extra.contains(&c))
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.') || extra_chars.contains(&c))
     };
     let starts_with_letter = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
     let Some(((vendor, class), name)) =
@@ -106,8 +108,8 @@ pub fn is_cdi_device(text: &str) -> bool {
     else {
         return false;
     };
-    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_valid_part(name, &[':']);
-    [vendor, class].into_iter().all(|part| starts_with_letter(part) && is_valid_part(part, &[])) && is_name
+    let is_valid_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_valid_part(name, &[':']);
+    [vendor, class].into_iter().all(|part| starts_with_letter(part) && is_valid_part(part, &[])) && is_valid_name
 }
 
 /// A random id of 64 hexadecimal digits.
@@ -135,8 +137,12 @@ pub fn is_id(text: &str) -> bool {
 
 /// A capability as the kernel's headers name it: `net_admin` is `CAP_NET_ADMIN`. `ALL` stands for every one.
 pub fn capability(name: &str) -> String {
-    let upper = name.to_ascii_uppercase();
-    if upper == "ALL" || upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") }
+    let uppercase_name = name.to_ascii_uppercase();
+    if uppercase_name == "ALL" || uppercase_name.starts_with("CAP_") {
+        uppercase_name
+    } else {
+        format!("CAP_{uppercase_name}")
+    }
 }
 
 /// Normalises each name with [`capability`].

@@ -13,26 +13,26 @@ pub fn each<T: Sync, R: Send>(
     work: impl Fn(&T) -> R + Sync,
     mut on_result: impl FnMut(R),
 ) {
-    let threads = max_threads.min(items.len());
-    if threads < 2 {
+    let thread_count = max_threads.min(items.len());
+    if thread_count < 2 {
         return items.iter().map(work).for_each(on_result);
     }
     let next_item = AtomicUsize::new(0);
-    let (sender, results) = mpsc::channel();
+    let (sender, result_rx) = mpsc::channel();
     let go_on = &|sender: &mpsc::Sender<(usize, R)>| loop {
-        let number = next_item.fetch_add(1, Ordering::Relaxed);
-        let Some(item) = items.get(number) else { break };
-        if sender.send((number, work(item))).is_err() {
+        let item_index = next_item.fetch_add(1, Ordering::Relaxed);
+        let Some(item) = items.get(item_index) else { break };
+        if sender.send((item_index, work(item))).is_err() {
             break;
         }
     };
     thread::scope(|scope| {
-        for spawned in 0..threads {
+        for spawned_count in 0..thread_count {
             let thread_sender = sender.clone();
             let thread = thread::Builder::new().name("at-once".to_owned());
             if thread.spawn_scoped(scope, move || go_on(&thread_sender)).is_err() {
                 // No more threads can be spawned: the existing ones do all the work, or this one does.
-                if spawned == 0 {
+                if spawned_count == 0 {
                     go_on(&sender);
                 }
                 break;
@@ -40,8 +40,8 @@ pub fn each<T: Sync, R: Send>(
         }
         drop(sender);
         let (mut out_of_order, mut next_index) = (BTreeMap::new(), 0);
-        for (number, result) in results {
-            out_of_order.insert(number, result);
+        for (item_index, result) in result_rx {
+            out_of_order.insert(item_index, result);
             while let Some(result) = out_of_order.remove(&next_index) {
                 on_result(result);
                 next_index += 1;
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parallel_each_runs_concurrently_and_returns_results_in_order() {
+    fn parallel_map_runs_items_concurrently_and_returns_results_in_order() {
         for max_threads in [0, 1, 2, 7, 100] {
             let mut squares = Vec::new();
             each(&(0..50).collect::<Vec<u32>>(), max_threads, |number| number * number, |square| squares.push(square));

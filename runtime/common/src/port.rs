@@ -57,8 +57,8 @@ impl FromStr for PortProtocol {
 
     /// Parses case-insensitively, as Docker does.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(text));
-        found.ok_or_else(|| PortProtocolError(text.to_owned()))
+        let matching_protocol = Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(text));
+        matching_protocol.ok_or_else(|| PortProtocolError(text.to_owned()))
     }
 }
 
@@ -66,9 +66,9 @@ impl FromStr for PortProtocol {
 pub fn parse_range(text: &str) -> Option<(u16, u16)> {
     let parse_port =
         |text: &str| text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u16>().ok()).flatten();
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (parse_port(first)?, parse_port(last)?);
-    (first <= last).then_some((first, last))
+    let (first_port, last_port) = text.split_once('-').unwrap_or((text, text));
+    let (first_port, last_port) = (parse_port(first_port)?, parse_port(last_port)?);
+    (first_port <= last_port).then_some((first_port, last_port))
 }
 
 /// Splits `80`, `80/udp` or `8000-8010/tcp` into ports and protocol; the default is TCP.
@@ -83,8 +83,8 @@ pub fn split_protocol(text: &str) -> (&str, &str) {
 /// Parses `80`, `80/udp` or `8000-8010/tcp` into first port, last port and protocol; port 0 is invalid.
 pub fn parse_exposed(text: &str) -> Option<(u16, u16, PortProtocol)> {
     let (ports, protocol) = split_protocol(text);
-    let (first, last) = parse_range(ports).filter(|(first, _)| *first > 0)?;
-    Some((first, last, protocol.parse().ok()?))
+    let (first_port, last_port) = parse_range(ports).filter(|(first_port, _)| *first_port > 0)?;
+    Some((first_port, last_port, protocol.parse().ok()?))
 }
 
 #[cfg(test)]

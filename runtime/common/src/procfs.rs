@@ -25,10 +25,10 @@ impl<'a> Mapping<'a> {
     /// Reads "start-end permissions offset device inode path".
     pub fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
-        let (start, end) = fields.next()?.split_once('-')?;
+        let (start_address, end_address) = fields.next()?.split_once('-')?;
         let parse_address = |text| usize::from_str_radix(text, 16).ok();
         Some(Self {
-            range: parse_address(start)?..parse_address(end)?,
+            range: parse_address(start_address)?..parse_address(end_address)?,
             permissions: fields.next()?,
             offset: u64::from_str_radix(fields.next()?, 16).ok()?,
             path: fields.nth(2).unwrap_or_default(),
@@ -72,7 +72,7 @@ impl ProcessStat {
         // The name may contain spaces and parentheses, so the fields start after the last `)`.
         let (_, after_comm) = text.rsplit_once(')')?;
         let fields: Vec<&str> = after_comm.split_ascii_whitespace().collect();
-        // The first field here is the third of proc(5).
+        // Index 0 here is field 3 (the process state) in the numbering of proc(5).
         let numeric_field = |index: usize| fields.get(index)?.parse::<u64>().ok();
         Some(Self {
             state: fields.first()?.chars().next()?,
@@ -115,8 +115,9 @@ pub fn busy_quarters() -> u32 {
 
 fn parse_load_quarters(text: &str, cpus: usize) -> u32 {
     // The load average has two decimal places.
-    let hundredths = text.split_ascii_whitespace().next().and_then(|load| load.replace('.', "").parse::<usize>().ok());
-    u32::try_from(hundredths.unwrap_or(0) / (25 * cpus)).unwrap_or(u32::MAX)
+    let load_hundredths =
+        text.split_ascii_whitespace().next().and_then(|load| load.replace('.', "").parse::<usize>().ok());
+    u32::try_from(load_hundredths.unwrap_or(0) / (25 * cpus)).unwrap_or(u32::MAX)
 }
 
 /// The host's total CPU time, busy or idle, summed over all CPUs, in nanoseconds.
@@ -141,8 +142,8 @@ pub fn boot_seconds() -> i64 {
 /// The boot ID; empty if unavailable.
 pub fn boot_id() -> String {
     static KNOWN: OnceLock<String> = OnceLock::new();
-    if let Some(cached) = KNOWN.get() {
-        return cached.clone();
+    if let Some(cached_id) = KNOWN.get() {
+        return cached_id.clone();
     }
     match fs::read_to_string("/proc/sys/kernel/random/boot_id") {
         Ok(text) => KNOWN.get_or_init(|| text.trim().to_owned()).clone(),

@@ -49,15 +49,16 @@ impl ResolvConf {
                 _ => {}
             }
         }
-        let mut dots = configuration.options.iter().filter_map(|option| option.strip_prefix("ndots:")?.parse().ok());
-        configuration.dots_min = dots.next_back().unwrap_or(1).min(DOTS_MAX);
+        let mut ndots_values =
+            configuration.options.iter().filter_map(|option| option.strip_prefix("ndots:")?.parse().ok());
+        configuration.dots_min = ndots_values.next_back().unwrap_or(1).min(DOTS_MAX);
         configuration
     }
 
     /// The servers to query, in order: at most [`SERVERS_MAX`], or localhost if none is configured.
     pub fn socket_addresses(&self) -> Vec<SocketAddr> {
-        let usable = self.servers.iter().filter_map(NameServer::socket_address).take(SERVERS_MAX);
-        let addresses: Vec<SocketAddr> = usable.collect();
+        let usable_servers = self.servers.iter().filter_map(NameServer::socket_address).take(SERVERS_MAX);
+        let addresses: Vec<SocketAddr> = usable_servers.collect();
         match self.servers.is_empty() {
             true => vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()],
             false => addresses,
@@ -74,8 +75,8 @@ impl ResolvConf {
             domain => format!("{name}.{domain}."),
         };
         let mut names: Vec<String> = self.search.iter().map(qualify).collect();
-        let dots = name.bytes().filter(|byte| *byte == b'.').count();
-        let position = if dots >= self.dots_min { 0 } else { names.len() };
+        let dot_count = name.bytes().filter(|byte| *byte == b'.').count();
+        let position = if dot_count >= self.dots_min { 0 } else { names.len() };
         names.insert(position, format!("{name}."));
         names.dedup();
         names

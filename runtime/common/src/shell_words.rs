@@ -16,10 +16,10 @@ pub fn split(text: &str) -> Result<Vec<String>, String> {
             }
             (None | Some('"'), '\\') => match characters.next() {
                 // Inside double quotes, a backslash escapes only the characters that are special there.
-                Some(next) if quote.is_some() && !matches!(next, '"' | '\\' | '$' | '`') => {
-                    word.get_or_insert_default().extend(['\\', next]);
+                Some(escaped_char) if quote.is_some() && !matches!(escaped_char, '"' | '\\' | '$' | '`') => {
+                    word.get_or_insert_default().extend(['\\', escaped_char]);
                 }
-                Some(next) => word.get_or_insert_default().push(next),
+                Some(escaped_char) => word.get_or_insert_default().push(escaped_char),
                 None => return Err("invalid command line string: it ends in a backslash".to_owned()),
             },
             (None, blank) if blank.is_whitespace() => words.extend(word.take()),

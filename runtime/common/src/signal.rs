@@ -21,8 +21,8 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
     if let Ok(number) = text.parse::<i32>() {
         return if (1..=64).contains(&number) { Ok(number) } else { Err(invalid_error()) };
     }
-    let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let uppercase_text = text.to_ascii_uppercase();
+    let name = uppercase_text.strip_prefix("SIG").unwrap_or(&uppercase_text);
     if let Some(rest) = name.strip_prefix("RTMIN") {
         let offset = if rest.is_empty() { Some(0) } else { rest.strip_prefix('+').and_then(|n| n.parse::<i32>().ok()) };
         return offset
@@ -37,13 +37,17 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
             .map(|offset| REAL_TIME.1 - offset)
             .ok_or_else(invalid_error);
     }
-    let alias = match name {
+    let canonical_name = match name {
         "CLD" => "CHLD",
         "IOT" => "ABRT",
         "POLL" => "IO",
         other => other,
     };
-    NAMES.split(' ').zip(1..).find_map(|(name, number)| (name == alias).then_some(number)).ok_or_else(invalid_error)
+    NAMES
+        .split(' ')
+        .zip(1..)
+        .find_map(|(name, number)| (name == canonical_name).then_some(number))
+        .ok_or_else(invalid_error)
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ fn parse_socket_line(line: &str) -> Option<Socket> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
-    let unsent = u32::from_str_radix(fields.next()?.split_once(':')?.0, 16).ok()?;
+    let unacked_bytes = u32::from_str_radix(fields.next()?.split_once(':')?.0, 16).ok()?;
     // Addresses are printed as 32-bit words in host byte order.
     let on_loopback = match address.len() {
         8 => u32::from_str_radix(address, 16).ok()?.to_ne_bytes()[0] == 127,
@@ -57,7 +57,7 @@ fn parse_socket_line(line: &str) -> Option<Socket> {
                 || address.starts_with("0000000000000000FFFF0000") && address.ends_with("7F")
         }
     };
-    Some(Socket { port: u16::from_str_radix(port, 16).ok()?, on_loopback, state, unsent })
+    Some(Socket { port: u16::from_str_radix(port, 16).ok()?, on_loopback, state, unsent: unacked_bytes })
 }
 
 fn parse_socket_table(text: &str) -> impl Iterator<Item = Socket> {
@@ -71,9 +71,9 @@ fn parse_sctp_table(text: &str, state: u8) -> Vec<Socket> {
     let parse_row = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let addresses = fields.get(column_index("LADDRS")?..)?.iter().map(|address| address.trim_start_matches('*'));
-        let primary = fields.iter().rev().find_map(|field| field.strip_prefix('*'));
+        let primary_address = fields.iter().rev().find_map(|field| field.strip_prefix('*'));
         let is_loopback = |address: &str| address.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-        let on_loopback = primary.map_or_else(|| addresses.clone().all(is_loopback), is_loopback);
+        let on_loopback = primary_address.map_or_else(|| addresses.clone().all(is_loopback), is_loopback);
         let state = if column_index("ST").is_some_and(|at| fields.get(at) == Some(&"0")) { CLOSED } else { state };
         Some(Socket { port: fields.get(column_index("LPORT")?)?.parse().ok()?, on_loopback, state, unsent: 0 })
     };
@@ -95,23 +95,24 @@ fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
 /// The number of inbound connections in this process's network namespace, excluding loopback ones.
 pub fn inbound_connection_count(pid: i32) -> usize {
     let read_table = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
-    let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)]
+    let sctp_sockets = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)]
         .map(|(name, state)| parse_sctp_table(&read_table(name), state));
-    let associations = count_inbound_connections(&sctp.concat());
+    let sctp_connections = count_inbound_connections(&sctp_sockets.concat());
     // Avoid listing TCP sockets: the kernel scans one table for all namespaces, which takes ten milliseconds even when it is empty.
     if parse_tcp_passive_opens(&read_table("snmp")) == Some(0) {
-        return associations;
+        return sctp_connections;
     }
-    associations
+    sctp_connections
         + count_inbound_connections(
             &["tcp", "tcp6"].map(|name| parse_socket_table(&read_table(name)).collect::<Vec<_>>()).concat(),
         )
 }
 
 fn count_inbound_connections(sockets: &[Socket]) -> usize {
-    let listening: BTreeSet<u16> =
+    let listening_ports: BTreeSet<u16> =
         sockets.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
-    let is_inbound = |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening.contains(&socket.port);
+    let is_inbound =
+        |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening_ports.contains(&socket.port);
     sockets.iter().filter(is_inbound).count()
 }
 

@@ -7,13 +7,19 @@ pub use crate::compat::closest;
 pub fn closest_match<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let input = input.to_lowercase().replace('-', "_");
     let limit = (input.chars().count() / 3).clamp(1, 3);
-    let rank = |candidate: &'a str| {
-        let normalized = candidate.to_lowercase().replace('-', "_");
-        let distance = strsim::osa_distance(&input, &normalized);
-        (distance <= limit || (input.len() >= 4 && normalized.starts_with(&input))).then_some((distance, candidate))
+    let rank_candidate = |candidate: &'a str| {
+        let normalized_candidate = candidate.to_lowercase().replace('-', "_");
+        let distance = strsim::osa_distance(&input, &normalized_candidate);
+        (distance <= limit || (input.len() >= 4 && normalized_candidate.starts_with(&input)))
+            .then_some((distance, candidate))
     };
     // Skip long input, because a word read from a file may have any length.
-    candidates.into_iter().filter(|_| input.len() <= 64).filter_map(rank).min().map(|(_, candidate)| candidate)
+    candidates
+        .into_iter()
+        .filter(|_| input.len() <= 64)
+        .filter_map(rank_candidate)
+        .min()
+        .map(|(_, candidate)| candidate)
 }
 
 #[cfg(test)]

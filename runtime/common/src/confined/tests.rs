@@ -43,7 +43,7 @@ fn confined_path_follows_only_symlinks_allowed_by_policy() {
 }
 
 #[test]
-fn confined_cursor_resolves_parent_of_moved_out_directory_inside_root() {
+fn confined_path_lookup_of_dot_dot_stays_in_the_root_after_a_directory_is_moved_out() {
     let (directory, path, root) = tree();
     let mut cursor = Cursor::new(root, Links::Follow, 8);
     cursor.open_directory(b"a/b", false).unwrap();

@@ -38,8 +38,8 @@ impl DirectoryStamp {
     /// change in between causes a re-read.
     fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let stat = fstatat(parent, path, AtFlags::empty()).ok()?;
-        let stamp = Self { device: stat.st_dev, inode: stat.st_ino, changed: (stat.st_ctime, stat.st_ctime_nsec) };
-        stamp.is_stable_at(now()).then_some(stamp)
+        let dir_stamp = Self { device: stat.st_dev, inode: stat.st_ino, changed: (stat.st_ctime, stat.st_ctime_nsec) };
+        dir_stamp.is_stable_at(now()).then_some(dir_stamp)
     }
 
     fn is_stable_at(&self, now: Duration) -> bool {
@@ -91,17 +91,17 @@ impl<T> Cache<T> {
     where
         T: DeserializeOwned,
     {
-        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if !cached.is_empty() {
+        let mut cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if !cache_entries.is_empty() {
             return false;
         }
         // Ignore a cache file that is corrupt or from another release.
-        if let Ok(Some((release, saved_boot_time, saved))) = load::<SavedCache<T>>(file)
+        if let Ok(Some((release, saved_boot_time, saved_entries))) = load::<SavedCache<T>>(file)
             && release == RELEASE
             && saved_boot_time.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
-            cached.extend(saved.into_iter().map(|(directory, device, inode, changed, value)| {
-                (directory.into(), (DirectoryStamp { device, inode, changed }, Arc::new(value), true))
+            cache_entries.extend(saved_entries.into_iter().map(|(directory, device, inode, ctime, value)| {
+                (directory.into(), (DirectoryStamp { device, inode, changed: ctime }, Arc::new(value), true))
             }));
         }
         true
@@ -113,11 +113,11 @@ impl<T> Cache<T> {
     where
         T: Serialize,
     {
-        let cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if cached.values().all(|(_, _, is_saved)| *is_saved) {
+        let cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache_entries.values().all(|(_, _, is_saved)| *is_saved) {
             return;
         }
-        let entries = cached.iter().filter_map(|(directory, (stamp, value, _))| {
+        let entries = cache_entries.iter().filter_map(|(directory, (stamp, value, _))| {
             Some((directory.to_str()?, stamp.device, stamp.inode, stamp.changed, &**value))
         });
         if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
@@ -130,11 +130,11 @@ impl<T> Cache<T> {
     /// # Errors
     /// Any error that `read` returns.
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
-        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut old_entries = std::mem::take(&mut *cached);
+        let mut cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old_entries = std::mem::take(&mut *cache_entries);
         reuse_or_read(
             &mut old_entries,
-            &mut cached,
+            &mut cache_entries,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
             &read,
@@ -147,14 +147,14 @@ impl<T> Cache<T> {
     /// # Errors
     /// Any error that `read` returns.
     pub fn get_one_of_many<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
-        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut old_entries: CacheEntries<T> = cached.remove_entry(directory.as_os_str()).into_iter().collect();
-        if old_entries.is_empty() && cached.len() == cached.capacity() {
-            cached.retain(|directory, _| Path::new(directory).exists());
+        let mut cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old_entries: CacheEntries<T> = cache_entries.remove_entry(directory.as_os_str()).into_iter().collect();
+        if old_entries.is_empty() && cache_entries.len() == cache_entries.capacity() {
+            cache_entries.retain(|directory, _| Path::new(directory).exists());
         }
         reuse_or_read(
             &mut old_entries,
-            &mut cached,
+            &mut cache_entries,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
             &read,
@@ -169,34 +169,34 @@ impl<T> Cache<T> {
         names: &[String],
         read: impl Fn(&Path) -> Result<T, E>,
     ) -> Vec<Result<Arc<T>, E>> {
-        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut old_entries = std::mem::take(&mut *cached);
-        cached.reserve(old_entries.len());
+        let mut cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old_entries = std::mem::take(&mut *cache_entries);
+        cache_entries.reserve(old_entries.len());
         // Looking a name up in the open parent takes half as long as resolving the whole path.
         let parent_dir = File::open(parent).ok();
         let read_stamp = |name: &String| DirectoryStamp::read_if_stable(parent_dir.as_ref()?, name.as_ref());
         names
             .iter()
-            .map(|name| reuse_or_read(&mut old_entries, &mut cached, parent.join(name), read_stamp(name), &read))
+            .map(|name| reuse_or_read(&mut old_entries, &mut cache_entries, parent.join(name), read_stamp(name), &read))
             .collect()
     }
 }
 
-/// Reuses the entry in `before` if it is still valid.
+/// Reuses the entry in `previous_entries` if it is still valid.
 fn reuse_or_read<T, E>(
-    before: &mut CacheEntries<T>,
-    cached: &mut CacheEntries<T>,
+    previous_entries: &mut CacheEntries<T>,
+    cache_entries: &mut CacheEntries<T>,
     directory: PathBuf,
     stamp: Option<DirectoryStamp>,
     read: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
-    let unchanged = before.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
-    let (value, is_saved) = match unchanged {
+    let unchanged_entry = previous_entries.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
+    let (value, is_saved) = match unchanged_entry {
         Some((_, value, is_saved)) => (value, is_saved),
         None => (Arc::new(read(&directory)?), false),
     };
     if let Some(stamp) = stamp {
-        cached.insert(directory.into_os_string(), (stamp, Arc::clone(&value), is_saved));
+        cache_entries.insert(directory.into_os_string(), (stamp, Arc::clone(&value), is_saved));
     }
     Ok(value)
 }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_second_directory_timestamp_takes_longer_to_become_stable() {
+    fn directory_cache_waits_longer_before_trusting_a_whole_second_timestamp() {
         let is_settled = |nanoseconds, age| {
             let stamp = DirectoryStamp { device: 1, inode: 1, changed: (5, nanoseconds) };
             stamp.is_stable_at(Duration::from_secs(5) + Duration::from_millis(age))

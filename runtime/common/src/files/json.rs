@@ -41,7 +41,7 @@ pub fn store_if_changed<T: Serialize + ?Sized>(
 ) -> Result<(), FileError> {
     let text = to_json_line(path, value)?;
     match fs::read(path) {
-        Ok(existing) if existing == text => Ok(()),
+        Ok(existing_content) if existing_content == text => Ok(()),
         _ => replace(path, &text, 0o600, durability),
     }
 }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn load_all_reads_in_name_order_and_skips_hidden_and_non_json_files() {
+    fn json_directory_loader_reads_in_name_order_and_skips_hidden_and_non_json_files() {
         let directory = tempfile::tempdir().unwrap();
         for (name, value) in [("b.json", "2"), ("a.json", "1"), (".c.json", "3"), (".d.json.tmp", "4"), ("e", "5")] {
             fs::write(directory.path().join(name), value).unwrap();

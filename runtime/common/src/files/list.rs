@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub fn files_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|actual| actual == extension));
+    paths.retain(|path| path.extension().is_some_and(|file_extension| file_extension == extension));
     paths.sort();
     paths
 }

@@ -27,7 +27,8 @@ const HOLDER_READ_ATTEMPTS: usize = 5;
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A waiting command gives up after this many checks have found the holder suspended.
 const SUSPENDED_CHECKS_MAX: u32 = 6;
-/// After this many checks, a waiting command gives up on a running holder, which may be unpacking an image or copying a volume.
+/// After this many checks, a command stops waiting for a lock whose holder is still running. The holder may be unpacking an image or
+/// copying a volume.
 const HOLDER_CHECKS_MAX: u32 = 720;
 
 /// A held lock, released on drop (and by the kernel when the process dies).
@@ -82,8 +83,9 @@ impl FileLock {
         // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
         let (sender, receiver) = mpsc::channel();
         let lock_path = path.to_owned();
-        let wait = move || drop(sender.send(Self::lock_exclusive(&lock_path, false)));
-        let waiter_thread = std::thread::Builder::new().spawn(wait).map_err(FileError::context("lock", path))?;
+        let wait_for_lock = move || drop(sender.send(Self::lock_exclusive(&lock_path, false)));
+        let waiter_thread =
+            std::thread::Builder::new().spawn(wait_for_lock).map_err(FileError::context("lock", path))?;
         let lock = loop {
             match receiver.recv_timeout(timeout) {
                 Ok(lock) => break lock,
@@ -169,7 +171,9 @@ impl FileLock {
     /// Whether `path` still is the file that is locked: it may have been removed meanwhile.
     pub(crate) fn is_current_file_at(&self, path: &Path) -> bool {
         match (self.file.metadata(), fs::metadata(path)) {
-            (Ok(locked), Ok(at_path)) => (locked.dev(), locked.ino()) == (at_path.dev(), at_path.ino()),
+            (Ok(locked_metadata), Ok(path_metadata)) => {
+                (locked_metadata.dev(), locked_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())
+            }
             _ => false,
         }
     }
@@ -195,29 +199,30 @@ impl AsFd for FileLock {
     }
 }
 
-/// Repeats `attempt`, and names the holder to the user. It polls, because some callers must stay single-threaded.
-fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) -> io::Result<()> {
-    let start = Instant::now();
-    let (mut last_check, mut holder, mut checks, mut suspended_checks) = (start, None, 0, 0);
+/// Repeats `try_lock` until it succeeds, and tells the user which process holds the lock. It polls, because some callers must stay
+/// single-threaded.
+fn wait_for_holder(path: &Path, try_lock: impl Fn() -> Result<(), TryLockError>) -> io::Result<()> {
+    let started_at = Instant::now();
+    let (mut last_check, mut holder_pid, mut check_count, mut suspended_checks) = (started_at, None, 0, 0);
     loop {
-        match attempt() {
-            Err(TryLockError::WouldBlock) => std::thread::sleep(ATTEMPT_INTERVAL.min(start.elapsed() / 8)),
+        match try_lock() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(ATTEMPT_INTERVAL.min(started_at.elapsed() / 8)),
             result => return Ok(result?),
         }
         if last_check.elapsed() < waiting::scaled(HOLDER_CHECK_INTERVAL) {
             continue;
         }
-        if std::mem::replace(&mut holder, FileLock::holder(path)) != holder {
-            (checks, suspended_checks) = (0, 0);
+        if std::mem::replace(&mut holder_pid, FileLock::holder(path)) != holder_pid {
+            (check_count, suspended_checks) = (0, 0);
         }
-        let name = holder.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
-        if checks == 0 {
+        let name = holder_pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
+        if check_count == 0 {
             waiting::announce(&format!("{name}, which holds {}", path.display()));
         }
-        let state = holder.and_then(|pid| ProcessStat::of(pid.cast_signed())).map(|stat| stat.state);
-        suspended_checks = if state == Some('T') { suspended_checks + 1 } else { 0 };
-        (last_check, checks) = (Instant::now(), checks + 1);
-        let reason = match (suspended_checks, checks) {
+        let holder_state = holder_pid.and_then(|pid| ProcessStat::of(pid.cast_signed())).map(|stat| stat.state);
+        suspended_checks = if holder_state == Some('T') { suspended_checks + 1 } else { 0 };
+        (last_check, check_count) = (Instant::now(), check_count + 1);
+        let reason = match (suspended_checks, check_count) {
             (SUSPENDED_CHECKS_MAX.., _) => "is suspended: continue it with `kill -CONT`, or end it",
             (_, HOLDER_CHECKS_MAX..) => "does not release it: try again later, or end that process",
             _ => continue,
@@ -228,8 +233,8 @@ fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) 
 
 /// The holder of the lock on the file with that device and inode, from proc_locks(5). Waiters have an arrow before the
 /// lock type.
-fn parse_lock_holder_pid(file: &str, locks: &str) -> Option<u32> {
-    locks.lines().find_map(|line| {
+fn parse_lock_holder_pid(file: &str, proc_locks: &str) -> Option<u32> {
+    proc_locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         match fields.as_slice() {
             [_, "FLOCK", _, _, pid, locked_file, ..] if *locked_file == file => pid.parse().ok(),
@@ -273,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn file_lock_wait_ends_when_holder_is_stuck_and_holder_pid_is_known() {
+    fn file_lock_reports_its_holder_pid_and_stops_waiting_if_the_holder_is_stuck() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let path = directory.path().join("lock");
         assert_eq!(FileLock::holder(&path), None);

@@ -24,7 +24,7 @@ pub fn open_unless_mounted(directory: BorrowedFd<'_>, name: &OsStr) -> io::Resul
         Err(Errno::EXDEV) => Ok(None),
         // Older seccomp profiles answer an unknown system call with EPERM.
         Err(Errno::ENOSYS | Errno::EPERM) => open_and_compare_mount_ids(directory, name),
-        opened => Ok(Some(opened?)),
+        open_result => Ok(Some(open_result?)),
     }
 }
 
@@ -51,28 +51,29 @@ pub fn mount_id(file: impl AsFd) -> io::Result<u64> {
 /// # Errors
 /// The path cannot be resolved, or the mount table cannot be read.
 pub fn mounts_in_tree(path: &Path) -> Result<Vec<PathBuf>, FileError> {
-    let resolved = match path.file_name() {
+    let resolved_path = match path.file_name() {
         Some(name) => fs::canonicalize(parent_of(path)).map(|parent| parent.join(name)),
         None => fs::canonicalize(path),
     };
-    let root = match resolved {
+    let root = match resolved_path {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        resolved => resolved.map_err(FileError::context("resolve", path))?,
+        resolved_path => resolved_path.map_err(FileError::context("resolve", path))?,
     };
-    // Read as bytes: one name that is not UTF-8 must not hide the table.
-    let table = fs::read(MOUNT_TABLE).map_err(FileError::context("read", MOUNT_TABLE))?;
-    let fields = table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    Ok(fields.map(unescape_mount_path).filter(|point| point.starts_with(&root)).collect())
+    // Read the mount table as bytes, so that one mount point that is not UTF-8 does not make the whole table unreadable.
+    let mount_table = fs::read(MOUNT_TABLE).map_err(FileError::context("read", MOUNT_TABLE))?;
+    let fields = mount_table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+    Ok(fields.map(unescape_mount_path).filter(|mount_point| mount_point.starts_with(&root)).collect())
 }
 
 /// Decodes the octal escapes of a path in the mount table.
 pub fn unescape_mount_path(mut field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
-    while let Some((&first, rest)) = field.split_first() {
-        let digits = rest.get(..3).filter(|_| first == b'\\');
-        let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok());
-        bytes.push(escaped.unwrap_or(first));
-        field = if escaped.is_some() { &rest[3..] } else { rest };
+    while let Some((&first_byte, rest)) = field.split_first() {
+        let octal_digits = rest.get(..3).filter(|_| first_byte == b'\\');
+        let escaped_byte =
+            octal_digits.and_then(|octal_digits| u8::from_str_radix(str::from_utf8(octal_digits).ok()?, 8).ok());
+        bytes.push(escaped_byte.unwrap_or(first_byte));
+        field = if escaped_byte.is_some() { &rest[3..] } else { rest };
     }
     OsString::from_vec(bytes).into()
 }

@@ -108,22 +108,26 @@ impl<'a> Removal<'a> {
             drop(entry);
             return Ok(unlinkat(self.directory(), name, UnlinkatFlags::NoRemoveDir)?);
         }
-        let mut remaining = Vec::new();
+        let mut remaining_entries = Vec::new();
         for child in Dir::openat(&entry, ".", OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())? {
             match child?.file_name().to_bytes() {
                 b"." | b".." => {}
-                child => remaining.push(OsStr::from_bytes(child).to_owned()),
+                child => remaining_entries.push(OsStr::from_bytes(child).to_owned()),
             }
         }
-        self.levels.push(Level { name: name.to_owned(), identity: (status.st_dev, status.st_ino), remaining });
+        self.levels.push(Level {
+            name: name.to_owned(),
+            identity: (status.st_dev, status.st_ino),
+            remaining: remaining_entries,
+        });
         self.current = Some(entry);
         Ok(())
     }
 
     fn leave_and_remove(&mut self) -> io::Result<()> {
-        let Some(emptied) = self.levels.pop() else { return Ok(()) };
+        let Some(emptied_dir) = self.levels.pop() else { return Ok(()) };
         self.current = self.levels.last().map(|level| self.reopen_parent(level)).transpose()?;
-        ignore_missing(unlinkat(self.directory(), &*emptied.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
+        ignore_missing(unlinkat(self.directory(), &*emptied_dir.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
     }
 
     /// Opens `..`. If it is no longer the directory of `level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger a retry.
@@ -136,8 +140,8 @@ impl<'a> Removal<'a> {
     }
 
     fn mount_error(&self, name: &OsStr) -> io::Error {
-        let relative: PathBuf = self.levels.iter().map(|level| &*level.name).chain([name]).collect();
-        let path = self.parent_path.join(relative);
+        let relative_path: PathBuf = self.levels.iter().map(|level| &*level.name).chain([name]).collect();
+        let path = self.parent_path.join(relative_path);
         io::Error::new(ErrorKind::ResourceBusy, format!("{} is a mount point: unmount it first", path.display()))
     }
 }

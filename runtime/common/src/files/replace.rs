@@ -41,7 +41,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -
 /// instead.
 pub(super) fn replace_unless_locked(path: &Path, content: &[u8]) -> Result<(), FileError> {
     match FileLock::try_exclusive(&temporary_path(path))? {
-        Some(guard) => replace_locked(&guard, path, 0o600, Durability::Volatile, |file| {
+        Some(temp_file_lock) => replace_locked(&temp_file_lock, path, 0o600, Durability::Volatile, |file| {
             overwrite_file_content(file, path, content)
         }),
         None => Ok(()),
@@ -51,12 +51,12 @@ pub(super) fn replace_unless_locked(path: &Path, content: &[u8]) -> Result<(), F
 fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileError> {
     // Do not truncate first: overwriting existing blocks needs no free space. Truncate afterwards only if needed: freeing blocks takes
     // longer than writing.
-    let mut write = || {
+    let mut write_content = || {
         file.write_all(content)?;
         let length = content.len() as u64;
         if file.metadata()?.len() > length { file.set_len(length) } else { Ok(()) }
     };
-    write().map_err(FileError::context("write", path))
+    write_content().map_err(FileError::context("write", path))
 }
 
 /// Like [`replace`], but also works on a full disk: the temporary file remains, with space reserved for the next content.
@@ -91,56 +91,57 @@ pub fn reserve(path: &Path, length: usize) {
     }
 }
 
-/// Like [`replace`], for streamed content: `write` receives the new, empty file.
+/// Like [`replace`], for streamed content: `write_content` receives the new, empty file.
 ///
 /// # Errors
-/// The same errors as [`replace`], and errors from `write`. The new content is then discarded.
+/// The same errors as [`replace`], and errors from `write_content`. The new content is then discarded.
 pub fn replace_by<E: From<FileError>>(
     path: &Path,
     mode: u32,
     durability: Durability,
-    write: impl FnOnce(&File) -> Result<(), E>,
+    write_content: impl FnOnce(&File) -> Result<(), E>,
 ) -> Result<(), E> {
     replace_reusing_temporary_file(path, mode, durability, |file| {
         // A killed writer may have left content in the temporary file.
         file.set_len(0).map_err(FileError::context("write", path))?;
-        write(file)
+        write_content(file)
     })
 }
 
-/// Like [`replace_by`], but `write` gets the temporary file as the last writer left it.
+/// Like [`replace_by`], but `write_content` gets the temporary file as the last writer left it.
 fn replace_reusing_temporary_file<E: From<FileError>>(
     path: &Path,
     mode: u32,
     durability: Durability,
-    write: impl FnOnce(&File) -> Result<(), E>,
+    write_content: impl FnOnce(&File) -> Result<(), E>,
 ) -> Result<(), E> {
-    let temporary = temporary_path(path);
-    let guard = FileLock::exclusive(&temporary).map_err(|error| FileError::context("write", path)(error.source))?;
-    replace_locked(&guard, path, mode, durability, write)
+    let temp_path = temporary_path(path);
+    let temp_file_lock =
+        FileLock::exclusive(&temp_path).map_err(|error| FileError::context("write", path)(error.source))?;
+    replace_locked(&temp_file_lock, path, mode, durability, write_content)
 }
 
 /// Replaces a file atomically, for a caller that holds the lock on the temporary file.
 fn replace_locked<E: From<FileError>>(
-    guard: &FileLock,
+    temp_file_lock: &FileLock,
     path: &Path,
     mode: u32,
     durability: Durability,
-    write: impl FnOnce(&File) -> Result<(), E>,
+    write_content: impl FnOnce(&File) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (temporary, file) = (temporary_path(path), guard.file());
-    let attempt = || -> Result<(), E> {
+    let (temp_path, file) = (temporary_path(path), temp_file_lock.file());
+    let try_replace = || -> Result<(), E> {
         let write_error = |source| E::from(FileError::context("write", path)(source));
         // Set the mode here and not at creation, where the umask would apply.
         file.set_permissions(fs::Permissions::from_mode(mode)).map_err(write_error)?;
-        write(file)?;
+        write_content(file)?;
         if durability != Durability::Volatile {
             file.sync_all().map_err(write_error)?;
         }
-        fs::rename(&temporary, path).map_err(write_error)
+        fs::rename(&temp_path, path).map_err(write_error)
     };
-    if let Err(error) = attempt() {
-        fs::remove_file(&temporary).ok();
+    if let Err(error) = try_replace() {
+        fs::remove_file(&temp_path).ok();
         return Err(error);
     }
     match durability {

@@ -55,26 +55,26 @@ struct SizeCounter {
 
 impl SizeCounter {
     fn measure_directory_tree(&mut self, root_fd: &OwnedFd, inode: u64) {
-        let mut levels = vec![Level { inode, waiting: self.measure_directory_entries(root_fd.as_fd()) }];
+        let mut directory_stack = vec![Level { inode, waiting: self.measure_directory_entries(root_fd.as_fd()) }];
         // The current directory; `None` while the walk is at `root_fd`.
-        let mut current: Option<OwnedFd> = None;
-        while let Some(level) = levels.last_mut() {
-            let dir_fd = current.as_ref().unwrap_or(root_fd).as_fd();
+        let mut current_dir_fd: Option<OwnedFd> = None;
+        while let Some(level) = directory_stack.last_mut() {
+            let dir_fd = current_dir_fd.as_ref().unwrap_or(root_fd).as_fd();
             if let Some(name) = level.waiting.pop() {
-                if let Some((child, inode)) = self.open_on_same_device(dir_fd, &name) {
-                    levels.push(Level { inode, waiting: self.measure_directory_entries(child.as_fd()) });
-                    current = Some(child);
+                if let Some((child_fd, inode)) = self.open_on_same_device(dir_fd, &name) {
+                    directory_stack.push(Level { inode, waiting: self.measure_directory_entries(child_fd.as_fd()) });
+                    current_dir_fd = Some(child_fd);
                 }
                 continue;
             }
-            levels.pop();
-            current = match levels.as_slice() {
+            directory_stack.pop();
+            current_dir_fd = match directory_stack.as_slice() {
                 [] | [_] => None,
                 [.., parent] => match self.open_on_same_device(dir_fd, c"..") {
                     Some((parent_fd, inode)) if inode == parent.inode => Some(parent_fd),
                     // The directory was moved during the walk; resume from the top.
                     _ => {
-                        levels.truncate(1);
+                        directory_stack.truncate(1);
                         None
                     }
                 },
@@ -85,35 +85,35 @@ impl SizeCounter {
     /// Opens a subdirectory by name, if it is on the same file system.
     fn open_on_same_device(&self, directory: BorrowedFd<'_>, name: &CStr) -> Option<(OwnedFd, u64)> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let opened = openat(directory, name, flags, Mode::empty()).ok()?;
-        let status = fstat(&opened).ok()?;
-        (status.st_dev == self.device).then_some((opened, status.st_ino))
+        let subdirectory_fd = openat(directory, name, flags, Mode::empty()).ok()?;
+        let status = fstat(&subdirectory_fd).ok()?;
+        (status.st_dev == self.device).then_some((subdirectory_fd, status.st_ino))
     }
 
     /// Counts the files in a directory. Returns the names of the directories in it.
     fn measure_directory_entries(&mut self, directory: BorrowedFd<'_>) -> Vec<CString> {
-        let mut directories = Vec::new();
+        let mut subdirectories = Vec::new();
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let Ok(mut listing) = Dir::openat(directory, c".", flags, Mode::empty()) else { return directories };
-        for entry in listing.iter().map_while(Result::ok) {
+        let Ok(mut dir_stream) = Dir::openat(directory, c".", flags, Mode::empty()) else { return subdirectories };
+        for entry in dir_stream.iter().map_while(Result::ok) {
             let name = entry.file_name();
             let Ok(status) = fstatat(directory, name, AtFlags::AT_SYMLINK_NOFOLLOW) else { continue };
             match SFlag::from_bits_truncate(status.st_mode) & SFlag::S_IFMT {
                 _ if status.st_dev != self.device => {}
                 SFlag::S_IFDIR if matches!(name.to_bytes(), b"." | b"..") => {}
-                SFlag::S_IFDIR => directories.push(name.to_owned()),
-                kind => self.add_file_size(&status, kind == SFlag::S_IFREG),
+                SFlag::S_IFDIR => subdirectories.push(name.to_owned()),
+                file_type => self.add_file_size(&status, file_type == SFlag::S_IFREG),
             }
         }
-        directories
+        subdirectories
     }
 
-    fn add_file_size(&mut self, status: &FileStat, regular: bool) {
+    fn add_file_size(&mut self, status: &FileStat, is_regular_file: bool) {
         if status.st_nlink > 1 && !self.linked.insert(status.st_ino) {
             return;
         }
         self.size.disk_bytes += status.st_blocks.unsigned_abs() * STAT_BLOCK_BYTES;
-        if regular {
+        if is_regular_file {
             self.size.content_bytes += status.st_size.unsigned_abs();
         }
     }

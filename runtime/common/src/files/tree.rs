@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_replaced_also_removes_the_temporary_file() {
+    fn removing_an_atomically_replaced_file_also_removes_its_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         fs::write(&path, "").unwrap();

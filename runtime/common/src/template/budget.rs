@@ -13,7 +13,7 @@ use super::{TOO_COSTLY, functions};
 const COUNT: &str = ".count";
 /// The budget charged for one step of template evaluation, in bytes.
 const STEP: usize = 256;
-/// The cost of a value in addition to its text.
+/// The fixed cost in bytes that each template value is charged, in addition to the length of its text.
 const VALUE: usize = 24;
 /// The template library's maximum padding width.
 const WIDTH_MAX: usize = 1 << 16;
@@ -82,16 +82,21 @@ fn wrap_in_cost_counter(expression: Expr) -> PipeNode {
 }
 
 /// Gives a template a budget in bytes. Functions that can amplify their input are charged before they run.
-pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
-    let spent = Arc::new(AtomicUsize::new(0));
-    let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {
+pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
+    let spent_bytes = Arc::new(AtomicUsize::new(0));
+    let charge_budget = move |cost: usize| match cost <= budget_bytes
+        && spent_bytes.fetch_add(cost, Ordering::Relaxed) + cost <= budget_bytes
+    {
         true => Ok(()),
-        false => functions::execution_error(format!("{TOO_COSTLY}: more than {} steps or {bytes} bytes", bytes / STEP)),
+        false => functions::execution_error(format!(
+            "{TOO_COSTLY}: more than {} steps or {budget_bytes} bytes",
+            budget_bytes / STEP
+        )),
     };
-    let (on_index, on_join, on_printf) = (spend.clone(), spend.clone(), spend.clone());
+    let (on_index, on_join, on_printf) = (charge_budget.clone(), charge_budget.clone(), charge_budget.clone());
     template
         .func(COUNT, move |items| {
-            spend(STEP + total_size_in_bytes(items))?;
+            charge_budget(STEP + total_size_in_bytes(items))?;
             Ok(items.first().cloned().unwrap_or(Item::Nil))
         })
         .func("index", move |items| {
@@ -136,8 +141,8 @@ fn max_printf_output_growth(items: &[Item]) -> usize {
     let verb_growth = |rest: &str| {
         let flags = rest.split(|character: char| !"0123456789+-# .*[]".contains(character)).next().unwrap_or_default();
         let numbers = flags.split(|character: char| !character.is_ascii_digit()).filter(|number| !number.is_empty());
-        let widest = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
-        let width = if flags.contains('*') { widest.max(width_argument) } else { widest };
+        let max_width = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
+        let width = if flags.contains('*') { max_width.max(width_argument) } else { max_width };
         width.min(WIDTH_MAX) + if flags.contains('[') { total_size } else { 0 }
     };
     format.split('%').skip(1).map(verb_growth).fold(0, usize::saturating_add)

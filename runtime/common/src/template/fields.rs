@@ -40,7 +40,7 @@ enum LookupUse {
     Format,
 }
 
-/// The lookups of one template.
+/// The field lookups, such as `.A.B`, of one Go template.
 pub(super) struct Fields {
     /// The start offset of each line after the first.
     lines: Vec<usize>,
@@ -100,9 +100,9 @@ impl Fields {
         Ok(())
     }
 
-    fn rewrite_pipe(&mut self, pipe: &mut PipeNode, used: LookupUse) -> std::result::Result<(), String> {
+    fn rewrite_pipe(&mut self, pipe: &mut PipeNode, usage: LookupUse) -> std::result::Result<(), String> {
         for command in &mut pipe.commands {
-            self.rewrite_command(command, used)?;
+            self.rewrite_command(command, usage)?;
         }
         Ok(())
     }
@@ -118,8 +118,8 @@ impl Fields {
                 self.rewrite_expression(expression, argument_usage)?;
             }
         }
-        let Some(first) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.rewrite_lookup_as_call(first, usage)? {
+        let Some(first_argument) = command.args.first_mut() else { return Ok(()) };
+        if let Some(mut call) = self.rewrite_lookup_as_call(first_argument, usage)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }
@@ -194,13 +194,13 @@ fn lookup_function_name(index: usize) -> String {
 impl LookupSite {
     fn resolve_field_path(&self, arguments: &[Item]) -> Result<Item> {
         let [receiver, arguments @ ..] = arguments else { return Ok(Item::Nil) };
-        let mut current = receiver.clone();
+        let mut current_value = receiver.clone();
         let mut was_called = false;
         for (index, name) in self.path.iter().enumerate() {
             let is_last = index + 1 == self.path.len();
             let parent = index.checked_sub(1).and_then(|before| self.path.get(before)).map(String::as_str);
-            let typed_value = self.typed_field_value(&current, name, parent);
-            let field = match &current {
+            let typed_value = self.typed_field_value(&current_value, name, parent);
+            let field = match &current_value {
                 Item::Map(fields) => typed_value.as_ref().or_else(|| fields.get(name.as_str())),
                 Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
                 other => {
@@ -208,7 +208,7 @@ impl LookupSite {
                         .fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
                 }
             };
-            current = match field {
+            current_value = match field {
                 Some(Item::Function(method)) => {
                     was_called = is_last;
                     match method(if is_last { arguments } else { &[] }) {
@@ -217,10 +217,10 @@ impl LookupSite {
                     }
                 }
                 Some(field) => field.clone(),
-                None => self.missing_field_value(&current, name, parent, is_last)?,
+                None => self.missing_field_value(&current_value, name, parent, is_last)?,
             };
         }
-        match current {
+        match current_value {
             _ if !arguments.is_empty() && !was_called => {
                 let name = self.path.last().map_or("", String::as_str);
                 self.fail_at_position(&format!("{name} is not a method but has arguments"))
@@ -231,7 +231,7 @@ impl LookupSite {
             Item::String(text) if self.used == LookupUse::Format && self.path == ["Spec", "Data"] => {
                 self.decode_config_data(&text)
             }
-            current => Ok(current),
+            current_value => Ok(current_value),
         }
     }
 
@@ -240,8 +240,8 @@ impl LookupSite {
         if self.data != Data::Object || parent.is_some_and(|parent| MAPS.contains(&parent)) {
             return None;
         }
-        let renamed = || map.field(typed::json_key(name)).filter(|_| map.field(name).is_none()).cloned();
-        typed::duration_field(map, parent, name, self.used == LookupUse::Print).or_else(renamed)
+        let find_renamed_field = || map.field(typed::json_key(name)).filter(|_| map.field(name).is_none()).cloned();
+        typed::duration_field(map, parent, name, self.used == LookupUse::Print).or_else(find_renamed_field)
     }
 
     /// Decodes a config's data, which is bytes in Docker's Go type and base64 only in JSON.

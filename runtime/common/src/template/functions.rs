@@ -108,9 +108,9 @@ fn return_first_argument(items: &[Item]) -> Result<Item> {
 
 /// Go's `index`. A missing map key yields the zero value: the empty string for a map of strings.
 pub(super) fn index(items: &[Item]) -> Result<Item> {
-    let mut current = required_argument(items, 0)?.clone();
+    let mut current_value = required_argument(items, 0)?.clone();
     for key in &items[1..] {
-        current = match (&current, key) {
+        current_value = match (&current_value, key) {
             (Item::Nil, Item::String(_)) => Item::String("".into()),
             (Item::Map(fields), Item::String(key)) => match fields.get(key) {
                 Some(field) => field.clone(),
@@ -120,14 +120,14 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
             (Item::Nil, Item::Int(position)) => {
                 return execution_error(format!("error calling index: index out of range: {position}"));
             }
-            _ => match current.index(key) {
+            _ => match current_value.index(key) {
                 Ok(item) => item,
                 Err(TemplateError::Exec(message)) => return execution_error(format!("error calling index: {message}")),
                 Err(failure) => return execution_error(format!("error calling index: {failure}")),
             },
         };
     }
-    Ok(current)
+    Ok(current_value)
 }
 
 fn len(items: &[Item]) -> Result<Item> {
@@ -177,17 +177,17 @@ fn upper(items: &[Item]) -> Result<Item> {
 }
 
 fn title(items: &[Item]) -> Result<Item> {
-    let mut titled = String::new();
+    let mut title_case_text = String::new();
     let mut at_word_start = true;
     for character in string_argument(items, 0)?.chars() {
         if at_word_start {
-            titled.extend(character.to_uppercase());
+            title_case_text.extend(character.to_uppercase());
         } else {
-            titled.push(character);
+            title_case_text.push(character);
         }
         at_word_start = character.is_whitespace();
     }
-    Ok(string_item(titled))
+    Ok(string_item(title_case_text))
 }
 
 fn pad(items: &[Item]) -> Result<Item> {
@@ -195,8 +195,8 @@ fn pad(items: &[Item]) -> Result<Item> {
     if input.is_empty() {
         return Ok(string_item(input));
     }
-    let (before, after) = (number_argument(items, 1)?, number_argument(items, 2)?);
-    Ok(string_item(format!("{}{input}{}", " ".repeat(before), " ".repeat(after))))
+    let (left_padding, right_padding) = (number_argument(items, 1)?, number_argument(items, 2)?);
+    Ok(string_item(format!("{}{input}{}", " ".repeat(left_padding), " ".repeat(right_padding))))
 }
 
 fn truncate(items: &[Item]) -> Result<Item> {

@@ -21,9 +21,9 @@ pub const METHOD: &str = "Label";
 /// The error text for a template that exceeds its budget.
 pub const TOO_COSTLY: &str = "it takes too much";
 
-/// The budget of a setting's template, in bytes. The leader expands one for each task.
+/// The evaluation cost limit, in bytes, for a template in a service setting. The leader expands one for each task.
 const SETTING_BYTES: usize = 1 << 20;
-/// The budget of a file's template, in bytes.
+/// The evaluation cost limit, in bytes, for a template that is a whole file.
 const FILE_BYTES: usize = 16 << 20;
 
 /// The kind of data that a template is rendered with.
@@ -31,9 +31,9 @@ const FILE_BYTES: usize = 16 << 20;
 pub enum Data {
     /// An object in the shape of docker's API.
     Object,
-    /// The row of a list: `Label` is a method.
+    /// A row of a CLI table, for which `.Label` is a method that takes a key.
     Row,
-    /// A list's headers: any function applied to a header returns it unchanged.
+    /// The column headers of a CLI table: any template function applied to a header returns it unchanged.
     Headers,
 }
 

@@ -125,7 +125,7 @@ fn template_functions_behave_like_go() {
 }
 
 #[test]
-fn row_templates_have_a_label_method() {
+fn format_template_for_table_rows_supports_the_label_method() {
     let row = json!({"Name": "web", "Label": {"k": "v"}});
     let render = |text: &str| compile(text, Data::Row).unwrap().render_row(&row);
     assert_eq!(render("{{.Label \"k\"}}[{{.Label \"none\"}}]").unwrap(), "v[]");

@@ -48,17 +48,17 @@ pub(super) fn json_key(name: &str) -> &str {
 }
 
 /// The value of a field that is a duration: text such as `1m30s` if it is printed, otherwise nanoseconds.
-pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, printed: bool) -> Option<Item> {
+pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_printed: bool) -> Option<Item> {
     let Item::Map(fields) = map else { return None };
-    let (structure, ..) = DURATIONS.iter().find(|(structure, key, names)| {
-        names.contains(&name) && parent.map_or_else(|| fields.contains_key(*key), |parent| parent == *structure)
+    let (struct_name, ..) = DURATIONS.iter().find(|(struct_name, key, names)| {
+        names.contains(&name) && parent.map_or_else(|| fields.contains_key(*key), |parent| parent == *struct_name)
     })?;
     let nanoseconds = match fields.get(name) {
         Some(Item::Int(nanoseconds)) => *nanoseconds,
         Some(_) => return None,
         // In these Go structures the durations are pointers, so a missing one is nil.
-        None if matches!(*structure, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
+        None if matches!(*struct_name, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
         None => 0,
     };
-    Some(if printed { Item::String(crate::duration::display(nanoseconds).into()) } else { Item::Int(nanoseconds) })
+    Some(if is_printed { Item::String(crate::duration::display(nanoseconds).into()) } else { Item::Int(nanoseconds) })
 }

@@ -166,12 +166,12 @@ pub(super) fn format_null_field(name: &str) -> Item {
 }
 
 /// The zero value of a missing field, if Docker's type has the field. Lists and maps are nil unless printed.
-pub(super) fn zero_value(map: &Item, name: &str, printed: bool) -> Option<Item> {
-    let nil_printed_as = |text: &str| if printed { Item::String(text.into()) } else { Item::Nil };
+pub(super) fn zero_value(map: &Item, name: &str, is_printed: bool) -> Option<Item> {
+    let nil_printed_as = |text: &str| if is_printed { Item::String(text.into()) } else { Item::Nil };
     // Only volume mounts have a name and a driver.
-    let mount = map.field("Destination").is_some() && matches!(name, "Name" | "Driver" | "Source");
+    let is_mount_field = map.field("Destination").is_some() && matches!(name, "Name" | "Driver" | "Source");
     Some(match name {
-        _ if mount || STRINGS.contains(&name) => Item::String("".into()),
+        _ if is_mount_field || STRINGS.contains(&name) => Item::String("".into()),
         _ if NUMBERS.contains(&name) => Item::Int(0),
         _ if FLAGS.contains(&name) => Item::Bool(false),
         _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => nil_printed_as("[]"),
